@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 /// The allocator counts for the whole process, so the tests take turns.
-static TURN: Mutex<()> = Mutex::const_new(());
+static TEST_LOCK: Mutex<()> = Mutex::const_new(());
 
 const CLIENTS: u64 = 128;
 const KEY_BYTES: u64 = 16;
@@ -38,7 +38,7 @@ async fn put_all(clerk: &Clerk, puts: u64) {
 }
 
 /// The counters of all members together.
-async fn counted(nodes: &Nodes) -> BTreeMap<String, u64> {
+async fn summed_counters(nodes: &Nodes) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
     for member in nodes.running.values() {
         for (name, count) in member.node.metrics().await.unwrap().counters {
@@ -54,13 +54,13 @@ async fn counted(nodes: &Nodes) -> BTreeMap<String, u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_fdatasync_makes_a_batch_durable() {
     const ROUNDS: u64 = 20;
-    let _turn = TURN.lock().await;
+    let _turn = TEST_LOCK.lock().await;
     let (mut nodes, disk) = (Nodes::prepare(3), ModelFs::new(1));
     for (id, config) in &nodes.configs {
         nodes.running.insert(*id, Member::from(Node::start_on(disk.clone(), config.clone()).await.unwrap()));
     }
     nodes.wait_all_applied().await;
-    let before = counted(&nodes).await;
+    let before = summed_counters(&nodes).await;
     disk.keep_trace();
     put_all(&nodes[nodes.leader().await], ROUNDS * CLIENTS).await;
     let syncs_a_segment =
@@ -69,7 +69,7 @@ async fn one_fdatasync_makes_a_batch_durable() {
     assert!(syncs >= 2 * ROUNDS, "{syncs} syncs: a quorum syncs each of a client's puts");
     // A log publishes its counters after the sync.
     let all_are_counted = async || {
-        let after = counted(&nodes).await;
+        let after = summed_counters(&nodes).await;
         let [batches, idle] = ["log_batches", "log_idle_syncs"].map(|name| after[name] - before[name]);
         (syncs <= batches + idle)
             .then_some(())
@@ -82,14 +82,14 @@ async fn one_fdatasync_makes_a_batch_durable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timed_concurrent_puts_stay_within_bounds_on_syncs_datagrams_and_allocations() {
     const PUTS: u64 = 100 * CLIENTS;
-    let _turn = TURN.lock().await;
+    let _turn = TEST_LOCK.lock().await;
     let nodes = Nodes::start(3).await;
     let leader = &nodes[nodes.leader().await];
     put_all(leader, PUTS).await;
-    let (before, heap) = (counted(&nodes).await, Region::new(ALLOCATOR));
+    let (before, heap) = (summed_counters(&nodes).await, Region::new(ALLOCATOR));
     put_all(leader, PUTS).await;
     let allocations = heap.change().allocations as f64 / PUTS as f64;
-    let after = counted(&nodes).await;
+    let after = summed_counters(&nodes).await;
     let grown = |name: &str| (after[name] - before[name]) as f64;
     let datagrams = grown("net_datagrams_sent") / PUTS as f64;
     let syncs = grown("log_syncs") / PUTS as f64;

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 /// The inodes of this process's TCP and UDP sockets.
-fn sockets() -> Result<BTreeSet<String>, Box<dyn Error>> {
+fn socket_inodes() -> Result<BTreeSet<String>, Box<dyn Error>> {
     let files: Vec<PathBuf> =
         std::fs::read_dir("/proc/self/fd")?.flatten().flat_map(|file| file.path().read_link()).collect();
     let tables = ["tcp", "tcp6", "udp", "udp6"]
@@ -22,16 +22,16 @@ fn sockets() -> Result<BTreeSet<String>, Box<dyn Error>> {
 
 #[test]
 fn a_private_map_opens_no_socket() -> Result<(), Box<dyn Error>> {
-    let (dir, inherited) = (tempfile::tempdir()?, sockets()?);
+    let (dir, inherited) = (tempfile::tempdir()?, socket_inodes()?);
     let map = raftmap::blocking::Map::open(dir.path())?.with_deadline(support::DEADLINE);
     map.put("key", "value")?;
     map.members()?;
-    assert_eq!(sockets()?, inherited);
+    assert_eq!(socket_inodes()?, inherited);
     map.close()?;
 
     let config = support::node_config(1, dir.path(), ([127, 0, 0, 1], 0).into());
     let listening = raftmap::blocking::Map::start(config)?.with_deadline(support::DEADLINE);
     assert_eq!(listening.get("key")?.ok_or("lost")?.value, "value");
-    assert_ne!(sockets()?, inherited);
+    assert_ne!(socket_inodes()?, inherited);
     Ok(())
 }

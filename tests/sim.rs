@@ -21,17 +21,17 @@ use std::time::Duration;
 
 use raftmap::check::check;
 use raftmap::lines;
-use raftmap_sim::damage::Directory;
-use raftmap_sim::history::{self, Call, End, What, json_lines};
-use raftmap_sim::hot_key::Calm;
-use raftmap_sim::less::Less;
+use raftmap_sim::damage::DirectorySwap;
+use raftmap_sim::history::{self, CallKind, CallOutcome, RecordedCall, json_lines};
+use raftmap_sim::hot_key::FaultFreePeriod;
+use raftmap_sim::less::Reduction;
 use raftmap_sim::life::Crash;
 use raftmap_sim::marks;
 use raftmap_sim::net;
-use raftmap_sim::seeds::{drawn, seeds};
-use raftmap_sim::setup::{Faults, Net, Sabotage, Setup};
-use raftmap_sim::shrink::Shrink;
-use raftmap_sim::world::{Event, Report, World};
+use raftmap_sim::seeds::{random_setup, run_seeds};
+use raftmap_sim::setup::{EnabledFaults, NetworkConditions, PlantedBug, Setup};
+use raftmap_sim::shrink::Shrinker;
+use raftmap_sim::world::{Event, World, WorldReport};
 
 #[path = "sim/restore_tests.rs"]
 mod restore_tests;
@@ -39,21 +39,22 @@ mod restore_tests;
 mod schedule_tests;
 
 /// Worlds that must count.
-const ENOUGH: u64 = 200;
+const RANDOM_WORLDS: u64 = 200;
 /// The same for worlds with an operator.
-const OPERATORS: u64 = 80;
+const OPERATOR_WORLDS: u64 = 80;
 /// The same for worlds with restores on every machine, and trials.
-const RESTORES: u64 = 16;
+const RESTORE_WORLDS: u64 = 16;
 /// The same for worlds with tables.
-const TABLES: u64 = 12;
+const TABLE_WORLDS: u64 = 12;
 
 #[test]
 fn random_worlds_keep_all_invariants_under_random_faults() {
-    let tally = seeds("random_worlds_keep_all_invariants_under_random_faults", ENOUGH, drawn);
+    let tally =
+        run_seeds("random_worlds_keep_all_invariants_under_random_faults", RANDOM_WORLDS, random_setup);
     tally.print();
-    if tally.worlds >= ENOUGH {
+    if tally.worlds >= RANDOM_WORLDS {
         // A branch that none of these worlds reached is untested.
-        let missed: Vec<_> = tally.missed(marks::USUAL.iter().copied()).collect();
+        let missed: Vec<_> = tally.unreached_marks(marks::COMMON_MARKS.iter().copied()).collect();
         assert!(missed.is_empty(), "never met: {missed:?}");
     }
 }
@@ -62,10 +63,11 @@ fn random_worlds_keep_all_invariants_under_random_faults() {
 /// worlds there are voters that do not keep leadership.
 #[test]
 fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent() {
-    let tally =
-        seeds("worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent", 12, |seed| {
-            Setup::draw(8 * seed + 1)
-        });
+    let tally = run_seeds(
+        "worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent",
+        12,
+        |seed| Setup::draw(8 * seed + 1),
+    );
     tally.print();
     let usual = [
         "a pack held several requests",
@@ -75,16 +77,16 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
         "several writes shared an entry",
         "a voter that keeps no leadership began a transfer",
     ];
-    assert!(tally.worlds < 12 || tally.missed(usual.into_iter()).next().is_none());
+    assert!(tally.worlds < 12 || tally.unreached_marks(usual.into_iter()).next().is_none());
 }
 
 /// Transactions travel in write batches: to clusters of version 4, and to those that a member of 0.3.0 keeps at version 3.
 #[test]
 fn worlds_with_batched_transactions_keep_all_invariants() {
-    let tally = seeds("worlds_with_batched_transactions_keep_all_invariants", 4, |seed| {
-        let suits = |setup: &Setup| setup.recipes && setup.nodes > 1 && setup.third_from == 0;
+    let tally = run_seeds("worlds_with_batched_transactions_keep_all_invariants", 4, |seed| {
+        let suits = |setup: &Setup| setup.runs_recipes && setup.nodes > 1 && setup.protocol_3_from_start == 0;
         let setup = (16 * seed..).map(|seed| Setup::draw(8 * seed + 1)).find(suits).unwrap();
-        Setup { fourth_from: [0, u64::MAX][seed as usize % 2], short_hellos: 0, ..setup }
+        Setup { protocol_4_from_start: [0, u64::MAX][seed as usize % 2], short_hello_bits: 0, ..setup }
     });
     tally.print();
     let usual = [
@@ -92,15 +94,16 @@ fn worlds_with_batched_transactions_keep_all_invariants() {
         "a transaction was applied from a span",
         "a transaction ended a span below cluster version 4",
     ];
-    assert!(tally.worlds < 4 || tally.missed(usual.into_iter()).next().is_none());
+    assert!(tally.worlds < 4 || tally.unreached_marks(usual.into_iter()).next().is_none());
 }
 
 /// Maps outgrow memory, on some members or on all, the jobs on their tables end late or fail, and tables are damaged.
 #[test]
 fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
-    let tally = seeds("worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory", TABLES, |nth| {
-        Setup::draw(Setup::nth_with_tables(nth))
-    });
+    let tally =
+        run_seeds("worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory", TABLE_WORLDS, |nth| {
+            Setup::draw(Setup::nth_seed_with_tables(nth))
+        });
     tally.print();
     let usual = [
         "a batch of entries failed to read a table",
@@ -124,27 +127,27 @@ fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
         "tables were read as a power cut would leave them",
         "the changes since a member's tables arrived",
     ];
-    let missed: Vec<_> = tally.missed(usual.into_iter()).collect();
-    assert!(tally.worlds < TABLES || missed.is_empty(), "never met: {missed:?}");
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < TABLE_WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
 /// Operators' mistakes and restores, on directories with tables.
 #[test]
 fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {
     let setup = |nth: u64| Setup::draw(1_600 + 64 * (nth / 3) + [20, 60, 52][nth as usize % 3]);
-    seeds("operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes", 3, setup).print();
+    run_seeds("operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes", 3, setup).print();
 }
 
 /// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.
 #[test]
 fn operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_back() {
-    let tally = seeds(
+    let tally = run_seeds(
         "operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_back",
-        OPERATORS,
+        OPERATOR_WORLDS,
         |seed| Setup::draw(4 * seed),
     );
     tally.print();
-    if tally.worlds >= OPERATORS {
+    if tally.worlds >= OPERATOR_WORLDS {
         let usual = [
             "a client was told that its cluster has changed",
             "a cluster of init acknowledged a write",
@@ -154,7 +157,7 @@ fn operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_ba
             "a script replaced a disk by tolerates",
             "restore refused its sources",
         ];
-        let missed: Vec<_> = tally.missed(usual.into_iter()).collect();
+        let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
         assert!(missed.is_empty(), "never met: {missed:?}");
     }
 }
@@ -162,23 +165,25 @@ fn operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_ba
 /// `--advertise` is copied, swapped or mistyped: before `init`, for a member that joins, and at a restart.
 #[test]
 fn address_worlds_keep_all_invariants_when_advertised_addresses_are_wrong() {
-    seeds("address_worlds_keep_all_invariants_when_advertised_addresses_are_wrong", OPERATORS / 2, |seed| {
-        Setup::draw(64 * seed + 30)
-    })
+    run_seeds(
+        "address_worlds_keep_all_invariants_when_advertised_addresses_are_wrong",
+        OPERATOR_WORLDS / 2,
+        |seed| Setup::draw(64 * seed + 30),
+    )
     .print();
 }
 
 /// Every machine is restored, and trials run with a member's flags, amid other mistakes and faults.
 #[test]
 fn worlds_with_restores_keep_all_invariants_when_every_machine_is_restored_from_a_backup() {
-    let tally = seeds(
+    let tally = run_seeds(
         "worlds_with_restores_keep_all_invariants_when_every_machine_is_restored_from_a_backup",
-        RESTORES,
+        RESTORE_WORLDS,
         Setup::with_restores,
     );
     tally.print();
     let usual = ["a trial kept a member's flags", "a restored copy was set aside for a sibling"];
-    assert!(tally.worlds < RESTORES || tally.missed(usual.into_iter()).next().is_none());
+    assert!(tally.worlds < RESTORE_WORLDS || tally.unreached_marks(usual.into_iter()).next().is_none());
 }
 
 /// In order: a member's id goes to another machine before that member hears of its removal; the same with a member of version
@@ -194,7 +199,7 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
         (1_000_447, "a node that had bootstrapped again was given a new directory"),
     ];
     for (seed, met) in found {
-        let report = World::new(Setup::draw(seed)).to_the_end();
+        let report = World::new(Setup::draw(seed)).run_to_end();
         assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
     }
 }
@@ -206,7 +211,7 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
 /// stayed full. The long worlds run only in part.
 #[test]
 fn seeds_that_once_found_bugs_still_pass() {
-    const FOUND: [(u64, Option<u64>, &str); 12] = [
+    const REGRESSION_SEEDS: [(u64, Option<u64>, &str); 12] = [
         (183, Some(2_000), "a refusal raised a doubt"),
         (1_001_317, None, "a clerk left a server that was silent to all its calls"),
         (1_001_591, None, "a clerk left a server that was silent to all its calls"),
@@ -220,12 +225,12 @@ fn seeds_that_once_found_bugs_still_pass() {
         (9_543_808, None, "a refusal raised a doubt"),
         (10_001_906, Some(2_000), "a refusal raised a doubt"),
     ];
-    let others = FOUND.iter().filter(|(seed, until, met)| {
+    let others = REGRESSION_SEEDS.iter().filter(|(seed, until, met)| {
         // At that time links and bounds were uniform, connections did not break at random, inboxes had room, and there were no
         // graceful stops.
         let without = ["uneven", "broken", "inbox", "bounds", "leaving"].map(str::to_owned).into();
-        let less = Less { until: *until, without, ..Less::default() };
-        let report = World::new(less.of(Setup::fixed(*seed))).to_the_end();
+        let reduction = Reduction { until_ms: *until, disabled_kinds: without, ..Reduction::default() };
+        let report = World::new(reduction.apply_to(Setup::draw_with_static_members(*seed))).run_to_end();
         !report.marks.contains_key(met)
     });
     let others: Vec<_> = others.collect();
@@ -239,13 +244,13 @@ fn seeds_that_once_found_bugs_still_pass() {
 #[test]
 fn worlds_on_slow_disks_elect_a_leader_and_keep_it() {
     for seed in 0..8 {
-        let report = World::run(Setup::fixed(seed).on_slow_disks());
+        let report = World::run(Setup::draw_with_static_members(seed).on_slow_disks());
         assert!(report.marks.contains_key("a leader was elected"), "seed {seed}");
     }
     // Healthy disks make no leader step down. On the slowest, more than one election may fail.
     for seed in 0..12 {
-        let mut setup = Setup::fixed(seed).on_slow_disks();
-        (setup.faults, setup.net.loss, setup.net.late) = (Faults::none(), 0, 0);
+        let mut setup = Setup::draw_with_static_members(seed).on_slow_disks();
+        (setup.faults, setup.net.loss, setup.net.late) = (EnabledFaults::none(), 0, 0);
         let elected = World::run(setup).marks["a leader was elected"];
         assert!(elected <= 3, "seed {seed}: {elected} elections");
     }
@@ -255,12 +260,12 @@ fn worlds_on_slow_disks_elect_a_leader_and_keep_it() {
 #[test]
 fn quiet_worlds_without_faults_serve_every_client_with_few_elections() {
     let quiet = |seed| {
-        let mut setup = Setup::fixed(seed);
-        (setup.faults, setup.net.loss, setup.net.late) = (Faults::none(), 0, 0);
-        setup.safety = setup.safety.min(Duration::from_secs(2));
+        let mut setup = Setup::draw_with_static_members(seed);
+        (setup.faults, setup.net.loss, setup.net.late) = (EnabledFaults::none(), 0, 0);
+        setup.fault_duration = setup.fault_duration.min(Duration::from_secs(2));
         setup
     };
-    let tally = seeds("quiet_worlds_without_faults_serve_every_client_with_few_elections", 6, quiet);
+    let tally = run_seeds("quiet_worlds_without_faults_serve_every_client_with_few_elections", 6, quiet);
     tally.print();
     // One election each, unless a slow disk or network exceeds an election timeout.
     let elected = tally.marks["a leader was elected"];
@@ -270,51 +275,57 @@ fn quiet_worlds_without_faults_serve_every_client_with_few_elections() {
 /// Turns are lost, late and abandoned amid all other faults, and every answer is still the model's.
 #[test]
 fn hot_key_worlds_keep_all_invariants_under_contention_and_faults() {
-    let tally = seeds("hot_key_worlds_keep_all_invariants_under_contention_and_faults", 12, |seed| {
-        Setup::with_hot_key(seed, Calm::AtTheEnd)
+    let tally = run_seeds("hot_key_worlds_keep_all_invariants_under_contention_and_faults", 12, |seed| {
+        Setup::with_hot_key(seed, FaultFreePeriod::AtTheEnd)
     });
     tally.print();
     let usual =
         ["a transaction came after its turn", "a transaction was committed in its turn", "a turn ran out"];
-    let missed: Vec<_> = tally.missed(usual.into_iter()).collect();
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
     assert!(tally.worlds < 12 || missed.is_empty(), "never met: {missed:?}");
 }
 
 /// No call on the key fails, and no client starves.
 #[test]
 fn quiet_worlds_with_a_hot_key_fail_no_call_and_starve_no_client() {
-    let tally = seeds("quiet_worlds_with_a_hot_key_fail_no_call_and_starve_no_client", 6, |seed| {
-        Setup::with_hot_key(seed, Calm::Always)
+    let tally = run_seeds("quiet_worlds_with_a_hot_key_fail_no_call_and_starve_no_client", 6, |seed| {
+        Setup::with_hot_key(seed, FaultFreePeriod::Always)
     });
     tally.print();
     assert!(tally.checked["answers on a hot key"] > 50 * tally.worlds);
 }
 
 /// The seeds whose worlds are made twice, and the variable that makes a process the second one.
-const TWICE: std::ops::Range<u64> = 1_000..1_010;
-const HASHES: &str = "SIM_HASHES";
+const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_010;
+const PRINT_HASHES_VARIABLE: &str = "SIM_HASHES";
 
-fn hashes() -> Vec<u64> {
-    TWICE.map(|seed| World::run(Setup::fixed(seed)).hash).collect()
+fn trace_hashes() -> Vec<u64> {
+    DETERMINISM_SEEDS.map(|seed| World::run(Setup::draw_with_static_members(seed)).hash).collect()
 }
 
 /// In two processes, so that nothing of the first can be left over: no address, no table's order, no time of
 /// day.
 #[test]
 fn a_seed_gives_the_same_simulation_in_two_processes() {
-    let one = hashes();
-    if std::env::var_os(HASHES).is_some() {
+    let one = trace_hashes();
+    if std::env::var_os(PRINT_HASHES_VARIABLE).is_some() {
         return println!("hashes: {one:?}");
     }
     let this = std::env::current_exe().expect("this test's own file");
-    let words =
+    let args =
         ["--exact", "a_seed_gives_the_same_simulation_in_two_processes", "--nocapture", "--test-threads=1"];
-    let other =
-        std::process::Command::new(this).args(words).env(HASHES, "1").output().expect("a second process");
-    let said = String::from_utf8_lossy(&other.stdout);
-    let line =
-        said.lines().find_map(|line| line.split_once("hashes: ")).unwrap_or_else(|| panic!("{other:?}")).1;
-    assert_eq!(line, format!("{one:?}"), "seeds {TWICE:?}");
+    let other = std::process::Command::new(this)
+        .args(args)
+        .env(PRINT_HASHES_VARIABLE, "1")
+        .output()
+        .expect("a second process");
+    let reported = String::from_utf8_lossy(&other.stdout);
+    let line = reported
+        .lines()
+        .find_map(|line| line.split_once("hashes: "))
+        .unwrap_or_else(|| panic!("{other:?}"))
+        .1;
+    assert_eq!(line, format!("{one:?}"), "seeds {DETERMINISM_SEEDS:?}");
     let different: BTreeSet<u64> = one.iter().copied().collect();
     assert_eq!(different.len(), one.len(), "other seeds make other worlds");
 }
@@ -322,123 +333,128 @@ fn a_seed_gives_the_same_simulation_in_two_processes() {
 /// The exported file must hold the same history that the simulator checked.
 #[test]
 fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
-    let read = |calls: &[Call]| {
+    let read = |calls: &[RecordedCall]| {
         let text: String = json_lines(calls).map(|line| line + "\n").collect();
         check(&lines::read(text.as_bytes()).expect("our own lines"))
     };
-    let mut world = World::new(Setup::fixed(7));
-    let report = world.lived().expect("nothing is wrong");
+    let mut world = World::new(Setup::draw_with_static_members(7));
+    let report = world.try_run_to_end().expect("nothing is wrong");
     let verdict = read(&world.history);
     assert!(verdict.passed() && verdict.operations > 500, "{verdict}");
     let looked = [
-        (history::CALLS, verdict.operations),
-        (history::ORDERED, verdict.checks.ordered),
-        (history::WITNESSED, verdict.checks.answers.checks),
-        (history::SEARCHED, verdict.checks.windows.checks),
+        (history::CALLS_LABEL, verdict.operations),
+        (history::ORDER_CHECKS_LABEL, verdict.checks.ordered),
+        (history::WITNESS_CHECKS_LABEL, verdict.checks.answers.checks),
+        (history::SEARCH_CHECKS_LABEL, verdict.checks.windows.checks),
     ];
     assert!(looked.iter().all(|(name, count)| report.checked[name] == *count), "{looked:?}, {report:?}");
     // A write that no client sent.
-    let is_written =
-        |call: &Call| matches!((&call.what, &call.end), (What::Append { .. }, End::Written { .. }));
+    let is_written = |call: &RecordedCall| {
+        matches!((&call.kind, &call.outcome), (CallKind::Append { .. }, CallOutcome::Written { .. }))
+    };
     let place = world.history.iter().position(is_written).expect("an append");
     world.history.remove(place);
     assert!(!read(&world.history).is_clean());
 }
 
 /// The failure messages of the seeds that detect the planted bug. Without it, the same seeds pass.
-fn noticed(sabotage: Sabotage, seeds: impl Iterator<Item = u64>) -> Vec<String> {
-    let notices = |seed, sabotage| {
-        let mut setup = Setup::fixed(seed);
-        (setup.sabotage, setup.nodes) = (sabotage, 3);
-        (setup.clocks, setup.syncs) = (vec![1_000; 3], vec![setup.syncs[0]; 3]);
-        setup.offsets = vec![Duration::ZERO; 3];
-        setup.net = Net { loss: 0, ..setup.net };
-        World::attempt(setup).err().map(|failure| failure.what)
+fn failures_with_planted_bug(planted_bug: PlantedBug, seeds: impl Iterator<Item = u64>) -> Vec<String> {
+    let notices = |seed, planted_bug| {
+        let mut setup = Setup::draw_with_static_members(seed);
+        (setup.planted_bug, setup.nodes) = (planted_bug, 3);
+        (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![setup.sync_durations[0]; 3]);
+        setup.clock_offsets = vec![Duration::ZERO; 3];
+        setup.net = NetworkConditions { loss: 0, ..setup.net };
+        World::try_run(setup).err().map(|failure| failure.message)
     };
-    let mut said = Vec::new();
+    let mut reported = Vec::new();
     for seed in seeds {
-        assert_eq!(notices(seed, None), None, "seed {seed}, without {sabotage:?}");
-        said.extend(notices(seed, Some(sabotage)));
+        assert_eq!(notices(seed, None), None, "seed {seed}, without {planted_bug:?}");
+        reported.extend(notices(seed, Some(planted_bug)));
     }
-    said
+    reported
 }
 
 #[test]
 fn the_simulator_detects_a_disk_that_acknowledges_before_its_sync() {
-    let said = noticed(Sabotage::EarlyDurable, 0..3);
-    assert_eq!(said.len(), 3);
-    let words = ["its disk", "does not have it", "disks", "durable"];
-    assert!(said.iter().all(|what| words.iter().any(|word| what.contains(word))), "{said:#?}");
+    let reported = failures_with_planted_bug(PlantedBug::EarlyDurable, 0..3);
+    assert_eq!(reported.len(), 3);
+    let args = ["its disk", "does not have it", "disks", "durable"];
+    assert!(reported.iter().all(|what| args.iter().any(|word| what.contains(word))), "{reported:#?}");
 }
 
 /// By a look at the disk itself, where no crash, no purge and not the end of the world would show it as soon.
 #[test]
 fn the_simulator_detects_a_disk_that_skips_its_syncs() {
     let lying = |seed| {
-        let mut setup = Setup::fixed(seed);
-        (setup.sabotage, setup.nodes, setup.faults) = (Some(Sabotage::LyingDisks), 3, Faults::none());
-        (setup.clocks, setup.syncs) = (vec![1_000; 3], vec![setup.syncs[0]; 3]);
-        (setup.max_raft_state, setup.safety) = (None, Duration::from_secs(10));
+        let mut setup = Setup::draw_with_static_members(seed);
+        (setup.planted_bug, setup.nodes, setup.faults) =
+            (Some(PlantedBug::LyingDisks), 3, EnabledFaults::none());
+        (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![setup.sync_durations[0]; 3]);
+        (setup.max_raft_state, setup.fault_duration) = (None, Duration::from_secs(10));
         // The more a disk holds, the more seldom it is looked at.
-        (setup.sizes.log.segment_bytes, setup.load.filler) = (32_768, 0);
-        World::attempt(setup).err().map(|failure| failure.what)
+        (setup.sizes.log.segment_bytes, setup.load.filler_bytes_max) = (32_768, 0);
+        World::try_run(setup).err().map(|failure| failure.message)
     };
-    let said: Vec<String> = (0..6).filter_map(lying).collect();
+    let reported: Vec<String> = (0..6).filter_map(lying).collect();
     // Some of these worlds do not sync often enough.
     let by_the_disk = |what: &&String| what.contains("after a sync") || what.contains("are not synced");
-    assert!(said.iter().filter(by_the_disk).count() >= 3, "{said:#?}");
+    assert!(reported.iter().filter(by_the_disk).count() >= 3, "{reported:#?}");
 }
 
 /// By the disks themselves: an entry is called committed, or acknowledged, and a majority does not hold it.
 #[test]
 fn the_simulator_detects_a_commit_without_a_durable_quorum() {
-    let said = noticed(Sabotage::EarlyLeader, 3..6);
-    assert!(said.iter().any(|what| what.contains("is on 1 of 3 disks")), "{said:#?}");
+    let reported = failures_with_planted_bug(PlantedBug::EarlyLeader, 3..6);
+    assert!(reported.iter().any(|what| what.contains("is on 1 of 3 disks")), "{reported:#?}");
 }
 
 #[test]
 fn the_simulator_detects_reads_without_a_leadership_confirmation() {
-    let said = noticed(Sabotage::StaleReads, 0..4);
-    assert!(said.iter().filter(|what| what.contains("read")).count() >= 3, "{said:#?}");
+    let reported = failures_with_planted_bug(PlantedBug::StaleReads, 0..4);
+    assert!(reported.iter().filter(|what| what.contains("read")).count() >= 3, "{reported:#?}");
 }
 
 /// The shrunk schedule keeps the faults that the planted bug needs, and few others.
 #[test]
 fn a_failing_simulation_shrinks_to_a_short_fault_schedule() {
-    let planted = |seed| Setup { sabotage: Some(Sabotage::EarlyDurable), ..Setup::fixed(seed) };
+    let planted =
+        |seed| Setup { planted_bug: Some(PlantedBug::EarlyDurable), ..Setup::draw_with_static_members(seed) };
     let shrunk = (0..20).find_map(|seed| {
-        let failure = World::attempt(planted(seed)).err()?;
-        (failure.struck.len() >= 4).then(|| Shrink::run(planted(seed)).expect("it failed"))
+        let failure = World::try_run(planted(seed)).err()?;
+        (failure.injected.len() >= 4).then(|| Shrinker::run(planted(seed)).expect("it failed"))
     });
     let shrunk = shrunk.expect("a seed that fails after a few faults");
     shrunk.print();
-    let again = World::attempt(shrunk.less.clone().of(planted(shrunk.seed()))).expect_err("it fails again");
-    assert_eq!((&again.what, again.at), (&shrunk.failure.what, shrunk.failure.at));
-    assert!(shrunk.failure.struck.len() <= 2, "{:?}", shrunk.failure.struck);
+    let again = World::try_run(shrunk.reduction.clone().apply_to(planted(shrunk.seed())))
+        .expect_err("it fails again");
+    assert_eq!((&again.message, again.at), (&shrunk.failure.message, shrunk.failure.at));
+    assert!(shrunk.failure.injected.len() <= 2, "{:?}", shrunk.failure.injected);
 }
 
 /// Two of three directories are wiped while the third node is away, as far as the fault atlas permits.
-fn two_of_three_emptied(sabotage: Option<Sabotage>) -> Report {
-    let mut setup = Setup::fixed(4);
-    (setup.nodes, setup.sabotage, setup.faults, setup.net.loss) = (3, sabotage, Faults::none(), 0);
-    (setup.clocks, setup.syncs) = (vec![1_000; 3], vec![setup.syncs[0]; 3]);
-    setup.safety = Duration::from_secs(8);
+fn run_with_two_of_three_wiped(planted_bug: Option<PlantedBug>) -> WorldReport {
+    let mut setup = Setup::draw_with_static_members(4);
+    (setup.nodes, setup.planted_bug, setup.faults, setup.net.loss) =
+        (3, planted_bug, EnabledFaults::none(), 0);
+    (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![setup.sync_durations[0]; 3]);
+    setup.fault_duration = Duration::from_secs(8);
     let mut world = World::new(setup);
-    while world.step(Duration::from_secs(2)) {}
+    while world.step_until(Duration::from_secs(2)) {}
     world.crash(2, Crash::Kill);
-    world.nodes[2].locked_out = true;
-    world.after(Duration::from_secs(4), Event::Directory(2, Directory::Copied, 0));
-    (0..2).for_each(|at| world.swap(at, Directory::Emptied));
-    world.to_the_end()
+    world.nodes[2].is_held_down = true;
+    world.schedule_after(Duration::from_secs(4), Event::SwapDirectory(2, DirectorySwap::Copied, 0));
+    (0..2).for_each(|at| world.stop_for_directory_swap(at, DirectorySwap::Emptied));
+    world.run_to_end()
 }
 
 /// The fault atlas forbids damage that no cluster can survive. Without it acknowledged writes are lost, which the checks must
 /// detect.
 #[test]
 fn the_simulator_detects_lost_writes_when_disk_faults_exceed_the_safe_bound() {
-    let beyond = || two_of_three_emptied(Some(Sabotage::NoAtlas));
+    let beyond = || run_with_two_of_three_wiped(Some(PlantedBug::NoAtlas));
     assert!(catch_unwind(beyond).is_err());
-    let report = two_of_three_emptied(None);
+    let report = run_with_two_of_three_wiped(None);
     assert_eq!(report.marks.get("a directory was emptied"), Some(&1), "the second one would be one too many");
 }
 
@@ -447,19 +463,19 @@ fn the_simulator_detects_lost_writes_when_disk_faults_exceed_the_safe_bound() {
 fn damage_to_every_copy_of_a_record_halts_all_nodes_and_names_the_record() {
     let mut halted = 0;
     for seed in 0..8 {
-        let mut setup = Setup::fixed(seed);
-        (setup.faults, setup.net.loss, setup.net.late) = (Faults::none(), 0, 0);
-        setup.safety = Duration::from_secs(1_000);
+        let mut setup = Setup::draw_with_static_members(seed);
+        (setup.faults, setup.net.loss, setup.net.late) = (EnabledFaults::none(), 0, 0);
+        setup.fault_duration = Duration::from_secs(1_000);
         let mut world = World::new(setup);
         let until = Duration::from_secs(2);
-        while world.step(until) {}
-        if world.damage_everywhere().is_none() {
+        while world.step_until(until) {}
+        if world.damage_all_copies_of_record().is_none() {
             continue;
         }
         // Messages in flight still arrive. After that, no node responds.
-        world.after(until, Event::Silent(None));
+        world.schedule_after(until, Event::CheckAllHalted(None));
         let nodes = world.nodes.len() as u64;
-        let report = world.to_the_end();
+        let report = world.run_to_end();
         assert_eq!(report.marks["a damaged node refused to start and said where"], nodes, "seed {seed}");
         halted += 1;
     }
@@ -469,31 +485,31 @@ fn damage_to_every_copy_of_a_record_halts_all_nodes_and_names_the_record() {
 /// An isolated leader appends entries that no other member gets, and its directory is copied. Later, when its log matches the
 /// others' again, the copy replaces the directory. The new leader believes that it matches to the end of the log, and sends
 /// commit indexes at which it now has other entries.
-fn set_back_to_another_branch(seed: u64) -> Option<Report> {
-    let mut setup = Setup::fixed(seed);
-    (setup.nodes, setup.faults, setup.net.loss, setup.net.late) = (3, Faults::none(), 0, 0);
-    (setup.clocks, setup.syncs) = (vec![1_000; 3], vec![setup.syncs[0]; 3]);
-    setup.safety = Duration::from_secs(5);
+fn run_with_rollback_to_divergent_log(seed: u64) -> Option<WorldReport> {
+    let mut setup = Setup::draw_with_static_members(seed);
+    (setup.nodes, setup.faults, setup.net.loss, setup.net.late) = (3, EnabledFaults::none(), 0, 0);
+    (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![setup.sync_durations[0]; 3]);
+    setup.fault_duration = Duration::from_secs(5);
     let mut world = World::new(setup);
-    while world.step(Duration::from_secs(1)) {}
+    while world.step_until(Duration::from_secs(1)) {}
     let old = world.leader()?;
     let others = (0..3).filter(|at| *at != old);
     let apart = others.flat_map(|at| {
-        [(net::End::Node(old), net::End::Node(at)), (net::End::Node(at), net::End::Node(old))]
+        [(net::LinkEnd::Node(old), net::LinkEnd::Node(at)), (net::LinkEnd::Node(at), net::LinkEnd::Node(old))]
     });
-    world.links.cut_only(apart.collect());
-    while world.step(Duration::from_secs(2)) {}
+    world.links.set_cut_links(apart.collect());
+    while world.step_until(Duration::from_secs(2)) {}
     let branch = world.nodes[old].disk.kill();
-    world.nodes[old].backups.push(branch);
-    world.links.heal();
-    while world.step(Duration::from_secs(3)) {}
-    world.swap(old, Directory::Older);
-    Some(world.to_the_end())
+    world.nodes[old].directory_copies.push(branch);
+    world.links.heal_partitions();
+    while world.step_until(Duration::from_secs(3)) {}
+    world.stop_for_directory_swap(old, DirectorySwap::RolledBack);
+    Some(world.run_to_end())
 }
 
 #[test]
 fn a_node_rolled_back_to_a_divergent_log_commits_none_of_its_entries() {
-    let reports: Vec<Report> = (0..4).filter_map(set_back_to_another_branch).collect();
+    let reports: Vec<WorldReport> = (0..4).filter_map(run_with_rollback_to_divergent_log).collect();
     let count = |mark| reports.iter().filter(|report| report.marks.contains_key(mark)).count();
     assert!(count("a directory was rolled back") >= 2, "only {}", count("a directory was rolled back"));
     assert!(count("a log was truncated") >= 2, "only {}", count("a log was truncated"));

@@ -4,30 +4,30 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use support::{Cluster, Load, eventually};
+use support::{AppendLoad, Cluster, eventually};
 
-const ORDERS: [[u64; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
+const RESTART_ORDERS: [[u64; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killing_all_nodes_and_restarting_them_in_any_order_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(&["--max-raft-state", "64KiB"]).await;
-    let load = Load::start(&cluster.clerk(), 8);
-    for [first, second, third] in ORDERS {
-        load.wait_for(200).await;
+    let load = AppendLoad::start(&cluster.clerk(), 8);
+    for [first, second, third] in RESTART_ORDERS {
+        load.wait_for_more_writes(200).await;
         cluster.kill_all();
         cluster.spawn(first);
-        serves_nobody_alone(&cluster, first).await;
+        assert_minority_does_not_serve(&cluster, first).await;
         cluster.spawn(second);
         cluster.status(second).await;
         cluster.spawn(third);
         cluster.wait_all_applied().await;
     }
     load.stop_and_check(&cluster.clerk()).await;
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
 }
 
 /// The first node to start responds, but neither reads nor writes nor leads.
-async fn serves_nobody_alone(cluster: &Cluster, id: u64) {
+async fn assert_minority_does_not_serve(cluster: &Cluster, id: u64) {
     let status = cluster.status(id).await;
     assert_ne!(status.role, "leader", "node {id} alone");
     let alone = cluster.clerk_of(&[id]).with_deadline(Duration::from_millis(500));
@@ -60,7 +60,7 @@ async fn a_follower_behind_the_compacted_log_catches_up_by_snapshot() {
     cluster.wait_all_applied().await;
     let back = cluster.status(follower).await;
     assert!(back.snapshot > had, "it took a snapshot over: {back:?}");
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
     // It counts again: with it and without the old leader there is a majority.
     cluster.kill(leader);
     clerk.put("after", "the fall").await.unwrap();
@@ -86,14 +86,14 @@ async fn a_node_stops_on_a_signal_during_recovery() {
 async fn a_node_stops_on_a_signal_under_load_and_every_call_returns() {
     let mut cluster = Cluster::start(&[]).await;
     let clerk = cluster.clerk();
-    let load = Load::start(&clerk, 16);
+    let load = AppendLoad::start(&clerk, 16);
     for _ in 0..2 {
-        load.wait_for(200).await;
+        load.wait_for_more_writes(200).await;
         let leader = cluster.leader().await;
         assert_eq!(cluster.terminate(leader).await.code(), Some(0));
         cluster.spawn(leader);
         cluster.wait_all_applied().await;
     }
     load.stop_and_check(&clerk).await;
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
 }

@@ -9,21 +9,23 @@ use raftmap::backup::{Step, check_with_progress};
 use raftmap::blocking::Map;
 use raftmap::storage::os::OsFs;
 use serde_json::{Value, json};
-use support::{Alone, Ended, eventually_blocking, raftmap};
+use support::{CommandOutput, SingleNode, eventually_blocking, raftmap_command};
 
-fn files(dir: &Path, prefix: &str) -> Vec<PathBuf> {
+fn files_with_prefix(dir: &Path, prefix: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
     paths.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with(prefix)).collect()
 }
 
-fn lines(export: &[u8]) -> Vec<Value> {
+fn parse_export(export: &[u8]) -> Vec<Value> {
     serde_json::Deserializer::from_slice(export).into_iter().map(Result::unwrap).collect()
 }
 
 #[test]
 fn a_directory_with_tables_is_verified_exported_restored_and_quarantined() {
     let folder = tempfile::tempdir().unwrap();
-    let run = |words: &str| Ended::run(raftmap(&words.split(' ').collect::<Vec<_>>()).current_dir(&folder));
+    let run = |args: &str| {
+        CommandOutput::run(raftmap_command(&args.split(' ').collect::<Vec<_>>()).current_dir(&folder))
+    };
     let dir = folder.path().join("map");
     let map = Map::open_with(&dir, OpenOptions::new().memory(2 << 20)).unwrap();
     map.put_for("brief", "x", Duration::from_secs(3_600)).unwrap();
@@ -41,70 +43,79 @@ fn a_directory_with_tables_is_verified_exported_restored_and_quarantined() {
     check_with_progress(&folder.path().join("backup"), move |it| sender.send(it).unwrap()).unwrap();
     assert!(reports.try_iter().any(|it| it.step == Step::Reading && it.done_bytes > 500 * 1_500));
 
-    let verified = run("log verify --dir map --json").code(0).json();
+    let verified = run("log verify --dir map --json").expect_code(0).json();
     let in_force =
         verified["files"].as_array().unwrap().iter().filter(|file| file["what"] == "table in force");
     let table = in_force.map(|file| file["path"].as_str().unwrap()).next().unwrap();
-    run("restore --from map --dir new --id 1 --listen 127.0.0.1:7001 --accept-lost-writes").code(0);
-    let exported = lines(&run("export --from map").code(0).stdout);
+    run("restore --from map --dir new --id 1 --listen 127.0.0.1:7001 --accept-lost-writes").expect_code(0);
+    let exported = parse_export(&run("export --from map").expect_code(0).stdout);
     assert!(exported[0]["for_ms"].is_u64() && exported[500]["pairs"] == 500);
     for source in ["backup", "new"] {
-        let other = lines(&run(&format!("export --from {source}")).code(0).stdout);
+        let other = parse_export(&run(&format!("export --from {source}")).expect_code(0).stdout);
         assert!(other[0]["for_ms"].is_u64() && other[1..500] == exported[1..500], "{source}");
-        assert_eq!(lines(&run(&format!("export --from {source} --prefix key/00")).code(0).stdout).len(), 10);
+        assert_eq!(
+            parse_export(&run(&format!("export --from {source} --prefix key/00")).expect_code(0).stdout)
+                .len(),
+            10
+        );
     }
 
-    let snapshot = files(&dir, "snap-").into_iter().max().unwrap();
+    let snapshot = files_with_prefix(&dir, "snap-").into_iter().max().unwrap();
     for (command, code) in
         [("backup --check", 1), ("restore --dir other --id 1 --listen 127.0.0.1:7001 --from", 5)]
     {
-        let ended = run(&format!("{command} {}", snapshot.display())).code(code);
+        let ended = run(&format!("{command} {}", snapshot.display())).expect_code(code);
         assert!(
             ended.stderr.contains("table files beside it") && !ended.stderr.contains("version"),
             "{ended:?}"
         );
-        assert!(run(&format!("{command} {table}")).code(5).stderr.contains("one table file"));
+        assert!(run(&format!("{command} {table}")).expect_code(5).stderr.contains("one table file"));
     }
 
     let mut bytes = fs::read(folder.path().join(table)).unwrap();
     bytes[100] ^= 1;
     fs::write(folder.path().join(table), bytes).unwrap();
-    assert_eq!(run("log verify --dir map --json").code(1).json()["path"], table);
+    assert_eq!(run("log verify --dir map --json").expect_code(1).json()["path"], table);
     let ended = run("export --from map");
     assert!(ended.code != Some(0) && ended.stdout.is_empty(), "{ended:?}");
-    let ended = run("export --from map --skip-damaged").code(1);
-    let rest = lines(&ended.stdout);
+    let ended = run("export --from map --skip-damaged").expect_code(1);
+    let rest = parse_export(&ended.stdout);
     assert!(ended.stderr.contains("may have left out the keys from \""), "{}", ended.stderr);
     assert!((490..500).contains(&rest.len()) && rest.ends_with(&exported[10..500]), "{}", rest.len());
 
-    let count = files(&dir, "table-").len();
+    let count = files_with_prefix(&dir, "table-").len();
     raftmap::storage::set_aside(&OsFs, &dir).unwrap();
-    assert_eq!([files(&dir, "table-").len(), files(&dir.join("damaged"), "table-").len()], [0, count]);
+    assert_eq!(
+        [files_with_prefix(&dir, "table-").len(), files_with_prefix(&dir.join("damaged"), "table-").len()],
+        [0, count]
+    );
 }
 
 #[test]
 fn a_single_server_imports_more_than_its_memory_allows_and_its_quota_follows_the_disk() {
-    let alone = Alone::start(&["--memory", "16MiB"]);
+    let alone = SingleNode::start(&["--memory", "16MiB"]);
     let pairs: Vec<_> = (0..100)
         .map(|number| json!({ "key": format!("{number:03}"), "value": "v".repeat(40_000) }))
         .collect();
     let file = alone.dir.path().join("pairs");
     fs::write(&file, pairs.iter().map(|pair| format!("{pair}\n")).collect::<String>()).unwrap();
-    alone.call(&["import", "--partial", file.to_str().unwrap()]).code(0);
-    eventually_blocking("a table", || !files(&alone.dir.path().join("data"), "table-").is_empty());
+    alone.call(&["import", "--partial", file.to_str().unwrap()]).expect_code(0);
+    eventually_blocking("a table", || {
+        !files_with_prefix(&alone.dir.path().join("data"), "table-").is_empty()
+    });
 
-    let quota = alone.call(&["quota", "--json"]).code(0).json();
+    let quota = alone.call(&["quota", "--json"]).expect_code(0).json();
     assert!(quota["set_by"].as_str().unwrap().contains("disk"), "{quota}");
-    let exported = lines(&alone.call(&["export"]).code(0).stdout);
+    let exported = parse_export(&alone.call(&["export"]).expect_code(0).stdout);
     assert_eq!(exported.len(), 101);
     assert!(pairs.iter().zip(&exported).all(|(pair, line)| pair["value"] == line["value"]));
-    let warned = alone.call(&["quota", "1000000GiB"]).code(0).stderr;
+    let warned = alone.call(&["quota", "1000000GiB"]).expect_code(0).stderr;
     assert!(warned.contains("disk") && !warned.contains("killed"), "{warned}");
 }
 
 #[test]
 fn a_single_server_that_can_still_be_downgraded_to_0_3_stays_within_its_memory() {
-    let alone = Alone::start(&["--memory", "16MiB", "--max-protocol", "3"]);
-    let quota = alone.call(&["quota", "--json"]).code(0).json();
+    let alone = SingleNode::start(&["--memory", "16MiB", "--max-protocol", "3"]);
+    let quota = alone.call(&["quota", "--json"]).expect_code(0).json();
     assert!(quota["set_by"].as_str().unwrap().contains("memory"), "{quota}");
 }

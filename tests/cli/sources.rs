@@ -8,16 +8,16 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use raftmap::blocking::Map;
-use support::{Ended, free_address, raftmap};
+use support::{CommandOutput, free_address, raftmap_command};
 
-const CHECK: &str = "backup --check";
-const EXPORT: &str = "export --from";
-const RESTORE: &str = "restore --dir new --id 1 --listen 127.0.0.1:7001 --from";
+const CHECK_ARGS: &str = "backup --check";
+const EXPORT_ARGS: &str = "export --from";
+const RESTORE_ARGS: &str = "restore --dir new --id 1 --listen 127.0.0.1:7001 --from";
 
 /// A folder with the data directory `data/1` and its backup `map.backup`, of several chunks.
-struct Folder(tempfile::TempDir);
+struct BackupFixture(tempfile::TempDir);
 
-impl Folder {
+impl BackupFixture {
     fn new() -> Self {
         let folder = Self(tempfile::tempdir().unwrap());
         let map = Map::open(folder.path("data/1")).unwrap();
@@ -32,31 +32,31 @@ impl Folder {
         self.0.path().join(name)
     }
 
-    fn backup(&self) -> Vec<u8> {
+    fn backup_bytes(&self) -> Vec<u8> {
         fs::read(self.path("map.backup")).unwrap()
     }
 
-    fn command(&self, words: &str) -> Command {
-        let mut command = raftmap(&words.split(' ').collect::<Vec<_>>());
+    fn command(&self, args: &str) -> Command {
+        let mut command = raftmap_command(&args.split(' ').collect::<Vec<_>>());
         command.current_dir(self.0.path());
         command
     }
 
-    fn run(&self, words: &str) -> Ended {
-        Ended::run(&mut self.command(words))
+    fn run(&self, args: &str) -> CommandOutput {
+        CommandOutput::run(&mut self.command(args))
     }
 
-    fn run_on(&self, words: &str, bytes: &[u8]) -> Ended {
+    fn run_on_file(&self, args: &str, bytes: &[u8]) -> CommandOutput {
         fs::write(self.path("given"), bytes).unwrap();
-        self.run(&format!("{words} given"))
+        self.run(&format!("{args} given"))
     }
 
-    fn feed(&self, words: &str, bytes: &[u8]) -> Ended {
-        let mut command = self.command(words);
+    fn run_with_stdin(&self, args: &str, bytes: &[u8]) -> CommandOutput {
+        let mut command = self.command(args);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let _may_be_refused_early = child.stdin.take().unwrap().write_all(bytes);
-        Ended::of(child.wait_with_output().unwrap())
+        CommandOutput::from_output(child.wait_with_output().unwrap())
     }
 }
 
@@ -71,9 +71,9 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[track_caller]
-fn names(ended: Ended, code: i32, words: &str) {
-    let ended = ended.code(code);
-    assert!(ended.stderr.contains(words), "{words}: {ended:?}");
+fn assert_fails_with(ended: CommandOutput, code: i32, expected: &str) {
+    let ended = ended.expect_code(code);
+    assert!(ended.stderr.contains(expected), "{expected}: {ended:?}");
     for wrong in ["damaged", "rebuil", "acknowledged", "delete", "in use"] {
         assert!(!ended.stderr.contains(wrong), "{wrong}: {ended:?}");
     }
@@ -81,31 +81,31 @@ fn names(ended: Ended, code: i32, words: &str) {
 
 #[test]
 fn a_backup_is_read_through_pipes_and_gzip() {
-    let folder = Folder::new();
-    let (plain, packed) = (folder.backup(), gzip(&folder.backup()));
+    let folder = BackupFixture::new();
+    let (plain, packed) = (folder.backup_bytes(), gzip(&folder.backup_bytes()));
     assert!(Command::new("mkfifo").arg(folder.path("fifo")).status().unwrap().success());
-    for (words, code) in [(CHECK, 0), (EXPORT, 0), (RESTORE, 2)] {
-        let words = format!("--json {words}");
+    for (args, code) in [(CHECK_ARGS, 0), (EXPORT_ARGS, 0), (RESTORE_ARGS, 2)] {
+        let args = format!("--json {args}");
         let (fifo, bytes) = (folder.path("fifo"), plain.clone());
         std::thread::spawn(move || fs::write(fifo, bytes));
         for ended in [
-            folder.run(&format!("{words} fifo")),
-            folder.run_on(&words, &packed),
-            folder.feed(&format!("{words} /dev/stdin"), &plain),
-            folder.feed(&format!("{words} -"), &packed),
+            folder.run(&format!("{args} fifo")),
+            folder.run_on_file(&args, &packed),
+            folder.run_with_stdin(&format!("{args} /dev/stdin"), &plain),
+            folder.run_with_stdin(&format!("{args} -"), &packed),
         ] {
-            assert!(ended.code(code).text().contains("\"pairs\":1"), "{words}");
+            assert!(ended.expect_code(code).stdout_text().contains("\"pairs\":1"), "{args}");
         }
     }
-    names(folder.run_on(CHECK, &packed[..packed.len() - 1]), 1, "gzip");
+    assert_fails_with(folder.run_on_file(CHECK_ARGS, &packed[..packed.len() - 1]), 1, "gzip");
 }
 
 #[test]
 fn a_file_that_is_no_backup_is_refused_with_its_actual_kind() {
-    let folder = Folder::new();
-    let export = folder.run("export --from map.backup").code(0).stdout;
-    let converted = folder.backup().split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]);
-    for (bytes, code, words) in [
+    let folder = BackupFixture::new();
+    let export = folder.run("export --from map.backup").expect_code(0).stdout;
+    let converted = folder.backup_bytes().split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]);
+    for (bytes, code, args) in [
         (&b"age-encryption.org/v1\n-> X25519"[..], 5, "encrypted with age"),
         (&export, 5, "an export"),
         (&gzip(&export), 5, "an export"),
@@ -113,28 +113,28 @@ fn a_file_that_is_no_backup_is_refused_with_its_actual_kind() {
         (&gzip(&converted), 1, "CRLF"),
         (b"", 1, "is empty"),
     ] {
-        names(folder.run_on(CHECK, bytes), code, words);
-        names(folder.feed("export --from -", bytes), code, words);
-        names(folder.run_on(&format!("{RESTORE} map.backup"), bytes), 5, words);
+        assert_fails_with(folder.run_on_file(CHECK_ARGS, bytes), code, args);
+        assert_fails_with(folder.run_with_stdin("export --from -", bytes), code, args);
+        assert_fails_with(folder.run_on_file(&format!("{RESTORE_ARGS} map.backup"), bytes), 5, args);
     }
-    names(folder.run("backup --check data/1"), 5, "raftmap log verify");
-    names(folder.run("log verify --dir map.backup"), 5, "raftmap backup --check");
+    assert_fails_with(folder.run("backup --check data/1"), 5, "raftmap log verify");
+    assert_fails_with(folder.run("log verify --dir map.backup"), 5, "raftmap backup --check");
 }
 
 #[test]
 fn a_directory_that_is_no_data_directory_is_refused_with_its_kind_and_left_unchanged() {
-    let folder = Folder::new();
-    folder.run("cert new-cluster --out secrets").code(0);
+    let folder = BackupFixture::new();
+    folder.run("cert new-cluster --out secrets").expect_code(0);
     symlink("unmounted", folder.path("link")).unwrap();
     let serve = format!("serve --exit-with-stdin --id 1 --listen {} --dir", free_address());
-    for (path, words) in [
+    for (path, expected) in [
         ("data", "data directories (1)"),
         ("secrets", "certificates"),
         ("link", "link to unmounted"),
         ("data/1/NODE", "one file of a data directory"),
     ] {
-        for command in [CHECK, EXPORT, RESTORE, "log verify --dir", "log dump --dir"] {
-            names(folder.run(&format!("{command} {path}")), 5, words);
+        for command in [CHECK_ARGS, EXPORT_ARGS, RESTORE_ARGS, "log verify --dir", "log dump --dir"] {
+            assert_fails_with(folder.run(&format!("{command} {path}")), 5, expected);
         }
         let mut serve = folder.command(&format!("{serve} {path}"));
         let mut child = serve.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -144,82 +144,85 @@ fn a_directory_that_is_no_data_directory_is_refused_with_its_kind_and_left_uncha
         stderr.read_exact(&mut first).unwrap();
         drop(input);
         let rest = std::io::read_to_string(stderr).unwrap();
-        assert!(child.wait().unwrap().code() == Some(5) && rest.contains(words), "{path}: {rest}");
+        assert!(child.wait().unwrap().code() == Some(5) && rest.contains(expected), "{path}: {rest}");
     }
     assert_eq!(fs::read_dir(folder.path("data")).unwrap().count(), 1);
 }
 
 #[test]
 fn check_tells_a_damaged_backup_from_a_backup_of_a_newer_format() {
-    let folder = Folder::new();
-    let mut bytes = folder.backup();
+    let folder = BackupFixture::new();
+    let mut bytes = folder.backup_bytes();
     bytes[100_000] ^= 1;
-    let damaged = folder.run_on(CHECK, &bytes).code(1).stderr;
+    let damaged = folder.run_on_file(CHECK_ARGS, &bytes).expect_code(1).stderr;
     assert!(damaged.contains("damaged") && !damaged.contains("member"), "{damaged}");
 
-    let mut later = folder.backup();
+    let mut later = folder.backup_bytes();
     let end = usize::from(u16::from_le_bytes([later[12], later[13]])) - 4;
     later[8] = 9;
     let crc = crc32fast::hash(&later[..end]);
     later[end..end + 4].copy_from_slice(&crc.to_le_bytes());
     later.extend(b"a longer trailer");
-    for words in [CHECK, EXPORT, RESTORE] {
-        names(folder.run_on(words, &later), 5, "version");
+    for args in [CHECK_ARGS, EXPORT_ARGS, RESTORE_ARGS] {
+        assert_fails_with(folder.run_on_file(args, &later), 5, "version");
     }
 }
 
 #[test]
 fn a_data_directory_is_exported_unless_it_is_damaged() {
-    let folder = Folder::new();
-    assert!(folder.run("export --from data/1").code(0).text().contains("\"later\""));
+    let folder = BackupFixture::new();
+    assert!(folder.run("export --from data/1").expect_code(0).stdout_text().contains("\"later\""));
     fs::write(folder.path("data/1/NODE"), [7; 64]).unwrap();
-    assert!(folder.run("export --from data/1").code(1).stdout.is_empty());
+    assert!(folder.run("export --from data/1").expect_code(1).stdout.is_empty());
 }
 
 #[test]
 fn a_restore_dry_run_refuses_the_same_inputs_as_a_real_restore() {
-    let folder = Folder::new();
-    let dry = |words: &str| folder.run(&format!("restore --id 1 --from map.backup {words}"));
+    let folder = BackupFixture::new();
+    let dry = |args: &str| folder.run(&format!("restore --id 1 --from map.backup {args}"));
     assert!(
-        dry("data/1 ./data/1/ --dir new --listen 127.0.0.1:7001").code(2).stderr.contains("say --accept")
+        dry("data/1 ./data/1/ --dir new --listen 127.0.0.1:7001")
+            .expect_code(2)
+            .stderr
+            .contains("say --accept")
     );
-    names(dry("--dir new --listen 0.0.0.0:7001"), 2, "--advertise");
-    names(dry("--dir data/1 --listen 127.0.0.1:7001"), 5, "has a log");
-    names(dry("--dir map.backup/new --listen 127.0.0.1:7001"), 5, "Not a directory");
+    assert_fails_with(dry("--dir new --listen 0.0.0.0:7001"), 2, "--advertise");
+    assert_fails_with(dry("--dir data/1 --listen 127.0.0.1:7001"), 5, "has a log");
+    assert_fails_with(dry("--dir map.backup/new --listen 127.0.0.1:7001"), 5, "Not a directory");
     assert!(!folder.path("new").exists());
 }
 
 /// Root is refused nothing, so as root the command runs as another user.
 #[test]
 fn a_permission_error_on_a_file_names_its_owner() {
-    const OTHER: u32 = 65_534;
-    let folder = Folder::new();
+    const OTHER_UID: u32 = 65_534;
+    let folder = BackupFixture::new();
     let own = folder.0.path().metadata().unwrap().uid();
     let program = folder.path("raftmap");
-    let built = raftmap(&[]).get_program().to_owned();
+    let built = raftmap_command(&[]).get_program().to_owned();
     // The other user may be unable to reach the build's folder.
     if fs::hard_link(&built, &program).is_err() {
         assert!(Command::new("cp").arg(&built).arg(&program).status().unwrap().success());
     }
-    let run = |words: &str| {
+    let run = |args: &str| {
         let mut command = Command::new(&program);
-        command.args(words.split(' ')).current_dir(folder.0.path());
-        Ended::run(if own == 0 { command.uid(OTHER).gid(OTHER) } else { &mut command })
+        command.args(args.split(' ')).current_dir(folder.0.path());
+        CommandOutput::run(if own == 0 { command.uid(OTHER_UID).gid(OTHER_UID) } else { &mut command })
     };
     let permit =
         |name, mode| fs::set_permissions(folder.path(name), fs::Permissions::from_mode(mode)).unwrap();
     permit("", 0o755);
     permit("data/1/NODE", 0);
     permit("map.backup", 0);
-    for words in ["log verify --dir data/1", "export --from data/1", "backup --check map.backup"] {
-        names(run(words), 5, &format!("uid {own}"));
+    for args in ["log verify --dir data/1", "export --from data/1", "backup --check map.backup"] {
+        assert_fails_with(run(args), 5, &format!("uid {own}"));
     }
     if own == 0 {
         fs::create_dir(folder.path("service")).unwrap();
-        chown(folder.path("service"), Some(OTHER), Some(OTHER)).unwrap();
+        chown(folder.path("service"), Some(OTHER_UID), Some(OTHER_UID)).unwrap();
         let restore = "restore --from map.backup --dir service/a/b --id 1 --listen 127.0.0.1:7001";
-        folder.run(&format!("{restore} --accept-lost-writes")).code(0);
-        run("log verify --dir service/a/b").code(0);
-        assert_eq!(folder.path("service/a").metadata().unwrap().uid(), OTHER);
+        folder.run(&format!("{restore} --accept-lost-writes")).expect_code(0);
+        run("log verify --dir service/a/b").expect_code(0);
+        assert_eq!(folder.path("service/a").metadata().unwrap().uid(), OTHER_UID);
     }
 }

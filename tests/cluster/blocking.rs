@@ -131,18 +131,18 @@ async fn the_log_bound_of_a_node_without_a_network_grows_with_a_small_map() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_far_above_its_new_bound_is_compacted_and_writes_go_on() {
-    const BOUND: u64 = 1 << 20;
+    const LOG_BOUND: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let map = Member::open(dir.path()).await;
     for number in 0..20 {
         map.put("key", vec![number; 400_000]).await.unwrap();
     }
-    assert!(map.node.node_status().await.unwrap().raft_state_bytes > 7 * BOUND);
+    assert!(map.node.node_status().await.unwrap().raft_state_bytes > 7 * LOG_BOUND);
     map.node.shutdown().await.unwrap();
 
     let config = node_config(1, dir.path(), free_address());
-    let map = Member::start(NodeConfig { max_raft_state: Some(BOUND), ..config }).await;
+    let map = Member::start(NodeConfig { max_raft_state: Some(LOG_BOUND), ..config }).await;
     map.put("other", "value").await.unwrap();
     assert_eq!(map.get("key").await.unwrap().unwrap().value, vec![19; 400_000]);
-    assert!(map.node.node_status().await.unwrap().raft_state_bytes < BOUND);
+    assert!(map.node.node_status().await.unwrap().raft_state_bytes < LOG_BOUND);
 }

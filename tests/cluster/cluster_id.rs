@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::{Clerk, ConnectOptions, Error, Event, Keys, NodeOptions, Transacted, Transaction};
-use support::{DEADLINE, Member, eventually, finishes, free_addresses, node_config};
+use support::{DEADLINE, Member, eventually, free_addresses, node_config, within_deadline};
 
 fn connect(server: SocketAddr) -> Clerk {
     Clerk::connect(&[server], &ConnectOptions::default()).unwrap().with_deadline(DEADLINE)
 }
 
-async fn restored(source: &Path, dir: &Path, address: SocketAddr) -> Member {
+async fn restore_and_start(source: &Path, dir: &Path, address: SocketAddr) -> Member {
     let config = node_config(1, dir, address);
     restore::look(&[source.into()]).unwrap().restore(&config.clone().into(), AcceptLostWrites).unwrap();
     Member::start(config).await
 }
 
 /// Sends one command to a Redis listener, and returns the first line of its reply.
-fn redis(client: &mut BufReader<TcpStream>, words: &[&str]) -> String {
-    let bulks: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
-    client.get_mut().write_all(format!("*{}\r\n{bulks}", words.len()).as_bytes()).unwrap();
+fn send_redis_command(client: &mut BufReader<TcpStream>, args: &[&str]) -> String {
+    let bulks: String = args.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+    client.get_mut().write_all(format!("*{}\r\n{bulks}", args.len()).as_bytes()).unwrap();
     client.lines().next().unwrap().unwrap()
 }
 
@@ -36,7 +36,7 @@ async fn a_client_sees_a_second_restore_of_one_backup_as_a_watch_gap_a_mirror_re
     source.node.shutdown().await.unwrap();
 
     // The second cluster has the longer log before the client meets it, so no index gives it away.
-    let second = restored(&path("source"), &path("second"), addresses[&2]).await;
+    let second = restore_and_start(&path("source"), &path("second"), addresses[&2]).await;
     let mut version = 0;
     for _ in 0..20 {
         version = second.put("k/second", "2").await.unwrap();
@@ -44,7 +44,7 @@ async fn a_client_sees_a_second_restore_of_one_backup_as_a_watch_gap_a_mirror_re
     let second_id = second.cluster_id().unwrap();
     second.node.shutdown().await.unwrap();
 
-    let first = restored(&path("source"), &path("first"), address).await;
+    let first = restore_and_start(&path("source"), &path("first"), address).await;
     let map = connect(address);
     let (batch, ttl) = (map.with_one_cluster(), Duration::from_secs(3_600));
     batch.put("k/first", "1").await.unwrap();
@@ -60,32 +60,33 @@ async fn a_client_sees_a_second_restore_of_one_backup_as_a_watch_gap_a_mirror_re
     anywhere.deadline = DEADLINE;
     let listener = raftmap::redis::listen(&map, &anywhere).await.unwrap();
     let mut client = BufReader::new(TcpStream::connect(listener.address()).unwrap());
-    assert_eq!(redis(&mut client, &["WATCH", "k/both"]), "+OK");
+    assert_eq!(send_redis_command(&mut client, &["WATCH", "k/both"]), "+OK");
     first.node.shutdown().await.unwrap();
     let _second = Member::start(node_config(1, path("second"), address)).await;
 
-    let event = finishes(watch.next()).await.unwrap();
+    let event = within_deadline(watch.next()).await.unwrap();
     assert!(matches!(event, Event::Gap { until, .. } if until >= version), "{event:?}");
-    assert!(matches!(finishes(strict.next()).await, Err(Error::ClusterChanged)));
+    assert!(matches!(within_deadline(strict.next()).await, Err(Error::ClusterChanged)));
     assert_eq!(map.cluster_id(), Some(second_id));
-    let changes = finishes(follower.changed()).await.unwrap().changes;
+    let changes = within_deadline(follower.changed()).await.unwrap().changes;
     let changes: Vec<_> = changes.iter().map(|change| (&change.key[..], change.now.is_some())).collect();
     assert_eq!(changes, [(&b"k/first"[..], false), (b"k/second", true)]);
-    finishes(lock.lost()).await;
+    within_deadline(lock.lost()).await;
     let guarded = map.commit(Transaction::new().when(lock.held()).put("k/guarded", "1")).await;
     assert!(matches!(guarded, Ok(Transacted::Unmet { .. })), "{guarded:?}");
     assert!(matches!(lock.release().await, Err(Error::ClusterChanged)));
     assert!(matches!(batch.put("k/first", "1").await, Err(Error::ClusterChanged)));
-    let replies = [&["MULTI"][..], &["SET", "k/both", "1"], &["EXEC"]].map(|words| redis(&mut client, words));
+    let replies = [&["MULTI"][..], &["SET", "k/both", "1"], &["EXEC"]]
+        .map(|message| send_redis_command(&mut client, message));
     assert_eq!(replies, ["+OK", "+QUEUED", "*-1"], "the watched version is another cluster's");
     let refused = pinned.with_deadline(DEADLINE).put("k/first", "1").await.unwrap_err().to_string();
     assert!(refused.contains(&format!("belongs to cluster {second_id}")), "{refused}");
 
     // The lease, the watch and the client go on in the new cluster.
-    finishes(lease.lock("job")).await.unwrap().release().await.unwrap();
+    within_deadline(lease.lock("job")).await.unwrap().release().await.unwrap();
     let version = map.put("k/later", "3").await.unwrap();
     assert!(
-        matches!(finishes(watch.next()).await.unwrap(), Event::Changes { index, .. } if index == version)
+        matches!(within_deadline(watch.next()).await.unwrap(), Event::Changes { index, .. } if index == version)
     );
     follower.reached(version).await.unwrap();
     assert_eq!(follower.view().len(), 3);

@@ -7,7 +7,7 @@ use raftmap::{Attempt, Clerk, Error, Keys};
 use support::Nodes;
 use tokio::task::JoinSet;
 
-async fn counter(nodes: &Nodes, name: &str) -> u64 {
+async fn counter_sum(nodes: &Nodes, name: &str) -> u64 {
     let mut sum = 0;
     for id in 1..=3 {
         sum += nodes[id].node.metrics().await.unwrap().counters[name];
@@ -16,7 +16,7 @@ async fn counter(nodes: &Nodes, name: &str) -> u64 {
 }
 
 /// Counts the runs of its body in `attempts`.
-async fn increment(map: &Clerk, attempts: &AtomicU64, scans: bool) {
+async fn increment_in_transaction(map: &Clerk, attempts: &AtomicU64, scans: bool) {
     let body = |t: Attempt| async move {
         attempts.fetch_add(1, Relaxed);
         let value = match scans {
@@ -49,7 +49,7 @@ async fn transactions_that_contend_with_plain_writes_take_turns_and_lose_no_upda
         let (map, attempts) = (nodes[task % 3 + 1].with_deadline(support::DEADLINE), attempts.clone());
         transactions.spawn(async move {
             for _ in 0..5 {
-                increment(&map, &attempts, task % 4 == 0).await;
+                increment_in_transaction(&map, &attempts, task % 4 == 0).await;
             }
         });
     }
@@ -59,7 +59,7 @@ async fn transactions_that_contend_with_plain_writes_take_turns_and_lose_no_upda
     assert_eq!(nodes.clerk().get("n").await.unwrap().unwrap().value, (added + 120).to_string());
     // Two each, and more where a busy machine lets a turn run out.
     assert!(attempts.load(Relaxed) <= 4 * 120, "{attempts:?} attempts");
-    assert!(counter(&nodes, "node_turn_commits").await > 0);
+    assert!(counter_sum(&nodes, "node_turn_commits").await > 0);
 }
 
 /// Its reads ask no quorum, so a deposed leader could have answered them.

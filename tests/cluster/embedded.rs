@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use raftmap::{Clerk, Command, Compared, ConnectOptions, Node, NodeConfig, Scan, StartError};
-use support::{Member, Nodes, WAIT_UNIT, eventually, finishes, free_address};
+use support::{Member, Nodes, WAIT_UNIT, eventually, free_address, within_deadline};
 
 /// A node that listens on port 0 advertises the port that it was given.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,12 +68,12 @@ async fn every_call_works_on_every_node() -> Result<(), Box<dyn Error>> {
 /// A client belongs to the runtime in which it was created. Calls made after that runtime has ended fail immediately.
 #[test]
 fn calls_on_a_client_whose_runtime_has_ended_do_not_hang() -> Result<(), Box<dyn Error>> {
-    without_its_runtime(tokio::runtime::Runtime::new()?)?;
+    check_calls_after_runtime_ended(tokio::runtime::Runtime::new()?)?;
     // This one has not begun any of its tasks when it ends.
-    without_its_runtime(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
+    check_calls_after_runtime_ended(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }
 
-fn without_its_runtime(first: tokio::runtime::Runtime) -> Result<(), Box<dyn Error>> {
+fn check_calls_after_runtime_ended(first: tokio::runtime::Runtime) -> Result<(), Box<dyn Error>> {
     let nobody = free_address();
     let second = tokio::runtime::Runtime::new()?;
     let clerk = first.block_on(async { Clerk::connect(&[nobody], &ConnectOptions::default()) })?;
@@ -84,9 +84,9 @@ fn without_its_runtime(first: tokio::runtime::Runtime) -> Result<(), Box<dyn Err
     });
     drop(first);
     second.block_on(async {
-        assert!(finishes(begun_before).await?.is_err());
-        assert!(finishes(clerk.get("key")).await.is_err());
-        let written = finishes(clerk.put("key", "value")).await;
+        assert!(within_deadline(begun_before).await?.is_err());
+        assert!(within_deadline(clerk.get("key")).await.is_err());
+        let written = within_deadline(clerk.put("key", "value")).await;
         assert!(matches!(written, Err(raftmap::Error::Unknown(_))), "{written:?}");
         Ok(())
     })
@@ -106,7 +106,7 @@ async fn a_client_redials_an_unreachable_address_until_a_node_listens_there() ->
     eventually("further dials", async || dials() >= before + 3).await;
     nodes[1].put("meanwhile", "v").await?;
     nodes.spawn(3).await;
-    nodes[3].ready().await;
+    nodes[3].wait_ready().await;
     assert_eq!(nodes[3].node.node_status().await?.pairs, 2);
     Ok(())
 }
@@ -212,7 +212,7 @@ fn a_node_whose_runtime_has_ended_has_stopped() -> Result<(), Box<dyn Error>> {
     let config = NodeConfig::new(1, dir.path(), free_address());
     let node = first.block_on(Node::start(config))?;
     drop(first);
-    let fault = second.block_on(finishes(node.stopped())).expect("it did not stop as it was asked to");
+    let fault = second.block_on(within_deadline(node.stopped())).expect("it did not stop as it was asked to");
     assert!(fault.to_string().contains("runtime"), "{fault}");
     Ok(())
 }

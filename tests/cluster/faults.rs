@@ -4,26 +4,26 @@ use std::error::Error;
 
 use raftmap::storage::model::{Cut, Effect, Fault, ModelFs, Op};
 use raftmap::{Clerk, Error as CallError, Node, NodeConfig};
-use support::{Member, eventually, finishes, free_address, node_config};
+use support::{Member, eventually, free_address, node_config, within_deadline};
 
-type Outcome = Result<(), Box<dyn Error>>;
+type TestResult = Result<(), Box<dyn Error>>;
 
-async fn alone(fs: &ModelFs) -> Result<Member, Box<dyn Error>> {
-    with_log_of(1 << 20, fs).await
+async fn start_single_node(fs: &ModelFs) -> Result<Member, Box<dyn Error>> {
+    start_node_with_log_bound(1 << 20, fs).await
 }
 
-async fn with_log_of(bytes: u64, fs: &ModelFs) -> Result<Member, Box<dyn Error>> {
+async fn start_node_with_log_bound(bytes: u64, fs: &ModelFs) -> Result<Member, Box<dyn Error>> {
     let config = NodeConfig { max_raft_state: Some(bytes), ..node_config(1, "/model/1", free_address()) };
     Ok(Node::start_on(fs.clone(), config).await?.into())
 }
 
 /// Why the node has stopped by itself.
-async fn fault_of(member: &Member) -> String {
-    finishes(member.node.stopped()).await.expect("it stopped by itself").to_string()
+async fn wait_for_fault(member: &Member) -> String {
+    within_deadline(member.node.stopped()).await.expect("it stopped by itself").to_string()
 }
 
 /// Waits until the node has noticed that there is room again, and accepts a write.
-async fn put_again(clerk: &Clerk, value: &str) {
+async fn put_until_accepted(clerk: &Clerk, value: &str) {
     let put = async || {
         let put = clerk.put("again", value).await;
         assert!(matches!(put, Ok(_) | Err(CallError::NoSpace)), "{put:?}");
@@ -32,39 +32,39 @@ async fn put_again(clerk: &Clerk, value: &str) {
     eventually("a write to be accepted", put).await;
 }
 
-async fn failing_sync(effect: Effect) -> Outcome {
+async fn check_failed_sync_stops_node(effect: Effect) -> TestResult {
     let fs = ModelFs::new(7);
-    let node = alone(&fs).await?;
+    let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect, lasting: false });
     let error = node.put("doubtful", "2").await.expect_err("its sync failed");
     assert!(matches!(error, CallError::Unknown(_)), "{error}");
     // The fault was a single one: later syncs would succeed, and are never tried.
-    let fault = fault_of(&node).await;
+    let fault = wait_for_fault(&node).await;
     assert!(fault.contains("seg-") && fault.contains("offset") && fault.contains("restart"), "{fault}");
     assert!(node.get("kept").await.is_err(), "a stopped node serves nothing");
     drop(node);
 
-    let node = alone(&fs.kill()).await?;
+    let node = start_single_node(&fs.kill()).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
     node.put("after", "3").await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_sync_that_lost_the_bytes_stops_the_node() -> Outcome {
-    failing_sync(Effect::SyncDropped).await
+async fn a_failed_sync_that_lost_the_bytes_stops_the_node() -> TestResult {
+    check_failed_sync_stops_node(Effect::SyncDropped).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_sync_that_kept_the_bytes_stops_the_node() -> Outcome {
-    failing_sync(Effect::SyncKept).await
+async fn a_failed_sync_that_kept_the_bytes_stops_the_node() -> TestResult {
+    check_failed_sync_stops_node(Effect::SyncKept).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_log_write_stops_the_node() -> Outcome {
+async fn a_failed_log_write_stops_the_node() -> TestResult {
     let fs = ModelFs::new(8);
-    let node = alone(&fs).await?;
+    let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     let fails = async || {
         fs.fail(Fault { on: Some(Op::WriteAt), after: 0, effect: Effect::Eio, lasting: false });
@@ -72,18 +72,18 @@ async fn a_failed_log_write_stops_the_node() -> Outcome {
     };
     // The write of `COMMIT`, on which nothing depends, may meet the fault before the log does.
     assert!(fails().await || fails().await || fails().await);
-    fault_of(&node).await;
+    wait_for_fault(&node).await;
     drop(node);
-    let node = alone(&fs.kill()).await?;
+    let node = start_single_node(&fs.kill()).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
     Ok(())
 }
 
 /// Where a file system copies on write, writing over what is there takes room, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -> Outcome {
+async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -> TestResult {
     let fs = ModelFs::new(12);
-    let node = alone(&fs).await?;
+    let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     fs.fail(Fault { on: Some(Op::WriteAt), after: 0, effect: Effect::Enospc, lasting: true });
     let meanwhile = async {
@@ -97,18 +97,18 @@ async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -
     };
     let (waited, ()) = tokio::join!(node.put("waits", "2"), meanwhile);
     waited.expect("it had its place in the log");
-    put_again(&node, "4").await;
+    put_until_accepted(&node, "4").await;
     assert_eq!(node.get("waits").await?.expect("it was acknowledged").value, "2");
     drop(node);
-    let node = alone(&fs.cut(Cut::LoseAll)).await?;
+    let node = start_single_node(&fs.cut(Cut::LoseAll)).await?;
     assert_eq!(node.get("again").await?.expect("it was acknowledged").value, "4");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> Outcome {
+async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> TestResult {
     let fs = ModelFs::new(10);
-    let node = with_log_of(2_000, &fs).await?;
+    let node = start_node_with_log_bound(2_000, &fs).await?;
     node.put("kept", "1").await?;
     // Segments are far larger than this log. Once the spare is there, the next directory sync is the snapshot's.
     let segments =
@@ -120,23 +120,23 @@ async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> Outcome {
         puts += 1;
         assert!(puts < 1_000, "the node goes on over a snapshot whose name may be lost");
     }
-    let fault = fault_of(&node).await;
+    let fault = wait_for_fault(&node).await;
     assert!(fault.contains("sync"), "{fault}");
     drop(node);
-    let node = with_log_of(2_000, &fs.cut(Cut::LoseAll)).await?;
+    let node = start_node_with_log_bound(2_000, &fs.cut(Cut::LoseAll)).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_starts_on_a_full_disk() -> Outcome {
+async fn a_node_starts_on_a_full_disk() -> TestResult {
     let fs = ModelFs::new(11);
-    let node = alone(&fs).await?;
+    let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     drop(node);
     let fs = fs.kill();
     fs.set_quota(Some(fs.used()));
-    let node = alone(&fs).await?;
+    let node = start_single_node(&fs).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
     // The spare segment that it had before is room for more.
     node.put("more", "2").await?;
@@ -144,9 +144,9 @@ async fn a_node_starts_on_a_full_disk() -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_refuses_writes_serves_reads_and_recovers() -> Outcome {
+async fn a_full_disk_refuses_writes_serves_reads_and_recovers() -> TestResult {
     let fs = ModelFs::new(9);
-    let node = alone(&fs).await?;
+    let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     fs.set_quota(Some(fs.used()));
     let mut acknowledged = 0;
@@ -161,6 +161,6 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() -> Outcome {
     assert_eq!(node.get("kept").await?.expect("reads go on").value, "1");
     assert_eq!(node.len().await?, acknowledged + 1);
     fs.set_quota(None);
-    put_again(&node, "2").await;
+    put_until_accepted(&node, "2").await;
     Ok(())
 }

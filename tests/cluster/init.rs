@@ -7,7 +7,7 @@ use raftmap::admin::{self, InitError, Initialized};
 use raftmap::{Address, BootstrapState, ConnectOptions, NodeOptions};
 use support::{DEADLINE, Member, eventually, free_address, node_config};
 
-fn members(count: u64) -> Vec<(u64, Address)> {
+fn free_member_list(count: u64) -> Vec<(u64, Address)> {
     (1..=count).map(|id| (id, free_address().into())).collect()
 }
 
@@ -21,7 +21,7 @@ async fn init(members: &[(u64, Address)], timeout: Duration) -> Result<Initializ
     admin::init(members, &ConnectOptions::default(), timeout).await
 }
 
-async fn state((_, address): &(u64, Address)) -> BootstrapState {
+async fn bootstrap_state((_, address): &(u64, Address)) -> BootstrapState {
     admin::cluster_info(address.socket().unwrap(), &ConnectOptions::default(), DEADLINE).await.unwrap().state
 }
 
@@ -31,13 +31,16 @@ async fn cluster_version(member: &Member) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_needs_every_node_under_its_id_and_is_safe_to_race_and_repeat() {
-    let (dir, members) = (tempfile::tempdir().unwrap(), members(3));
+    let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(3));
     let (one, _two) = (start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await);
     let early = init(&members, Duration::from_millis(700)).await;
     assert!(matches!(early, Err(InitError::NotReady(_))), "{early:?}");
     let swapped = init(&[(1, members[1].1.clone()), (2, members[0].1.clone())], DEADLINE).await;
     assert!(matches!(swapped, Err(InitError::Refused(_))), "{swapped:?}");
-    assert_eq!([state(&members[0]).await, state(&members[1]).await], [BootstrapState::AwaitsInit; 2]);
+    assert_eq!(
+        [bootstrap_state(&members[0]).await, bootstrap_state(&members[1]).await],
+        [BootstrapState::AwaitsInit; 2]
+    );
 
     let three = start(dir.path(), 3, &members).await;
     let (first, second) = tokio::join!(init(&members, DEADLINE), init(&members, DEADLINE));
@@ -57,15 +60,16 @@ async fn init_needs_every_node_under_its_id_and_is_safe_to_race_and_repeat() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_init_is_finished_by_the_nodes() {
-    let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
+    let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(2));
     let nodes = [start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await];
-    let has_begun =
-        eventually("the bootstrap", async || state(&members[0]).await != BootstrapState::AwaitsInit);
+    let has_begun = eventually("the bootstrap", async || {
+        bootstrap_state(&members[0]).await != BootstrapState::AwaitsInit
+    });
     tokio::select! {
         ended = init(&members, DEADLINE) => assert!(ended.is_ok(), "{ended:?}"),
         () = has_begun => {}
     }
-    nodes[1].ready().await;
+    nodes[1].wait_ready().await;
     nodes[1].put("color", "green").await.unwrap();
     assert_eq!(nodes[0].members().await.unwrap().voters(), 2);
     assert!(!init(&members, DEADLINE).await.unwrap().created);
@@ -73,14 +77,14 @@ async fn a_cancelled_init_is_finished_by_the_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_refuses_a_duplicate_advertised_address_and_the_nodes_report_that_they_wait_for_init() {
-    let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
+    let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(2));
     let one = start(dir.path(), 1, &members).await;
     let config = node_config(2, dir.path().join("2"), members[1].1.socket().unwrap());
     let options = NodeOptions::of(config).join(members.iter().map(|(_, address)| address.clone()));
     let _two = Member::start(options.advertise(members[0].1.clone())).await;
     let refusal = init(&members, DEADLINE).await.unwrap_err().to_string();
-    let words = format!("refused: node 2 advertises {}, but node 1 answers there", members[0].1);
-    assert!(refusal.contains(&words), "{refusal}");
+    let expected = format!("refused: node 2 advertises {}, but node 1 answers there", members[0].1);
+    assert!(refusal.contains(&expected), "{refusal}");
 
     let why_not_ready = async || match one.node.wait_ready(Duration::from_millis(50)).await {
         Err(raftmap::Error::NotReady { why, .. }) => Ok(why),
@@ -93,7 +97,7 @@ async fn init_refuses_a_duplicate_advertised_address_and_the_nodes_report_that_t
 async fn init_refuses_a_member_list_that_omits_another_waiting_node() {
     // On a machine that stalls, node 1 may answer too late to be missed.
     let refusal = async || {
-        let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
+        let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(2));
         let _nodes = [start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await];
         init(&members[1..], DEADLINE).await.err().map(|error| error.to_string())
     };
@@ -103,11 +107,11 @@ async fn init_refuses_a_member_list_that_omits_another_waiting_node() {
 
 #[tokio::test]
 async fn init_refuses_an_inconsistent_member_list_immediately() {
-    let check = async |members: &[(u64, Address)], words: &str| match init(members, DEADLINE).await {
-        Err(InitError::Members(why)) => assert!(why.contains(words), "{why}"),
+    let check = async |members: &[(u64, Address)], expected: &str| match init(members, DEADLINE).await {
+        Err(InitError::Members(why)) => assert!(why.contains(expected), "{why}"),
         other => panic!("{other:?}"),
     };
-    let at = members(1).remove(0).1;
+    let at = free_member_list(1).remove(0).1;
     check(&[], "0 members are listed").await;
     check(&Vec::from_iter((1..=100).map(|id| (id, at.clone()))), "100 members are listed").await;
     check(&[(0, at.clone())], "node ids begin at 1").await;
@@ -117,7 +121,7 @@ async fn init_refuses_an_inconsistent_member_list_immediately() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_uses_the_lowest_protocol_version_of_its_members() {
-    let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
+    let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(2));
     let config = node_config(2, dir.path().join("2"), members[1].1.socket().unwrap());
     let limited =
         NodeOptions::of(config).max_protocol(2).join(members.iter().map(|(_, address)| address.clone()));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::{Error, MemberRole, NodeOptions, StopReason};
-use support::{Member, eventually, finishes, free_addresses, node_config};
+use support::{Member, eventually, free_addresses, node_config, within_deadline};
 use tempfile::TempDir;
 
 struct Machines {
@@ -17,7 +17,7 @@ struct Machines {
 
 impl Machines {
     /// Nodes 1 and 2, each restored from one backup.
-    async fn restored() -> Self {
+    async fn restore_both() -> Self {
         let machines = Self { dir: tempfile::tempdir().unwrap(), addresses: free_addresses(2) };
         let backup = machines.dir.path().join("map.backup");
         let source = Member::open(machines.dir.path().join("source")).await;
@@ -26,7 +26,7 @@ impl Machines {
         source.node.shutdown().await.unwrap();
         for id in [1, 2] {
             let found = restore::look(std::slice::from_ref(&backup)).unwrap();
-            found.restore(&machines.alone(id), AcceptLostWrites).unwrap();
+            found.restore(&machines.options_without_peers(id), AcceptLostWrites).unwrap();
         }
         machines
     }
@@ -35,28 +35,28 @@ impl Machines {
         self.dir.path().join(id.to_string())
     }
 
-    fn alone(&self, id: u64) -> NodeOptions {
+    fn options_without_peers(&self, id: u64) -> NodeOptions {
         node_config(id, self.path(id), self.addresses[&id]).into()
     }
 
-    fn joining(&self, id: u64) -> NodeOptions {
+    fn options_with_join(&self, id: u64) -> NodeOptions {
         let all = self.addresses.values().map(|address| (*address).into());
-        self.alone(id).join(all).startup_wait(Duration::from_secs(3_600))
+        self.options_without_peers(id).join(all).startup_wait(Duration::from_secs(3_600))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
-    let machines = Machines::restored().await;
+    let machines = Machines::restore_both().await;
     // As release 0.3.0 restores.
     std::fs::remove_file(machines.path(2).join("LINEAGE")).unwrap();
-    let first = Member::start(machines.joining(1)).await;
+    let first = Member::start(machines.options_with_join(1)).await;
     let refused = first.with_deadline(Duration::from_millis(100)).put("early", "1").await;
     assert!(matches!(refused, Err(Error::NoLeader | Error::NoAnswer { .. })), "{refused:?}");
     let why = first.node.monitor().report().await.unwrap().node_info.unwrap().waits_for.unwrap();
     assert!(why.contains("was restored") && why.contains(&machines.addresses[&2].to_string()), "{why}");
 
-    let mut second = Member::start(machines.joining(2)).await;
+    let mut second = Member::start(machines.options_with_join(2)).await;
     let votes = async |member: &Member| {
         let members = member.node.monitor().report().await.ok().and_then(|report| report.members);
         members.is_some_and(|members| {
@@ -68,7 +68,7 @@ async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
     if second.node.monitor().has_stopped() {
         assert!(matches!(second.node.stop_reason().await, Some(StopReason::GaveWay(_))));
         drop(second);
-        second = Member::start(machines.joining(2)).await;
+        second = Member::start(machines.options_with_join(2)).await;
         eventually("node 2 to vote", async || votes(&second).await).await;
     }
     second.put("after", "1").await.unwrap();
@@ -78,12 +78,12 @@ async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_node_does_not_serve_while_another_node_has_its_id() {
-    let machines = Machines::restored().await;
+    let machines = Machines::restore_both().await;
     let (first, twin) = (machines.addresses[&1], machines.addresses[&2]);
     let options = NodeOptions::from(node_config(1, machines.path(3), twin));
     let found = restore::look(&[machines.dir.path().join("map.backup")]).unwrap();
     found.restore(&options, AcceptLostWrites).unwrap();
-    let serving = Member::start(machines.alone(1)).await;
+    let serving = Member::start(machines.options_without_peers(1)).await;
     serving.put("writer", "first").await.unwrap();
 
     let second =
@@ -100,15 +100,17 @@ async fn a_restored_node_does_not_serve_while_another_node_has_its_id() {
 /// `LINEAGE` says nothing of the writes: only the log shows them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_sibling_with_its_own_writes_is_fenced_and_keeps_those_writes() {
-    let machines = Machines::restored().await;
+    let machines = Machines::restore_both().await;
     for id in [1, 2] {
-        let alone = Member::start(machines.alone(id)).await;
+        let alone = Member::start(machines.options_without_peers(id)).await;
         alone.put("writer", id.to_string()).await.unwrap();
         alone.node.crash();
     }
-    let (first, second) =
-        tokio::join!(Member::start(machines.joining(1)), Member::start(machines.joining(2)));
-    let reason = finishes(second.node.stop_reason()).await;
+    let (first, second) = tokio::join!(
+        Member::start(machines.options_with_join(1)),
+        Member::start(machines.options_with_join(2))
+    );
+    let reason = within_deadline(second.node.stop_reason()).await;
     assert!(
         matches!(&reason, Some(StopReason::Fenced(why)) if why.contains("writes of its own")),
         "{reason:?}"

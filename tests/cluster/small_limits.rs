@@ -3,13 +3,13 @@
 use raftmap::{Error, Keys, Limits};
 use support::{DEADLINE, Nodes};
 
-async fn node() -> Nodes {
+async fn start_node_with_small_limits() -> Nodes {
     Nodes::start_with(1, |config| config.limits = Limits { value_bytes: 100, ..Limits::default() }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_all_removes_keys_of_any_length() {
-    let nodes = node().await;
+    let nodes = start_node_with_small_limits().await;
     let (map, prefix) = (&nodes[1], "k".repeat(4_000));
     let keys = (0..100).map(|number| format!("{prefix}{number}")).chain([prefix.clone(), "other".into()]);
     assert_eq!(map.load(keys.map(|key| (key, "v"))).await.unwrap(), 102);
@@ -19,7 +19,7 @@ async fn delete_all_removes_keys_of_any_length() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_key_too_long_to_be_renewed_is_not_stored() {
-    let nodes = node().await;
+    let nodes = start_node_with_small_limits().await;
     let (map, half) = (&nodes[1], "k".repeat(1_500));
     let within = map.within(&half);
     let lease = within.lease(DEADLINE).await.unwrap();

@@ -11,7 +11,7 @@ use raftmap::results::Scan;
 use raftmap::{ConnectOptions, Error, Node, OpenOptions, Transaction};
 use support::{DEADLINE, Nodes};
 
-fn restored(source: &Path, dir: &Path) -> Map {
+fn restore_and_open(source: &Path, dir: &Path) -> Map {
     restore::look(&[source.into()]).unwrap().restore_alone(dir, AcceptLostWrites).unwrap();
     Map::open(dir).unwrap()
 }
@@ -48,7 +48,7 @@ fn a_restored_private_map_supports_all_calls() {
     let first = map.push("log/", "first").unwrap();
     map.backup(&file).unwrap();
 
-    let map = restored(&file, &new);
+    let map = restore_and_open(&file, &new);
     assert_eq!(map.get("key").unwrap().unwrap().version, version);
     assert!(map.push("log/", "second").unwrap() > first);
     drop(map.lease(DEADLINE).unwrap().lock("lock").unwrap());
@@ -67,7 +67,7 @@ fn a_read_only_map_can_be_backed_up_but_refuses_a_bulk_load() {
     let map = Map::open_with(&dir, OpenOptions::new().read_only()).unwrap();
     assert!(matches!(map.load([("a", "1"), ("b", "2")]).unwrap_err().into(), Error::ReadOnly));
     assert_eq!(map.backup(&file).unwrap().pairs, 1);
-    assert_eq!(restored(&file, &new).get("key").unwrap().unwrap().value, "value");
+    assert_eq!(restore_and_open(&file, &new).get("key").unwrap().unwrap().value, "value");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn a_damaged_directory_is_salvaged_up_to_the_damage() {
     }
     assert!(Map::open(&old).is_err());
     assert!(restore::look(std::slice::from_ref(&old)).unwrap().missing().is_some());
-    let map = restored(&old, &new);
+    let map = restore_and_open(&old, &new);
     assert!(map.get("intact").unwrap().is_some());
     assert_eq!((map.len().unwrap(), map.add("count", 1).unwrap()), (1, 1));
 }
@@ -118,7 +118,7 @@ async fn a_failed_backup_keeps_the_earlier_file_and_leaves_no_temporary_file() {
     map.put("key", "value").await.unwrap();
     assert!(matches!(map.backup(home.path()).await, Err(BackupError::Io { .. })));
     node.crash();
-    let failed = support::finishes(map.backup(&file)).await;
+    let failed = support::within_deadline(map.backup(&file)).await;
     assert!(matches!(failed, Err(BackupError::Cluster(Error::Stopped))), "{failed:?}");
     assert_eq!(
         (backup::check(&file).unwrap(), std::fs::read_dir(home.path()).unwrap().count()),

@@ -6,9 +6,11 @@ use std::time::Duration;
 use raftmap::blocking::Map;
 use raftmap::cluster::{Readiness, StopReason};
 use raftmap::{Error, Keys, Node, NodeOptions};
-use support::{DEADLINE, Nodes, eventually_blocking, finishes, free_addresses, node_config, pause_blocking};
+use support::{
+    DEADLINE, Nodes, eventually_blocking, free_addresses, node_config, pause_blocking, within_deadline,
+};
 
-use crate::handles::{HOUR, Handles, KINDS, Kind};
+use crate::handles::{HOUR, Handles, MAP_KINDS, MapKind};
 
 fn is_stopped(error: &Error) -> bool {
     matches!(error, Error::Stopped)
@@ -16,18 +18,18 @@ fn is_stopped(error: &Error) -> bool {
 
 #[test]
 fn every_handle_fails_after_a_close_or_a_crash() {
-    for (kind, crashes) in KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+    for (kind, crashes) in MAP_KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
         let dir = tempfile::tempdir().unwrap();
-        let (map, server) = kind.map(dir.path());
+        let (map, server) = kind.open_map(dir.path());
         let handles = Handles::of(&map);
         if crashes {
             map.crash()
         } else {
             map.close().unwrap()
         }
-        handles.all_fail(is_stopped);
+        handles.assert_all_calls_fail(is_stopped);
 
-        let map = server.unwrap_or_else(|| kind.map(dir.path()).0);
+        let map = server.unwrap_or_else(|| kind.open_map(dir.path()).0);
         assert!(map.get("key").unwrap().is_none());
         assert_eq!(map.count(Keys::prefix("typed/")).unwrap(), 1, "{kind:?}");
     }
@@ -35,9 +37,9 @@ fn every_handle_fails_after_a_close_or_a_crash() {
 
 #[test]
 fn a_close_ends_the_calls_that_wait_in_other_threads() {
-    for kind in KINDS {
+    for kind in MAP_KINDS {
         let dir = tempfile::tempdir().unwrap();
-        let (map, _server) = kind.map(dir.path());
+        let (map, _server) = kind.open_map(dir.path());
         let lease = map.lease(HOUR).unwrap();
         let (lock, quiet) = (lease.lock("job").unwrap(), || Keys::prefix("quiet/"));
         let (mut watch, mut mirror) = (map.watch(quiet(), None).unwrap(), map.mirror(quiet()).unwrap());
@@ -65,9 +67,9 @@ fn a_close_ends_the_calls_that_wait_in_other_threads() {
 
 #[test]
 fn a_write_that_races_a_close_is_stored_unless_its_error_says_it_was_not() {
-    for kind in KINDS {
+    for kind in MAP_KINDS {
         let dir = tempfile::tempdir().unwrap();
-        let (map, server) = kind.map(dir.path());
+        let (map, server) = kind.open_map(dir.path());
         let write = |thread: usize| {
             let put =
                 |number: u64| map.put(format!("{thread}/{number}"), "").err().map(|error| (number, error));
@@ -79,12 +81,12 @@ fn a_write_that_races_a_close_is_stored_unless_its_error_says_it_was_not() {
             map.clone().close().unwrap();
             writers.map(|writer| writer.join().unwrap())
         });
-        let map = server.unwrap_or_else(|| kind.map(dir.path()).0);
+        let map = server.unwrap_or_else(|| kind.open_map(dir.path()).0);
         for (thread, (acknowledged, error)) in ends.into_iter().enumerate() {
             let stored = map.count(Keys::prefix(format!("{thread}/"))).unwrap();
             match error {
                 Error::Stopped => assert_eq!(stored, acknowledged, "{kind:?}"),
-                Error::Unknown(_) if kind != Kind::Open => assert!(stored >= acknowledged),
+                Error::Unknown(_) if kind != MapKind::Open => assert!(stored >= acknowledged),
                 error => panic!("{kind:?}: {error}"),
             }
         }
@@ -94,7 +96,7 @@ fn a_write_that_races_a_close_is_stored_unless_its_error_says_it_was_not() {
 #[test]
 fn the_keys_of_a_closed_client_expire() {
     let dir = tempfile::tempdir().unwrap();
-    let (client, Some(server)) = Kind::Connect.map(dir.path()) else { unreachable!() };
+    let (client, Some(server)) = MapKind::Connect.open_map(dir.path()) else { unreachable!() };
     let ttl = Duration::from_secs(1);
     let _held =
         (client.lease(ttl).unwrap().lock("job").unwrap(), client.register("web", "here", ttl).unwrap());
@@ -119,13 +121,13 @@ fn the_handle_of_a_closed_member_does_not_fail_over_to_other_members() {
     eventually_blocking("the removal", || first.remove_member(2));
     assert!(matches!(node.stop_reason_timeout(DEADLINE), Some(StopReason::Removed(_))));
     assert!(second.clone().close().is_err() && second.close().is_err(), "each close names the fault");
-    handles.all_fail(is_stopped);
+    handles.assert_all_calls_fail(is_stopped);
 }
 
 #[test]
 fn each_of_several_closes_returns_only_once_the_map_is_closed() {
     let dir = tempfile::tempdir().unwrap();
-    let (map, _) = Kind::Start.map(dir.path());
+    let (map, _) = MapKind::Start.open_map(dir.path());
     map.put("key", "value").unwrap();
     let (node, together) = (map.node().unwrap(), Barrier::new(4));
     std::thread::scope(|scope| {
@@ -142,11 +144,11 @@ fn each_of_several_closes_returns_only_once_the_map_is_closed() {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_close_ends_the_threads_although_handles_remain() {
-    crate::child::isolated(|dir| {
+    crate::child::run_in_own_process(|dir| {
         let threads = || std::fs::read_dir("/proc/self/task").unwrap().count();
         let before = threads();
-        let closed = KINDS.map(|kind| {
-            let (map, server) = kind.map(dir);
+        let closed = MAP_KINDS.map(|kind| {
+            let (map, server) = kind.open_map(dir);
             let handles = Handles::of(&map);
             [Some(map), server].into_iter().flatten().for_each(|map| map.close().unwrap());
             handles
@@ -158,10 +160,10 @@ fn a_close_ends_the_threads_although_handles_remain() {
 
 #[test]
 fn a_blocking_node_observer_works_without_async_and_does_not_keep_its_map_open() {
-    for kind in KINDS {
+    for kind in MAP_KINDS {
         let dir = tempfile::tempdir().unwrap();
-        let (map, _server) = kind.map(dir.path());
-        assert_eq!(map.node().is_some(), kind != Kind::Connect);
+        let (map, _server) = kind.open_map(dir.path());
+        assert_eq!(map.node().is_some(), kind != MapKind::Connect);
         let Some(node) = map.node() else { continue };
         node.wait_ready(DEADLINE).unwrap();
         map.put("key", "value").unwrap();
@@ -187,7 +189,7 @@ async fn the_client_of_a_private_node_fails_once_that_node_stops() {
             _ => drop(node),
         }
         assert!(!lock.is_held(), "{stop}");
-        finishes(lock.lost()).await;
+        within_deadline(lock.lost()).await;
         assert!(clerk.get("key").await.is_err_and(|error| is_stopped(&error)));
     }
 }

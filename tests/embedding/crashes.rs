@@ -12,21 +12,21 @@ use std::time::Duration;
 
 use raftmap::{Clerk, Condition, Node, OpenOptions, Transacted, Transaction};
 use raftmap_storage::model::{Cut, ModelFs, Random};
-use support::{DEADLINE, finishes};
+use support::{DEADLINE, within_deadline};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-type Checked<T = ()> = Result<T, Box<dyn Error>>;
+type CheckResult<T = ()> = Result<T, Box<dyn Error>>;
 
-fn ensure(holds: bool, what: &str) -> Checked {
-    if holds { Ok(()) } else { Err(what.into()) }
+fn ensure(holds: bool, description: &str) -> CheckResult {
+    if holds { Ok(()) } else { Err(description.into()) }
 }
 
 /// The acknowledged keys, each with the number of calls that the disk had seen by then.
-type Acked = Vec<(u64, String)>;
+type AckedKeys = Vec<(u64, String)>;
 
 /// Makes every kind of call. The lock and the claim stay held, as in a program that dies.
-async fn use_all_calls(map: &Clerk, run: &str, mut acked: impl FnMut(String)) -> Checked {
+async fn use_all_calls(map: &Clerk, run: &str, mut acked: impl FnMut(String)) -> CheckResult {
     let key = |name: &str| format!("{run}/{name}");
     map.put(key("put"), "value").await?;
     acked(key("put"));
@@ -46,7 +46,7 @@ async fn use_all_calls(map: &Clerk, run: &str, mut acked: impl FnMut(String)) ->
     Ok(map.set_quota(Some(1 << 30)).await?)
 }
 
-struct Explorer {
+struct CrashExplorer {
     options: OpenOptions,
     seed: u64,
     is_exhaustive: bool,
@@ -54,20 +54,20 @@ struct Explorer {
     seen: HashSet<([u8; 32], usize)>,
 }
 
-impl Explorer {
+impl CrashExplorer {
     fn new(options: OpenOptions) -> Self {
         let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
         let is_exhaustive = std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some();
         Self { options, seed, is_exhaustive, random: Random::new(seed), seen: HashSet::new() }
     }
 
-    async fn open(&self, disk: &ModelFs) -> Checked<Node> {
-        Ok(finishes(Node::open_on(disk.clone(), "/map".into(), self.options.clone())).await?)
+    async fn open(&self, disk: &ModelFs) -> CheckResult<Node> {
+        Ok(within_deadline(Node::open_on(disk.clone(), "/map".into(), self.options.clone())).await?)
     }
 
     /// A run that makes every call, and is closed or killed.
-    async fn run(&self, disk: &ModelFs, name: &str, closes: bool) -> Acked {
-        let (node, mut acked) = (self.open(disk).await.unwrap(), Acked::new());
+    async fn run_workload(&self, disk: &ModelFs, name: &str, closes: bool) -> AckedKeys {
+        let (node, mut acked) = (self.open(disk).await.unwrap(), AckedKeys::new());
         use_all_calls(&node.with_deadline(DEADLINE), name, |key| acked.push((disk.calls(), key)))
             .await
             .unwrap();
@@ -80,7 +80,7 @@ impl Explorer {
     }
 
     /// Opens what a crash has left, and checks it. Returns the states of the disk during the open.
-    async fn recover(&self, disk: &ModelFs, keys: &[String]) -> Checked<Vec<(u64, ModelFs)>> {
+    async fn recover_and_check(&self, disk: &ModelFs, keys: &[String]) -> CheckResult<Vec<(u64, ModelFs)>> {
         disk.record_states();
         let node = self.open(disk).await?;
         let (photos, map) = (disk.take_recorded_states(), node.with_deadline(DEADLINE));
@@ -96,7 +96,12 @@ impl Explorer {
 
     /// The crash states of `disk` that were not seen before. A sample has one in `kills` of the kills, and one in `cuts` of the
     /// power cuts.
-    fn crashes(&mut self, disk: &ModelFs, acked: usize, (kills, cuts): (u64, u64)) -> Vec<(String, ModelFs)> {
+    fn unseen_crash_states(
+        &mut self,
+        disk: &ModelFs,
+        acked: usize,
+        (kills, cuts): (u64, u64),
+    ) -> Vec<(String, ModelFs)> {
         let seed = self.random.next_u64();
         let mut crashes = Vec::new();
         for cut in
@@ -113,29 +118,31 @@ impl Explorer {
 
     async fn recover_or_fail(&self, disk: &ModelFs, keys: &[String], when: &str) -> Vec<(u64, ModelFs)> {
         println!("{when}");
-        self.recover(disk, keys)
+        self.recover_and_check(disk, keys)
             .await
             .unwrap_or_else(|error| panic!("{}, after {when}", raftmap::chain(&*error)))
     }
 
     /// Explores one run on `disk`, on which the `earlier` keys were acknowledged.
-    async fn explore(mut self, disk: ModelFs, earlier: Acked) {
+    async fn explore(mut self, disk: ModelFs, earlier: AckedKeys) {
         let all = if self.is_exhaustive { "RAFTMAP_EXHAUSTIVE=1 " } else { "" };
         let test = std::thread::current().name().unwrap().to_owned();
         // Shown with every failure, also with that of a wait.
         println!("replay with: {all}RAFTMAP_SEED={} cargo test --test embedding {test}", self.seed);
         disk.record_states();
-        let acked = self.run(&disk, "explored", true).await;
+        let acked = self.run_workload(&disk, "explored", true).await;
         let photos = disk.take_recorded_states();
         for (at, (call, photo)) in photos.iter().enumerate() {
             let until = photos.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
             let keys = earlier.iter().chain(acked.iter().filter(|(calls, _)| *calls < until));
             let keys: Vec<String> = keys.map(|(_, key)| key.clone()).collect();
             let is_open = keys.len() > earlier.len();
-            for (first, left) in self.crashes(photo, keys.len(), if is_open { (8, 32) } else { (1, 12) }) {
+            for (first, left) in
+                self.unseen_crash_states(photo, keys.len(), if is_open { (8, 32) } else { (1, 12) })
+            {
                 let when = format!("{first} at call {call}");
                 for (call, photo) in self.recover_or_fail(&left, &keys, &when).await {
-                    for (second, left) in self.crashes(&photo, keys.len(), (400, 1_600)) {
+                    for (second, left) in self.unseen_crash_states(&photo, keys.len(), (400, 1_600)) {
                         let when = format!("{when}, and {second} at call {call} of the recovery");
                         self.recover_or_fail(&left, &keys, &when).await;
                     }
@@ -148,30 +155,32 @@ impl Explorer {
 
     async fn explore_second_run(self, first_closes: bool) {
         let disk = ModelFs::new(self.seed);
-        let earlier = self.run(&disk, "first", first_closes).await;
+        let earlier = self.run_workload(&disk, "first", first_closes).await;
         self.explore(disk.kill(), earlier).await;
     }
 }
 
 #[tokio::test]
 async fn a_crash_at_any_disk_call_of_a_first_open_is_recovered() {
-    let explorer = Explorer::new(OpenOptions::new());
+    let explorer = CrashExplorer::new(OpenOptions::new());
     let disk = ModelFs::new(explorer.seed);
-    explorer.explore(disk, Acked::new()).await;
+    explorer.explore(disk, AckedKeys::new()).await;
 }
 
 #[tokio::test]
 async fn a_crash_at_any_disk_call_of_a_reopen_after_a_close_is_recovered() {
-    Explorer::new(OpenOptions::new()).explore_second_run(true).await;
+    CrashExplorer::new(OpenOptions::new()).explore_second_run(true).await;
 }
 
 #[tokio::test]
 async fn a_crash_at_any_disk_call_of_a_reopen_after_a_crash_is_recovered() {
-    Explorer::new(OpenOptions::new()).explore_second_run(false).await;
+    CrashExplorer::new(OpenOptions::new()).explore_second_run(false).await;
 }
 
 /// Its log is so short that each run writes a snapshot while it holds the lock.
 #[tokio::test]
 async fn a_crash_at_any_disk_call_of_a_reopen_with_snapshots_and_wall_clock_ttls_is_recovered() {
-    Explorer::new(OpenOptions::new().max_raft_state(2_000).wall_clock_ttls()).explore_second_run(false).await;
+    CrashExplorer::new(OpenOptions::new().max_raft_state(2_000).wall_clock_ttls())
+        .explore_second_run(false)
+        .await;
 }

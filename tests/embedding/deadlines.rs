@@ -9,7 +9,7 @@ use raftmap::errors::Pending;
 use raftmap::settings::DEFAULT_DEADLINE;
 use raftmap::storage::model::ModelFs;
 use raftmap::{Clerk, Error, Keys, Node, OpenOptions};
-use support::{Running, eventually, eventually_blocking, finishes, pause_blocking};
+use support::{RunningProcess, eventually, eventually_blocking, pause_blocking, within_deadline};
 
 use crate::child;
 
@@ -41,17 +41,17 @@ fn keep_calling(dir: &Path) {
 
 #[test]
 fn a_pause_of_the_process_fails_no_call() {
-    if let Some(dir) = child::dir() {
+    if let Some(dir) = child::child_dir() {
         return keep_calling(&dir);
     }
     let dir = tempfile::tempdir().unwrap();
-    let program = Running::start(&mut child::command(dir.path()));
+    let program = RunningProcess::start(&mut child::rerun_test_command(dir.path()));
     eventually_blocking("the calls to begin", || dir.path().join("running").exists());
     program.signal("STOP");
     pause_blocking(DEFAULT_DEADLINE + Duration::from_millis(500));
     std::fs::write(dir.path().join("stop"), "").unwrap();
     program.signal("CONT");
-    program.ended().code(0);
+    program.wait_output().expect_code(0);
 }
 
 /// Stops a map under sixteen writers. Returns the keys that were acknowledged, and each writer's last key with its error.
@@ -76,7 +76,7 @@ async fn stop_under_load(node: Node, stop: impl AsyncFnOnce(Node)) -> (Vec<Strin
     stop(node).await;
     let (mut done, mut failed) = (Vec::new(), Vec::new());
     for writer in writers {
-        let (keys, last) = finishes(writer).await.unwrap();
+        let (keys, last) = within_deadline(writer).await.unwrap();
         done.extend(keys);
         failed.push(last);
     }
@@ -127,18 +127,18 @@ async fn a_full_disk_ends_writes_that_have_no_deadline() {
     fs.set_quota(Some(fs.used() + (3 << 20)));
     let mut stored = 0;
     let refusal = loop {
-        match finishes(map.put(format!("key/{stored}"), vec![0; 50_000])).await {
+        match within_deadline(map.put(format!("key/{stored}"), vec![0; 50_000])).await {
             Ok(_) => stored += 1,
             Err(error) => break error,
         }
     };
     assert!(matches!(refusal, Error::NoSpace), "{refusal}");
     assert_eq!(map.len().await.unwrap(), stored);
-    finishes(map.shutdown()).await.unwrap();
+    within_deadline(map.shutdown()).await.unwrap();
 }
 
 /// A write whose deadline has passed before its response.
-pub(crate) async fn unknown_write(map: &Clerk) -> Pending {
+pub(crate) async fn start_write_that_times_out(map: &Clerk) -> Pending {
     map.put("session", "open").await.unwrap();
     let hurried = map.with_deadline(Duration::ZERO);
     let put = async || match hurried.put("hurried", vec![0; 500_000]).await {
@@ -152,11 +152,11 @@ pub(crate) async fn unknown_write(map: &Clerk) -> Pending {
 async fn a_write_that_times_out_as_unknown_blocks_no_other_write_and_can_be_resolved() {
     let dir = tempfile::tempdir().unwrap();
     let map = Node::open(dir.path()).await.unwrap();
-    let pending = unknown_write(&map).await;
-    finishes(map.put_many((0..2_000).map(|number| (format!("key/{number}"), "")))).await.unwrap();
+    let pending = start_write_that_times_out(&map).await;
+    within_deadline(map.put_many((0..2_000).map(|number| (format!("key/{number}"), "")))).await.unwrap();
     let version = map.get("hurried").await.unwrap().unwrap().version;
     map.shutdown().await.unwrap();
-    assert_eq!(finishes(pending.resolve(Duration::MAX)).await.unwrap().version(), Some(version));
+    assert_eq!(within_deadline(pending.resolve(Duration::MAX)).await.unwrap().version(), Some(version));
 }
 
 #[test]

@@ -16,10 +16,12 @@ use support::{DEADLINE, free_address};
 use crate::child;
 
 /// Everything below `dir`, and `dir` itself, with the times of the last changes and the content of the files.
-pub(crate) fn tree(dir: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
+pub(crate) fn read_directory_tree(dir: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     let changed = dir.symlink_metadata().unwrap().modified().unwrap();
     let mut found = BTreeMap::from([(dir.to_owned(), (changed, fs::read(dir).unwrap_or_default()))]);
-    found.extend(fs::read_dir(dir).into_iter().flatten().flat_map(|entry| tree(&entry.unwrap().path())));
+    found.extend(
+        fs::read_dir(dir).into_iter().flatten().flat_map(|entry| read_directory_tree(&entry.unwrap().path())),
+    );
     found
 }
 
@@ -28,7 +30,7 @@ fn with_short_log(dir: impl Into<PathBuf>) -> Map {
 }
 
 /// Writes enough for new segments and snapshots, and closes the map.
-fn fill(map: Map) {
+fn fill_and_close(map: Map) {
     for number in 0..60 {
         map.put(format!("key/{}", number % 6), vec![number; 100_000]).unwrap();
     }
@@ -42,38 +44,38 @@ fn assert_filled(dir: &Path) {
 }
 
 /// Another map at `dir`. Returns its files.
-fn other_map(dir: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
+fn create_other_map(dir: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     with_short_log(dir).put("other", "map").unwrap();
-    tree(dir)
+    read_directory_tree(dir)
 }
 
 #[test]
 fn a_relative_path_does_not_follow_the_current_directory() {
-    child::isolated(|home| {
+    child::run_in_own_process(|home| {
         for there in ["nothing", "directory", "map", "member"] {
             let (home, elsewhere) = (home.join(there), home.join(there).join("elsewhere"));
             fs::create_dir_all(&elsewhere).unwrap();
             match there {
                 "nothing" => {}
                 "directory" => fs::create_dir(elsewhere.join("data")).unwrap(),
-                _ => drop(other_map(&elsewhere.join("data"))),
+                _ => drop(create_other_map(&elsewhere.join("data"))),
             }
-            let before = tree(&elsewhere);
+            let before = read_directory_tree(&elsewhere);
             set_current_dir(&home).unwrap();
             let mut config = NodeConfig::new(1, "data", free_address());
             config.max_raft_state = Some(1 << 20);
             let map = if there == "member" { Map::start(config).unwrap() } else { with_short_log("data") };
             set_current_dir("elsewhere").unwrap();
-            fill(map.with_deadline(DEADLINE));
+            fill_and_close(map.with_deadline(DEADLINE));
             assert_filled(&home.join("data"));
-            assert!(tree(&elsewhere) == before, "{there}");
+            assert!(read_directory_tree(&elsewhere) == before, "{there}");
         }
     });
 }
 
 #[test]
 fn a_relative_path_is_resolved_at_the_call_and_not_when_its_future_is_polled() {
-    child::isolated(|home| {
+    child::run_in_own_process(|home| {
         fs::create_dir(home.join("elsewhere")).unwrap();
         set_current_dir(home).unwrap();
         let (open, start) =
@@ -91,7 +93,7 @@ fn a_relative_path_is_resolved_at_the_call_and_not_when_its_future_is_polled() {
 #[test]
 fn an_identity_is_reloaded_from_its_original_path() {
     use raftmap::net::identity::{issue_node, new_cluster};
-    child::isolated(|home| {
+    child::run_in_own_process(|home| {
         set_current_dir(home).unwrap();
         new_cluster(Path::new("ca")).unwrap();
         issue_node(Path::new("ca"), 1, Path::new("identity")).unwrap();
@@ -109,15 +111,15 @@ fn an_identity_is_reloaded_from_its_original_path() {
 fn retargeting_a_symlink_to_the_data_directory_does_not_affect_an_open_map() {
     let home = tempfile::tempdir().unwrap();
     let [own, other, link] = ["own", "other", "link"].map(|name| home.path().join(name));
-    let before = other_map(&other);
+    let before = create_other_map(&other);
     fs::create_dir(&own).unwrap();
     symlink(&own, &link).unwrap();
     let map = with_short_log(&link);
     fs::remove_file(&link).unwrap();
     symlink(&other, &link).unwrap();
-    fill(map);
+    fill_and_close(map);
     assert_filled(&own);
-    assert!(tree(&other) == before);
+    assert!(read_directory_tree(&other) == before);
 }
 
 #[test]
@@ -127,10 +129,10 @@ fn a_moved_data_directory_stays_in_use_and_a_new_directory_at_its_path_is_untouc
         let dir = home.path().join("parent/data");
         let map = with_short_log(&dir);
         fs::rename(home.path().join(from), home.path().join("moved")).unwrap();
-        let before = other_map(&dir);
-        fill(map);
+        let before = create_other_map(&dir);
+        fill_and_close(map);
         assert_filled(&home.path().join(now_at));
-        assert!(tree(&dir) == before, "{from}");
+        assert!(read_directory_tree(&dir) == before, "{from}");
     }
 }
 
@@ -141,13 +143,13 @@ fn a_node_whose_directory_is_deleted_stops_and_a_new_directory_at_its_path_is_un
     let map = with_short_log(&dir).with_deadline(DEADLINE);
     // The node may be making a file meanwhile.
     while fs::remove_dir_all(&dir).is_err() {}
-    let before = other_map(&dir);
+    let before = create_other_map(&dir);
     assert!((0..200).any(|_| map.put("key", vec![0; 100_000]).is_err()));
     assert!(map.close().is_err());
-    assert!(tree(&dir) == before);
+    assert!(read_directory_tree(&dir) == before);
 }
 
-fn put_files(dir: &Path, names: &[&str]) {
+fn create_files(dir: &Path, names: &[&str]) {
     for path in names.iter().map(|name| dir.join(name)) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "the application's own file\n").unwrap();
@@ -170,16 +172,16 @@ fn foreign_files_in_a_new_or_used_data_directory_stay_unchanged() {
     for is_used in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         if is_used {
-            other_map(dir.path());
-            put_files(dir.path(), &["ASIDE", "LOCK"]);
+            create_other_map(dir.path());
+            create_files(dir.path(), &["ASIDE", "LOCK"]);
         }
-        put_files(dir.path(), &names);
+        create_files(dir.path(), &names);
         let own = || {
-            let files = tree(dir.path()).into_iter();
+            let files = read_directory_tree(dir.path()).into_iter();
             files.filter(|(_, (_, bytes))| bytes.starts_with(b"the application's")).collect::<Vec<_>>()
         };
         let before = own();
-        fill(with_short_log(dir.path()));
+        fill_and_close(with_short_log(dir.path()));
         assert_eq!(Map::open(dir.path()).unwrap().len().unwrap(), 6 + u64::from(is_used));
         assert_eq!(own(), before);
     }
@@ -188,11 +190,12 @@ fn foreign_files_in_a_new_or_used_data_directory_stay_unchanged() {
 #[test]
 fn a_directory_with_a_foreign_file_under_a_needed_name_is_refused_untouched() {
     let source = tempfile::tempdir().unwrap();
-    other_map(source.path());
+    create_other_map(source.path());
     let check = |name: &str, make: &dyn Fn(&Path)| {
         let dir = tempfile::tempdir().unwrap();
         make(&dir.path().join(name));
-        let (before, config) = (tree(dir.path()), NodeConfig::new(1, dir.path(), free_address()));
+        let (before, config) =
+            (read_directory_tree(dir.path()), NodeConfig::new(1, dir.path(), free_address()));
         for refused in [Map::open(dir.path()).err(), Map::start(config.clone()).err()] {
             let is_named =
                 matches!(&refused, Some(StartError::ForeignFile { path, .. }) if path.ends_with(name));
@@ -200,7 +203,7 @@ fn a_directory_with_a_foreign_file_under_a_needed_name_is_refused_untouched() {
         }
         let found = restore::look(&[source.path().to_owned()]).unwrap();
         assert!(found.restore(&NodeOptions::of(config), AcceptLostWrites).is_err(), "{name}");
-        assert!(tree(dir.path()) == before, "{name}");
+        assert!(read_directory_tree(dir.path()) == before, "{name}");
     };
     let fixed = ["LOCK", "NODE", "BOOT", "COMMIT", "CLUSTER", "PEERS", "FENCED", "FORGOT", "ASIDE"];
     let others = [
@@ -222,12 +225,12 @@ fn a_directory_with_a_foreign_file_under_a_needed_name_is_refused_untouched() {
 fn a_text_file_under_the_name_of_a_state_file_is_not_replaced() {
     for name in ["BOOT", "CLOCK", "CLUSTER", "COMMIT", "LEASES", "PEERS"] {
         let dir = tempfile::tempdir().unwrap();
-        other_map(dir.path());
-        put_files(dir.path(), &[name]);
-        let before = tree(dir.path());
+        create_other_map(dir.path());
+        create_files(dir.path(), &[name]);
+        let before = read_directory_tree(dir.path());
         let refused = Map::open_with(dir.path(), OpenOptions::new().wall_clock_ttls()).err();
         assert!(matches!(refused, Some(StartError::ForeignFile { .. })), "{name}: {refused:?}");
-        assert!(tree(dir.path()) == before, "{name}");
+        assert!(read_directory_tree(dir.path()) == before, "{name}");
     }
 }
 
@@ -235,7 +238,7 @@ fn a_text_file_under_the_name_of_a_state_file_is_not_replaced() {
 fn nothing_is_written_through_a_symlink_named_like_the_lock_file() {
     let home = tempfile::tempdir().unwrap();
     let [dir, target] = ["data", "daemon.pid"].map(|name| home.path().join(name));
-    other_map(&dir);
+    create_other_map(&dir);
     fs::write(&target, "4242\n").unwrap();
     fs::remove_file(dir.join("LOCK")).unwrap();
     symlink(&target, dir.join("LOCK")).unwrap();

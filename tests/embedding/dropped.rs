@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use raftmap::settings::Reads;
 use raftmap::{Clerk, ConnectOptions, Error, Keys, Node, backup};
-use support::{DEADLINE, Member, eventually, finishes, free_address, node_config};
+use support::{DEADLINE, Member, eventually, free_address, node_config, within_deadline};
 
-use crate::deadlines::unknown_write;
+use crate::deadlines::start_write_that_times_out;
 
 /// Polls the future so many times, and drops it at once or when it is woken again. Returns whether it has finished.
-async fn drop_after(mut polls: usize, awaits_wake: bool, future: impl Future) -> bool {
+async fn drop_after_polls(mut polls: usize, awaits_wake: bool, future: impl Future) -> bool {
     let mut future = pin!(future);
     let poll = std::future::poll_fn(|context| {
         let Some(left) = polls.checked_sub(1) else { return Poll::Ready(false) };
@@ -22,14 +22,14 @@ async fn drop_after(mut polls: usize, awaits_wake: bool, future: impl Future) ->
             Poll::Pending => Poll::Pending,
         }
     });
-    finishes(poll).await
+    within_deadline(poll).await
 }
 
 /// Drops a call after each number of polls, until it finishes, and runs `check` each time.
-async fn at_each_await(mut call: impl AsyncFnMut(), mut check: impl AsyncFnMut()) {
+async fn cancel_at_each_await(mut call: impl AsyncFnMut(), mut check: impl AsyncFnMut()) {
     for awaits_wake in [false, true] {
         for polls in 0.. {
-            let has_finished = drop_after(polls, awaits_wake, call()).await;
+            let has_finished = drop_after_polls(polls, awaits_wake, call()).await;
             check().await;
             if has_finished {
                 break;
@@ -55,10 +55,10 @@ async fn drop_every_call(map: &Clerk, node: &Node) {
         wait_for_none(node, "map_read_snapshots_now").await;
     };
     for map in [Reads::Newest, Reads::Own, Reads::Any].map(|reads| map.with_reads(reads)) {
-        at_each_await(async || drop(map.snapshot().await.unwrap()), no_snapshot).await;
-        at_each_await(async || _ = map.count(all()).await.unwrap(), no_snapshot).await;
+        cancel_at_each_await(async || drop(map.snapshot().await.unwrap()), no_snapshot).await;
+        cancel_at_each_await(async || _ = map.count(all()).await.unwrap(), no_snapshot).await;
         let range = async || drop(map.snapshot().await.unwrap().range(all()).into_vec().await.unwrap());
-        at_each_await(range, no_snapshot).await;
+        cancel_at_each_await(range, no_snapshot).await;
     }
     for _ in 0..10 {
         drop(map.with_deadline(Duration::ZERO).snapshot().await);
@@ -66,20 +66,20 @@ async fn drop_every_call(map: &Clerk, node: &Node) {
     no_snapshot().await;
 
     let nothing = async || {};
-    at_each_await(async || drop(map.watch(all(), None).await.unwrap()), nothing).await;
-    at_each_await(async || drop(map.mirror(all()).await.unwrap()), nothing).await;
-    at_each_await(async || drop(map.pairs(all()).into_vec().await.unwrap()), nothing).await;
-    at_each_await(async || drop(node.node_status().await.unwrap()), nothing).await;
-    at_each_await(async || map.close_session().await.unwrap(), nothing).await;
-    at_each_await(async || _ = map.put("key", "").await.unwrap(), nothing).await;
-    at_each_await(async || _ = map.delete_all(Keys::prefix("key/1")).await.unwrap(), nothing).await;
+    cancel_at_each_await(async || drop(map.watch(all(), None).await.unwrap()), nothing).await;
+    cancel_at_each_await(async || drop(map.mirror(all()).await.unwrap()), nothing).await;
+    cancel_at_each_await(async || drop(map.pairs(all()).into_vec().await.unwrap()), nothing).await;
+    cancel_at_each_await(async || drop(node.node_status().await.unwrap()), nothing).await;
+    cancel_at_each_await(async || map.close_session().await.unwrap(), nothing).await;
+    cancel_at_each_await(async || _ = map.put("key", "").await.unwrap(), nothing).await;
+    cancel_at_each_await(async || _ = map.delete_all(Keys::prefix("key/1")).await.unwrap(), nothing).await;
     let add = async |t: raftmap::Attempt| t.get("sum").await.map(|_| t.add("sum", 1));
-    at_each_await(async || map.transact::<_, Error, _>(add).await.unwrap(), nothing).await;
+    cancel_at_each_await(async || map.transact::<_, Error, _>(add).await.unwrap(), nothing).await;
     for (polls, awaits_wake) in [(0, false), (1, false), (1, true)] {
-        drop_after(polls, awaits_wake, unknown_write(map).await.resolve(DEADLINE)).await;
+        drop_after_polls(polls, awaits_wake, start_write_that_times_out(map).await.resolve(DEADLINE)).await;
     }
     // A sequence number that was not given back would stop these after 1,024.
-    finishes(map.put_many((0..1_100).map(|number| (format!("more/{number}"), "")))).await.unwrap();
+    within_deadline(map.put_many((0..1_100).map(|number| (format!("more/{number}"), "")))).await.unwrap();
     wait_for_none(node, "map_followers_now").await;
 }
 
@@ -111,7 +111,7 @@ async fn cancelling_a_backup_at_any_await_leaves_no_temporary_file() {
         let left: Vec<_> = entries.filter(|path| *path != file).collect();
         if left.is_empty() { Ok(()) } else { Err(left) }
     };
-    at_each_await(create, async || eventually("the temporary files to go", leftovers).await).await;
+    cancel_at_each_await(create, async || eventually("the temporary files to go", leftovers).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,7 +123,8 @@ async fn cancelling_an_open_start_or_shutdown_at_any_await_frees_the_directory_a
         map.add("opens", 1).await.unwrap();
         map.shutdown().await.unwrap();
     };
-    at_each_await(async || Node::open(&private).await.unwrap().shutdown().await.unwrap(), reopen).await;
+    cancel_at_each_await(async || Node::open(&private).await.unwrap().shutdown().await.unwrap(), reopen)
+        .await;
 
     let config = || node_config(1, &member, address);
     let restart = async || {
@@ -131,5 +132,6 @@ async fn cancelling_an_open_start_or_shutdown_at_any_await_frees_the_directory_a
             eventually("the directory and the port to be free", async || Node::start(config()).await).await;
         node.shutdown().await.unwrap();
     };
-    at_each_await(async || Node::start(config()).await.unwrap().shutdown().await.unwrap(), restart).await;
+    cancel_at_each_await(async || Node::start(config()).await.unwrap().shutdown().await.unwrap(), restart)
+        .await;
 }

@@ -10,8 +10,8 @@ use raftmap::{Error, Keys, Node};
 use support::DEADLINE;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::child::isolated;
-use crate::handles::{HOUR, Handles, KINDS, Kind};
+use crate::child::run_in_own_process;
+use crate::handles::{HOUR, Handles, MAP_KINDS, MapKind};
 
 struct OnDrop(Option<Box<dyn FnOnce()>>);
 
@@ -21,20 +21,20 @@ impl Drop for OnDrop {
     }
 }
 
-thread_local!(static AT_THE_END: RefCell<Option<OnDrop>> = const { RefCell::new(None) });
+thread_local!(static THREAD_EXIT_HOOK: RefCell<Option<OnDrop>> = const { RefCell::new(None) });
 
 /// Runs `first` on a new thread, and the closure that it returns in a thread-local destructor: once before tokio's, and once
 /// after.
-fn at_the_end_of_a_thread<F: FnOnce() + 'static>(dir: &Path, first: impl Fn(&Path) -> F + Sync) {
+fn run_at_thread_exit<F: FnOnce() + 'static>(dir: &Path, first: impl Fn(&Path) -> F + Sync) {
     for outlives_tokio in [true, false] {
         let run = || {
             // Destructors run in the reverse order of first use.
             if outlives_tokio {
-                AT_THE_END.with(|_| ());
+                THREAD_EXIT_HOOK.with(|_| ());
             }
             assert!(Handle::try_current().is_err());
             let last = first(&dir.join(outlives_tokio.to_string()));
-            AT_THE_END.set(Some(OnDrop(Some(Box::new(last)))));
+            THREAD_EXIT_HOOK.set(Some(OnDrop(Some(Box::new(last)))));
         };
         // An explicit join also waits for the destructors.
         std::thread::scope(|scope| scope.spawn(run).join().unwrap());
@@ -42,17 +42,17 @@ fn at_the_end_of_a_thread<F: FnOnce() + 'static>(dir: &Path, first: impl Fn(&Pat
 }
 
 /// The lock and the registration of [`Handles`] were removed, and the directory is free.
-fn check_released(kind: Kind, dir: &Path, server: Option<Map>) {
-    let map = server.unwrap_or_else(|| kind.map(dir).0);
+fn check_released(kind: MapKind, dir: &Path, server: Option<Map>) {
+    let map = server.unwrap_or_else(|| kind.open_map(dir).0);
     assert!(map.holder("job").unwrap().is_none() && map.get("web").unwrap().is_none(), "{kind:?}");
 }
 
 #[test]
 fn the_last_handles_can_be_dropped_in_a_thread_local_destructor() {
-    isolated(|dir| {
-        for kind in KINDS {
-            at_the_end_of_a_thread(dir, |dir| {
-                let ((map, server), dir) = (kind.map(dir), dir.to_owned());
+    run_in_own_process(|dir| {
+        for kind in MAP_KINDS {
+            run_at_thread_exit(dir, |dir| {
+                let ((map, server), dir) = (kind.open_map(dir), dir.to_owned());
                 let handles = Handles::of(&map);
                 move || {
                     drop((map, handles));
@@ -65,9 +65,9 @@ fn the_last_handles_can_be_dropped_in_a_thread_local_destructor() {
 
 #[test]
 fn every_call_works_in_a_thread_local_destructor() {
-    isolated(|dir| {
-        at_the_end_of_a_thread(dir, |dir| {
-            let (map, _) = Kind::Start.map(dir);
+    run_in_own_process(|dir| {
+        run_at_thread_exit(dir, |dir| {
+            let (map, _) = MapKind::Start.open_map(dir);
             move || {
                 let mut handles = Handles::of(&map);
                 let mut runs = 0;
@@ -89,7 +89,7 @@ fn every_call_works_in_a_thread_local_destructor() {
                 assert!(handles.lease.lock_timeout("job", Duration::ZERO).unwrap().is_none());
                 handles.node.as_ref().unwrap().wait_ready(DEADLINE).unwrap();
                 map.close().unwrap();
-                handles.all_fail(|error| matches!(error, Error::Stopped));
+                handles.assert_all_calls_fail(|error| matches!(error, Error::Stopped));
             }
         });
     });
@@ -110,9 +110,9 @@ async fn async_handles(dir: &Path) -> impl Sized + use<> {
 
 #[test]
 fn async_handles_can_be_dropped_in_a_thread_local_destructor_and_after_their_runtime() {
-    isolated(|dir| {
+    run_in_own_process(|dir| {
         for outlives_its_runtime in [false, true] {
-            at_the_end_of_a_thread(&dir.join(outlives_its_runtime.to_string()), |dir| {
+            run_at_thread_exit(&dir.join(outlives_its_runtime.to_string()), |dir| {
                 let runtime = Runtime::new().unwrap();
                 let handles = runtime.block_on(async_handles(dir));
                 let runtime = Some(runtime).filter(|_| !outlives_its_runtime);
@@ -141,10 +141,10 @@ fn the_last_handles_may_be_dropped_by_a_panic_or_inside_any_runtime() {
         },
         // On the map's own thread.
         |handles| {
-            let (map, (go, told), (done, dropped)) =
+            let (map, (go, reported), (done, dropped)) =
                 (handles.map.clone(), tokio::sync::oneshot::channel(), std::sync::mpsc::channel());
             let task = async move {
-                told.await.unwrap();
+                reported.await.unwrap();
                 handles.mirror.reached(handles.map.put("key", "value").unwrap()).unwrap();
                 drop(handles);
                 done.send(()).unwrap();
@@ -155,11 +155,11 @@ fn the_last_handles_may_be_dropped_by_a_panic_or_inside_any_runtime() {
             dropped.recv_timeout(DEADLINE).unwrap();
         },
     ];
-    isolated(|dir| {
+    run_in_own_process(|dir| {
         for (number, place) in places.into_iter().enumerate() {
-            for kind in [Kind::Open, Kind::Connect] {
+            for kind in [MapKind::Open, MapKind::Connect] {
                 let dir = dir.join(number.to_string());
-                let (map, server) = kind.map(&dir);
+                let (map, server) = kind.open_map(&dir);
                 let handles = Handles::of(&map);
                 drop(map);
                 place(handles);

@@ -9,12 +9,12 @@ use raftmap::settings::{Reads, Timing};
 use raftmap::{
     Clerk, ConnectOptions, Error, Keys, Node, NodeConfig, NodeOptions, Transaction, admin, backup, net, redis,
 };
-use support::{DEADLINE, Member, TIMING, eventually, finishes, free_address, node_config, pause};
+use support::{DEADLINE, Member, TIMING, eventually, free_address, node_config, pause, within_deadline};
 
-use crate::deadlines::unknown_write;
+use crate::deadlines::start_write_that_times_out;
 
 /// Beside the two ends, the values at which seconds or milliseconds no longer fit into 64 bits.
-const DURATIONS: [Duration; 5] = [
+const EXTREME_DURATIONS: [Duration; 5] = [
     Duration::MAX,
     Duration::from_secs(i64::MAX as u64),
     Duration::from_millis(u64::MAX),
@@ -25,7 +25,7 @@ const DURATIONS: [Duration; 5] = [
 /// Runs calls that must succeed if they have a long time, and must end if they have none.
 macro_rules! check {
     ($time:expr; $($call:expr,)*) => {$(
-        let result = finishes(Box::pin($call)).await.map(drop).map_err(|error| error.to_string());
+        let result = within_deadline(Box::pin($call)).await.map(drop).map_err(|error| error.to_string());
         assert!(result.is_ok() || $time.is_zero(), "{} in {:?}: {result:?}", stringify!($call), $time);
     )*};
 }
@@ -54,7 +54,7 @@ async fn check_deadlines(map: &Clerk, time: Duration) {
         resolving.put("key", "value"),
         within.get("key"),
         within.get("key"),
-        async { unknown_write(map).await.resolve(time).await },
+        async { start_write_that_times_out(map).await.resolve(time).await },
     }
 }
 
@@ -65,7 +65,7 @@ async fn extreme_deadlines_and_timeouts_cause_no_panic() {
     let member = Member::start(node_config(1, dir.path().join("member"), address)).await;
     let remote = Clerk::connect(&[address], &options).unwrap().with_deadline(DEADLINE);
     let (file, servers, members) = (dir.path().join("backup"), [address], [(1, address.into())]);
-    for time in DURATIONS {
+    for time in EXTREME_DURATIONS {
         check_deadlines(&private, time).await;
         check_deadlines(&remote, time).await;
         check! { time;
@@ -90,7 +90,7 @@ async fn extreme_deadlines_and_timeouts_cause_no_panic() {
 async fn extreme_ttls_expire_immediately_or_last_for_decades() {
     let dir = tempfile::tempdir().unwrap();
     let map = Node::open(dir.path()).await.unwrap();
-    for ttl in DURATIONS {
+    for ttl in EXTREME_DURATIONS {
         map.delete_all(Keys::prefix("")).await.unwrap();
         map.put_for("put", "", ttl).await.unwrap();
         map.add_for("add", 1, ttl).await.unwrap();
@@ -113,7 +113,7 @@ fn blocking_waits_accept_extreme_timeouts() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
     let lease = map.lease(DEADLINE).unwrap();
-    for time in DURATIONS {
+    for time in EXTREME_DURATIONS {
         let (mut watch, mut mirror) =
             (map.watch(Keys::prefix("k"), None).unwrap(), map.mirror(Keys::prefix("k")).unwrap());
         let mut election = map.observe("lock").unwrap();
@@ -131,7 +131,7 @@ fn blocking_waits_accept_extreme_timeouts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn extreme_durations_in_node_options_cause_no_panic() {
-    for time in DURATIONS {
+    for time in EXTREME_DURATIONS {
         let dir = tempfile::tempdir().unwrap();
         let config = |name: &str| node_config(1, dir.path().join(name), free_address());
         let timed = |name, timing| NodeOptions::from(NodeConfig { timing, ..config(name) });
@@ -162,9 +162,9 @@ async fn extreme_durations_in_node_options_cause_no_panic() {
     }
 }
 
-struct Nothing;
+struct NoOpProgram;
 
-impl MapReduce for Nothing {
+impl MapReduce for NoOpProgram {
     fn map(&self, _: &str, _: &[u8], _: &mut dyn FnMut(&[u8], &[u8])) {}
 
     fn reduce(&self, _: &[u8], _: Values<'_>) -> Vec<u8> {
@@ -177,10 +177,10 @@ async fn extreme_durations_in_mapreduce_and_redis_options_cause_no_panic() {
     let dir = tempfile::tempdir().unwrap();
     let (map, text) = (Node::open(dir.path().join("map")).await.unwrap(), dir.path().join("text"));
     std::fs::write(&text, "a").unwrap();
-    for (number, time) in DURATIONS.into_iter().enumerate() {
+    for (number, time) in EXTREME_DURATIONS.into_iter().enumerate() {
         let (mut job, workers) = (Job::new([&text], dir.path().join(number.to_string())), Workers::default());
         (job.patience, job.reducers) = (time, 1);
-        check! { time; mapreduce::run(&map, &job, Nothing, &workers), }
+        check! { time; mapreduce::run(&map, &job, NoOpProgram, &workers), }
 
         let mut options = redis::Options::new(([127, 0, 0, 1], 0).into());
         options.deadline = time;

@@ -12,13 +12,13 @@ use raftmap::{Error, Keys, Node};
 use rustix::process::{Pid, Signal, kill_process};
 use support::DEADLINE;
 
-use crate::child::isolated;
-use crate::handles::{HOUR, Handles, KINDS, Kind};
+use crate::child::run_in_own_process;
+use crate::handles::{HOUR, Handles, MAP_KINDS, MapKind};
 
 /// A forked process that has done its work. It keeps running until this is dropped.
-struct Child(i32);
+struct ForkedChild(i32);
 
-impl Drop for Child {
+impl Drop for ForkedChild {
     fn drop(&mut self) {
         kill_process(Pid::from_raw(self.0).unwrap(), Signal::KILL).unwrap();
         fork::waitpid(self.0).unwrap();
@@ -26,7 +26,7 @@ impl Drop for Child {
 }
 
 /// Gives a forked child's copy of `inherited` to `work`, and returns the parent's once that has succeeded.
-fn in_a_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, Child) {
+fn run_in_forked_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, ForkedChild) {
     let (mut ours, mut theirs) = UnixStream::pair().unwrap();
     let Fork::Parent(pid) = fork::fork().unwrap() else {
         drop(ours);
@@ -35,7 +35,7 @@ fn in_a_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, Child) {
         let _parent_is_gone = theirs.read(&mut [0]);
         std::process::abort()
     };
-    let (child, mut verdict) = (Child(pid), [0]);
+    let (child, mut verdict) = (ForkedChild(pid), [0]);
     drop(theirs);
     ours.set_read_timeout(Some(DEADLINE)).unwrap();
     ours.read_exact(&mut verdict).expect("the child neither hangs nor dies");
@@ -46,17 +46,17 @@ fn in_a_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, Child) {
 
 #[test]
 fn every_call_in_a_forked_child_fails_and_the_parent_continues() {
-    isolated(|dir| {
-        for kind in KINDS {
-            let (map, server) = kind.map(dir);
+    run_in_own_process(|dir| {
+        for kind in MAP_KINDS {
+            let (map, server) = kind.open_map(dir);
             let handles = Handles::of(&map);
-            let (inherited, _) = in_a_child((map, server, handles), |(map, _server, handles)| {
+            let (inherited, _) = run_in_forked_child((map, server, handles), |(map, _server, handles)| {
                 let node = handles.node.clone();
                 assert!(node.is_none_or(|node| matches!(node.stop_reason(), Some(StopReason::Forked))));
-                handles.all_fail(|error| matches!(error, Error::Forked));
+                handles.assert_all_calls_fail(|error| matches!(error, Error::Forked));
                 assert!(map.close().unwrap_err().to_string().contains("fork"));
             });
-            let ((map, _server, mut handles), _) = in_a_child(inherited, drop);
+            let ((map, _server, mut handles), _) = run_in_forked_child(inherited, drop);
 
             assert_eq!(map.holder("job").unwrap().unwrap().version, handles.lock.token());
             assert!(handles.snapshot.get("web").unwrap().is_some() && map.get("web").unwrap().is_some());
@@ -68,7 +68,7 @@ fn every_call_in_a_forked_child_fails_and_the_parent_continues() {
 
 #[test]
 fn a_forked_child_does_not_wait_for_a_mutex_that_a_parent_thread_held() {
-    isolated(|dir| {
+    run_in_own_process(|dir| {
         let (map, is_done) = (Map::open(dir).unwrap(), AtomicBool::new(false));
         let (lock, mirror) =
             (map.lease(HOUR).unwrap().lock("job").unwrap(), map.mirror(Keys::all()).unwrap());
@@ -81,7 +81,7 @@ fn a_forked_child_does_not_wait_for_a_mutex_that_a_parent_thread_held() {
             });
             let fork_often = || {
                 for _ in 0..30 {
-                    in_a_child((), |()| {
+                    run_in_forked_child((), |()| {
                         take_locks();
                         assert!(matches!(map.put("key", "value"), Err(Error::Forked)));
                     });
@@ -96,12 +96,12 @@ fn a_forked_child_does_not_wait_for_a_mutex_that_a_parent_thread_held() {
 
 #[test]
 fn a_forked_child_can_open_its_own_maps() {
-    isolated(|dir| {
-        let of_the_parent = Kind::Connect.map(dir);
+    run_in_own_process(|dir| {
+        let of_the_parent = MapKind::Connect.open_map(dir);
         of_the_parent.0.put("key", "value").unwrap();
-        in_a_child((), |()| {
-            for kind in KINDS {
-                let (map, _server) = kind.map(&dir.join("child"));
+        run_in_forked_child((), |()| {
+            for kind in MAP_KINDS {
+                let (map, _server) = kind.open_map(&dir.join("child"));
                 drop(Handles::of(&map));
                 map.close().unwrap();
             }
@@ -111,24 +111,24 @@ fn a_forked_child_can_open_its_own_maps() {
 
 #[test]
 fn a_forked_child_leaves_the_async_node_of_its_parent_running() {
-    isolated(|dir| {
+    run_in_own_process(|dir| {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let node = runtime.block_on(Node::open(dir)).unwrap();
         let lock = runtime.block_on(async { node.lease(HOUR).await?.lock("job").await }).unwrap();
-        let (inherited, _) = in_a_child((node, lock), |(node, _lock)| {
+        let (inherited, _) = run_in_forked_child((node, lock), |(node, _lock)| {
             let own = tokio::runtime::Runtime::new().unwrap();
             assert!(matches!(own.block_on(node.get("key")), Err(Error::Forked)));
             assert!(own.block_on(node.shutdown()).is_err());
         });
-        let ((node, lock), _) = in_a_child(inherited, |(node, _lock)| node.crash());
+        let ((node, lock), _) = run_in_forked_child(inherited, |(node, _lock)| node.crash());
         assert_eq!(runtime.block_on(node.holder("job")).unwrap().unwrap().version, lock.token());
     });
 }
 
 #[test]
 fn a_close_unlocks_the_directory_although_a_forked_child_has_inherited_the_lock() {
-    isolated(|dir| {
-        let (map, _child) = in_a_child(Map::open(dir).unwrap(), drop);
+    run_in_own_process(|dir| {
+        let (map, _child) = run_in_forked_child(Map::open(dir).unwrap(), drop);
         map.close().unwrap();
         Map::open(dir).unwrap();
     });

@@ -13,17 +13,17 @@ use support::{DEADLINE, free_address, node_config};
 pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum MapKind {
     Open,
     Start,
     Connect,
 }
 
-pub(crate) const KINDS: [Kind; 3] = [Kind::Open, Kind::Start, Kind::Connect];
+pub(crate) const MAP_KINDS: [MapKind; 3] = [MapKind::Open, MapKind::Start, MapKind::Connect];
 
-impl Kind {
+impl MapKind {
     /// A map of this kind, and for a client its server.
-    pub(crate) fn map(self, dir: &Path) -> (Map, Option<Map>) {
+    pub(crate) fn open_map(self, dir: &Path) -> (Map, Option<Map>) {
         let (dir, address) = (dir.join(format!("{self:?}")), free_address());
         let start = || Map::start(node_config(1, &dir, address)).unwrap().with_deadline(DEADLINE);
         let connect = || Map::connect(&[address.into()], &ConnectOptions::default()).unwrap();
@@ -79,7 +79,7 @@ impl Handles {
     }
 
     /// Checks that every call fails with the `expected` error, and that every iterator ends after it.
-    pub(crate) fn all_fail(mut self, expected: fn(&Error) -> bool) {
+    pub(crate) fn assert_all_calls_fail(mut self, expected: fn(&Error) -> bool) {
         let check = |call: &str, result: Result<(), Error>| {
             assert!(result.as_ref().is_err_and(expected), "{call}: {result:?}");
         };

@@ -8,7 +8,7 @@ use raftmap::blocking::Map;
 use raftmap::cluster::QuotaSource;
 use raftmap::{Condition, Error, Keys, Node, OpenOptions, Transaction, restore};
 use raftmap_storage::model::ModelFs;
-use support::{eventually, eventually_blocking, finishes};
+use support::{eventually, eventually_blocking, within_deadline};
 
 /// A map moves to tables at 384 KiB under this limit.
 const MEMORY: u64 = 2 << 20;
@@ -16,7 +16,7 @@ const PAIRS: u32 = 6_000;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-fn options() -> OpenOptions {
+fn small_memory_options() -> OpenOptions {
     OpenOptions::new().memory(MEMORY)
 }
 
@@ -40,7 +40,7 @@ fn table_bytes(dir: &Path) -> u64 {
     tables.filter_map(|table| table.metadata().ok()).map(|table| table.len()).sum()
 }
 
-fn check(map: &Map, model: &Model) {
+fn assert_matches_model(map: &Map, model: &Model) {
     let read =
         |pair: raftmap::Result<raftmap::Pair>| pair.map(|it| (it.key.to_vec(), it.value.to_vec())).unwrap();
     assert!(map.pairs(Keys::prefix("key/")).map(read).eq(model.clone()), "ascending");
@@ -54,7 +54,7 @@ fn check(map: &Map, model: &Model) {
 #[test]
 fn a_map_that_outgrows_its_memory_keeps_every_pair_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open_with(dir.path(), options()).unwrap();
+    let map = Map::open_with(dir.path(), small_memory_options()).unwrap();
     fill(&map, 1);
     let mut model = fill(&map, 2);
     assert!(
@@ -62,13 +62,13 @@ fn a_map_that_outgrows_its_memory_keeps_every_pair_across_restarts() {
     );
     map.delete_all(Keys::range("key/01000".."key/03000")).unwrap();
     model.retain(|key, _| !Keys::range("key/01000".."key/03000").contains(key));
-    check(&map, &model);
+    assert_matches_model(&map, &model);
     // A call with a deadline never reads the disk on its own thread.
-    check(&map.with_deadline(Duration::from_secs(600)), &model);
+    assert_matches_model(&map.with_deadline(Duration::from_secs(600)), &model);
     map.close().unwrap();
-    for options in [options().read_only(), options(), OpenOptions::new()] {
+    for options in [small_memory_options().read_only(), small_memory_options(), OpenOptions::new()] {
         let map = Map::open_with(dir.path(), options).unwrap();
-        check(&map, &model);
+        assert_matches_model(&map, &model);
         map.close().unwrap();
     }
 }
@@ -85,16 +85,16 @@ fn a_map_that_fits_in_memory_writes_no_table_until_it_is_reopened_with_less_memo
         }
         map.close().unwrap();
         assert_eq!(table_bytes(&dir), 0);
-        let map = Map::open_with(&dir, options()).unwrap();
+        let map = Map::open_with(&dir, small_memory_options()).unwrap();
         assert!(table_bytes(&dir) > 0);
-        check(&map, &model);
+        assert_matches_model(&map, &model);
     }
 }
 
 #[tokio::test]
 async fn transactions_ttls_locks_watches_and_read_snapshots_work_on_tables() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Node::open_with(dir.path(), options()).await.unwrap();
+    let map = Node::open_with(dir.path(), small_memory_options()).await.unwrap();
     map.put_for("brief", "x", Duration::from_secs(3_600)).await.unwrap();
     map.add("counter", 40).await.unwrap();
     map.put_many((0..PAIRS).map(|number| pair(number, 1))).await.unwrap();
@@ -125,20 +125,20 @@ async fn transactions_ttls_locks_watches_and_read_snapshots_work_on_tables() {
 #[test]
 fn a_backup_of_tables_restores_every_pair() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open_with(dir.path().join("map"), options()).unwrap();
+    let map = Map::open_with(dir.path().join("map"), small_memory_options()).unwrap();
     let (model, file) = (fill(&map, 1), dir.path().join("backup"));
     assert_eq!(map.backup(&file).unwrap().pairs, u64::from(PAIRS));
     restore::look(&[file])
         .unwrap()
         .restore_alone(dir.path().join("copy"), restore::AcceptLostWrites)
         .unwrap();
-    check(&Map::open_with(dir.path().join("copy"), options()).unwrap(), &model);
+    assert_matches_model(&Map::open_with(dir.path().join("copy"), small_memory_options()).unwrap(), &model);
 }
 
 #[test]
 fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open_with(dir.path(), options()).unwrap();
+    let map = Map::open_with(dir.path(), small_memory_options()).unwrap();
     let live: usize = fill(&map, 0).iter().map(|(key, value)| key.len() + value.len()).sum();
     let settles_below = |bytes: usize| {
         eventually_blocking("the tables shrink", || table_bytes(dir.path()) < bytes as u64);
@@ -155,7 +155,7 @@ fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
 #[test]
 fn ttls_are_refused_beyond_their_memory_limit_and_locks_still_work() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open_with(dir.path(), options()).unwrap();
+    let map = Map::open_with(dir.path(), small_memory_options()).unwrap();
     fill(&map, 1);
     let hour = Duration::from_secs(3_600);
     let hundred = |from: u32| {
@@ -175,7 +175,7 @@ fn ttls_are_refused_beyond_their_memory_limit_and_locks_still_work() {
 #[test]
 fn a_full_quota_refuses_new_keys_and_accepts_overwrites_of_keys_on_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open_with(dir.path(), options()).unwrap();
+    let map = Map::open_with(dir.path(), small_memory_options()).unwrap();
     fill(&map, 1);
     map.set_quota(Some(map.quota().unwrap().used)).unwrap();
     assert!(matches!(map.put("key/00001/new", "value"), Err(Error::QuotaExceeded { .. })));
@@ -189,7 +189,7 @@ fn a_full_quota_refuses_new_keys_and_accepts_overwrites_of_keys_on_disk() {
 #[test]
 fn a_damaged_table_stops_the_map_and_no_key_reads_as_absent() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open_with(dir.path(), options()).unwrap();
+    let map = Map::open_with(dir.path(), small_memory_options()).unwrap();
     fill(&map, 1);
     map.compact().unwrap();
     map.close().unwrap();
@@ -200,28 +200,28 @@ fn a_damaged_table_stops_the_map_and_no_key_reads_as_absent() {
     bytes[100] ^= 1;
     std::fs::write(&table, &bytes).unwrap();
 
-    let map = Map::open_with(dir.path(), options()).unwrap();
+    let map = Map::open_with(dir.path(), small_memory_options()).unwrap();
     let error = (0..PAIRS).find_map(|number| map.get(pair(number, 1).0).map(Option::unwrap).err()).unwrap();
-    let words = format!("{} {:?}", raftmap::chain(&error), map.close());
-    assert!(words.contains("table-") && words.contains("checksum"), "{words}");
+    let message = format!("{} {:?}", raftmap::chain(&error), map.close());
+    assert!(message.contains("table-") && message.contains("checksum"), "{message}");
 
     std::fs::remove_file(&table).unwrap();
-    let words = raftmap::chain(&Map::open_with(dir.path(), options()).unwrap_err());
-    assert!(words.contains("table-") && words.contains("missing"), "{words}");
+    let message = raftmap::chain(&Map::open_with(dir.path(), small_memory_options()).unwrap_err());
+    assert!(message.contains("table-") && message.contains("missing"), "{message}");
 }
 
 #[tokio::test]
 async fn a_full_disk_refuses_puts_and_accepts_deletes_that_free_space() {
     let disk = ModelFs::new(1);
     disk.set_quota(Some(6 << 20));
-    let open = || finishes(Node::open_on(disk.clone(), "/map".into(), options()));
+    let open = || within_deadline(Node::open_on(disk.clone(), "/map".into(), small_memory_options()));
     let hundred = |from: u32, round| {
         let pairs = (from..from + 100).map(|number| pair(number, round));
         pairs.fold(Transaction::new(), |all, (key, value)| all.put(key, value))
     };
     let (map, mut stored) = (open().await.unwrap(), 0);
     let refused = loop {
-        match finishes(map.commit(hundred(stored, 1))).await {
+        match within_deadline(map.commit(hundred(stored, 1))).await {
             Ok(_) => stored += 100,
             Err(error) => break error,
         }
@@ -232,7 +232,7 @@ async fn a_full_disk_refuses_puts_and_accepts_deletes_that_free_space() {
     );
     assert!(stored > 3_000, "{stored} pairs");
     for from in (0..3 * stored).step_by(100) {
-        let _done = finishes(map.commit(hundred(from % stored, 2))).await.unwrap();
+        let _done = within_deadline(map.commit(hundred(from % stored, 2))).await.unwrap();
     }
 
     // Another program takes so much that no merge of all tables fits.
@@ -240,22 +240,23 @@ async fn a_full_disk_refuses_puts_and_accepts_deletes_that_free_space() {
     disk.set_quota(Some(disk.used() + (1 << 20)));
     let mut overwrites = (0..3 * stored).step_by(100);
     let refused = loop {
-        if let Err(error) = finishes(map.commit(hundred(overwrites.next().unwrap() % stored, 3))).await {
+        if let Err(error) = within_deadline(map.commit(hundred(overwrites.next().unwrap() % stored, 3))).await
+        {
             break error;
         }
     };
     assert!(matches!(refused, Error::NoSpace), "{refused:?}");
-    assert!(matches!(finishes(map.compact()).await, Err(Error::NoSpace)));
+    assert!(matches!(within_deadline(map.compact()).await, Err(Error::NoSpace)));
     map.shutdown().await.unwrap();
 
     let map = open().await.unwrap();
     assert_eq!(map.len().await.unwrap(), u64::from(stored));
     assert!(matches!(
-        finishes(map.put("new", "value")).await,
+        within_deadline(map.put("new", "value")).await,
         Err(Error::NoSpace | Error::QuotaExceeded { .. })
     ));
-    finishes(map.delete_all(Keys::range("key/00500"..))).await.unwrap();
-    finishes(map.put("new", "value")).await.unwrap();
+    within_deadline(map.delete_all(Keys::range("key/00500"..))).await.unwrap();
+    within_deadline(map.put("new", "value")).await.unwrap();
     eventually("the space comes back", async || disk.files().len() < 20 && disk.used() < 1 << 20).await;
     assert_eq!(map.len().await.unwrap(), 501);
 }

@@ -9,19 +9,19 @@ use std::collections::{BTreeMap, HashSet};
 
 use raftmap::{Keys, Node, OpenOptions, Transacted, Transaction};
 use raftmap_storage::model::{Cut, ModelFs, Op, Random};
-use support::{DEADLINE, eventually, finishes};
+use support::{DEADLINE, eventually, within_deadline};
 
 /// A map moves to tables at 192 KiB under this limit.
 const MEMORY: u64 = 1 << 20;
 const KEYS: u64 = 90;
 const TRANSACTIONS: u8 = 36;
 /// The crashes of a sample.
-const SAMPLE: u64 = 24;
+const SAMPLED_CRASHES: u64 = 24;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
 async fn open(disk: &ModelFs) -> Result<Node, Box<dyn std::error::Error>> {
-    Ok(finishes(Node::open_on(disk.clone(), "/map".into(), OpenOptions::new().memory(MEMORY))).await?)
+    Ok(within_deadline(Node::open_on(disk.clone(), "/map".into(), OpenOptions::new().memory(MEMORY))).await?)
 }
 
 fn calls_on_tables(disk: &ModelFs, op: Op) -> usize {
@@ -29,7 +29,7 @@ fn calls_on_tables(disk: &ModelFs, op: Op) -> usize {
 }
 
 /// Returns the map after each transaction, with the number of calls that the disk had seen when that was acknowledged.
-async fn run(disk: &ModelFs, random: &mut Random) -> Vec<(u64, Model)> {
+async fn run_transactions(disk: &ModelFs, random: &mut Random) -> Vec<(u64, Model)> {
     let (node, mut states) = (open(disk).await.unwrap(), vec![(0, Model::new())]);
     let map = node.with_deadline(DEADLINE);
     for number in 0..TRANSACTIONS {
@@ -53,7 +53,7 @@ async fn run(disk: &ModelFs, random: &mut Random) -> Vec<(u64, Model)> {
     states
 }
 
-async fn recover(disk: &ModelFs) -> Result<Model, Box<dyn std::error::Error>> {
+async fn recover_pairs(disk: &ModelFs) -> Result<Model, Box<dyn std::error::Error>> {
     let node = open(disk).await?;
     let (map, mut model) = (node.with_deadline(DEADLINE), Model::new());
     let mut pairs = map.pairs(Keys::prefix("key/"));
@@ -73,7 +73,7 @@ async fn a_map_that_writes_merges_and_unlinks_tables_survives_a_crash_at_any_cal
     let (disk, mut random, mut seen) = (ModelFs::new(seed), Random::new(seed), HashSet::new());
     disk.record_states();
     disk.keep_trace();
-    let states = run(&disk, &mut random).await;
+    let states = run_transactions(&disk, &mut random).await;
     let photos = disk.take_recorded_states();
     let [written, unlinked] = [Op::Persist, Op::Remove].map(|op| calls_on_tables(&disk, op));
 
@@ -84,13 +84,13 @@ async fn a_map_that_writes_merges_and_unlinks_tables_survives_a_crash_at_any_cal
         for cut in
             [None, Some(Cut::LoseAll), Some(Cut::KeepAll), Some(Cut::Some(some)), Some(Cut::Torn(some))]
         {
-            if !is_exhaustive && random.below(5 * photos.len() as u64) >= SAMPLE {
+            if !is_exhaustive && random.below(5 * photos.len() as u64) >= SAMPLED_CRASHES {
                 continue;
             }
             let left = cut.map_or_else(|| photo.kill(), |cut| photo.cut(cut));
             if seen.insert((left.fingerprint(), acked)) {
                 let when = format!("seed {seed}: {cut:?} at call {call}, after transaction {acked}");
-                let found = recover(&left)
+                let found = recover_pairs(&left)
                     .await
                     .unwrap_or_else(|error| panic!("{when}: {}", raftmap::chain(&*error)));
                 assert!(

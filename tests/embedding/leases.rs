@@ -25,7 +25,7 @@ fn a_zero_timeout_still_acquires_a_free_lock_and_observes_a_new_holder() {
 }
 
 /// Drops `call` once it has been polled `polls` times, or has ended. Returns whether it has ended.
-async fn cancel_after(polls: usize, mut call: Pin<Box<dyn Future<Output = ()> + '_>>) -> bool {
+async fn cancel_after_polls(polls: usize, mut call: Pin<Box<dyn Future<Output = ()> + '_>>) -> bool {
     let mut left = polls;
     std::future::poll_fn(|context| {
         let has_ended = call.as_mut().poll(context).is_ready();
@@ -62,7 +62,7 @@ async fn a_lease_call_that_is_cancelled_at_any_point_leaves_no_key() {
     };
     for name in ["lock", "try_lock", "permit", "campaign", "claim", "release_all", "register"] {
         for polls in 1.. {
-            let has_ended = cancel_after(polls, call(name)).await;
+            let has_ended = cancel_after_polls(polls, call(name)).await;
             pause(Duration::from_millis(20)).await;
             map.delete("a write behind those of the call").await.unwrap();
             eventually(&format!("no key of {name} after {polls} polls"), async || {

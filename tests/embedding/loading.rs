@@ -11,7 +11,7 @@ use raftmap::{Clerk, ConnectOptions, Error, Keys, OpenOptions};
 use support::{DEADLINE, Nodes};
 use tempfile::TempDir;
 
-fn open() -> (Map, TempDir) {
+fn open_temporary_map() -> (Map, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     (Map::open(dir.path()).unwrap(), dir)
 }
@@ -20,7 +20,7 @@ fn rows(count: usize) -> impl Iterator<Item = (String, String)> {
     (0..count).map(|number| (format!("row/{number:05}"), number.to_string()))
 }
 
-fn content(map: &Map) -> Vec<(String, String)> {
+fn all_pairs(map: &Map) -> Vec<(String, String)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.into()).unwrap();
     map.pairs(Keys::all()).map(Result::unwrap).map(|pair| (text(&pair.key), text(&pair.value))).collect()
 }
@@ -28,7 +28,7 @@ fn content(map: &Map) -> Vec<(String, String)> {
 #[test]
 fn a_failed_put_many_has_a_result_for_each_pair_that_it_consumed() {
     for keys in [10_000, 7] {
-        let (map, _dir) = open();
+        let (map, _dir) = open_temporary_map();
         map.set_quota(Some(20_000)).unwrap();
         let mut taken = Vec::new();
         let pairs = (0..10_000).map(|number| (format!("row/{:05}", number % keys), "v".repeat(number)));
@@ -36,14 +36,14 @@ fn a_failed_put_many_has_a_result_for_each_pair_that_it_consumed() {
         assert_eq!(failed.results.len(), taken.len());
         assert_eq!(failed.results.iter().position(Result::is_err), Some(failed.failed));
         let stored = taken.into_iter().zip(&failed.results).filter(|(_, result)| result.is_ok());
-        assert_eq!(content(&map), Vec::from_iter(BTreeMap::from_iter(stored.map(|(pair, _)| pair))));
+        assert_eq!(all_pairs(&map), Vec::from_iter(BTreeMap::from_iter(stored.map(|(pair, _)| pair))));
         assert!(matches!(failed.into(), Error::QuotaExceeded { .. }));
     }
 }
 
 #[test]
 fn a_repeated_key_of_put_many_keeps_its_order_and_a_version_for_each_pair() {
-    let (map, _dir) = open();
+    let (map, _dir) = open_temporary_map();
     let versions = map.put_many((0..50).map(|number| ("key", number.to_string()))).unwrap();
     let found = map.get("key").unwrap().unwrap();
     assert_eq!((found.value, found.version), ("49".into(), versions[49]));
@@ -56,20 +56,20 @@ fn a_repeated_key_of_put_many_keeps_its_order_and_a_version_for_each_pair() {
 
 #[test]
 fn a_load_keeps_the_last_value_of_each_key_also_after_a_reopen() {
-    let (map, dir) = open();
+    let (map, dir) = open_temporary_map();
     let rows = || (0..5_000).map(|number| (format!("{}", number * 7 % 900), number.to_string()));
     map.put_for("7", "has a TTL", Duration::from_secs(3_600)).unwrap();
     assert_eq!(map.load(rows()).unwrap(), 5_000);
     assert_eq!(map.load(rows().take(0)).unwrap(), 0);
     map.close().unwrap();
     let map = Map::open(dir.path()).unwrap();
-    assert_eq!(content(&map), Vec::from_iter(BTreeMap::from_iter(rows())));
+    assert_eq!(all_pairs(&map), Vec::from_iter(BTreeMap::from_iter(rows())));
     assert_eq!(map.get_with_ttl(["7"]).unwrap()[0].as_ref().unwrap().left, None);
 }
 
 #[test]
 fn a_bulk_load_accepts_values_of_every_length_and_reads_only_one_transaction_ahead() {
-    let (map, _dir) = open();
+    let (map, _dir) = open_temporary_map();
     let lengths = [0, 1 << 20, 1, 600_000, 600_000, 0, 1 << 20, 1 << 20, 999];
     let key = |number: usize| vec![number as u8; 4_096];
     let rows = lengths.iter().enumerate().map(|(number, length)| (key(number), vec![7; *length]));
@@ -89,7 +89,7 @@ fn a_bulk_load_succeeds_with_a_log_bound_smaller_than_its_transactions() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open_with(dir.path(), OpenOptions::new().max_raft_state(1_000)).unwrap();
     assert_eq!(map.with_deadline(DEADLINE).load(rows(4_000)).unwrap(), 4_000);
-    assert_eq!(content(&map), Vec::from_iter(rows(4_000)));
+    assert_eq!(all_pairs(&map), Vec::from_iter(rows(4_000)));
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn a_cancelled_bulk_load_keeps_its_first_rows_and_a_cancelled_put_many_lea
 
     // Together these would hold more sequence numbers than a session has.
     for _ in 0..4 {
-        support::stays_pending(Duration::ZERO, map.put_many(endless())).await;
+        support::assert_stays_pending(Duration::ZERO, map.put_many(endless())).await;
     }
     assert_eq!(map.put_many(rows(2_000)).await.unwrap().len(), 2_000);
 }
@@ -118,7 +118,7 @@ async fn a_cancelled_bulk_load_keeps_its_first_rows_and_a_cancelled_put_many_lea
 /// A log of constant bound would be compacted at 48 MiB.
 #[test]
 fn neither_a_load_nor_the_next_open_copies_the_log_into_a_snapshot() {
-    let (map, dir) = open();
+    let (map, dir) = open_temporary_map();
     map.load((0..70_u8).map(|key| ([key], vec![key; 1 << 20]))).unwrap();
     map.close().unwrap();
     let map = Map::open(dir.path()).unwrap();
@@ -131,24 +131,24 @@ fn neither_a_load_nor_the_next_open_copies_the_log_into_a_snapshot() {
 
 #[test]
 fn all_rows_before_an_error_of_the_iterator_are_stored() {
-    let (map, _dir) = open();
+    let (map, _dir) = open_temporary_map();
     let mut fallible = rows(3_000).map(|row| if row.1 == "1500" { Err("bad row") } else { Ok(row) });
     let failed = map.load(&mut fallible).unwrap_err();
     assert!(matches!(failed.cause, LoadCause::Row("bad row")), "{failed:?}");
     assert_eq!((failed.stored, failed.unstored.len(), failed.in_doubt), (1_500, 0, 0));
-    assert_eq!(content(&map), Vec::from_iter(rows(1_500)));
+    assert_eq!(all_pairs(&map), Vec::from_iter(rows(1_500)));
     assert_eq!(map.load(fallible).unwrap(), 1_499);
 }
 
 #[test]
 fn a_bulk_load_stores_the_rows_that_fit_the_quota_and_can_be_resumed() {
-    let (map, _dir) = open();
+    let (map, _dir) = open_temporary_map();
     map.set_quota(Some(100_000)).unwrap();
     let mut rest = rows(3_000);
     let failed = map.load(&mut rest).unwrap_err();
     assert!(matches!(failed.cause, LoadCause::Map(Error::QuotaExceeded { .. })), "{failed:?}");
     let stored = failed.stored as usize;
-    assert_eq!(content(&map), Vec::from_iter(rows(stored)));
+    assert_eq!(all_pairs(&map), Vec::from_iter(rows(stored)));
     let (key, value) = &failed.unstored[0];
     assert!(
         matches!(map.put(key, value), Err(Error::QuotaExceeded { .. })),
@@ -159,7 +159,7 @@ fn a_bulk_load_stores_the_rows_that_fit_the_quota_and_can_be_resumed() {
     map.set_quota(None).unwrap();
     map.load(failed.unstored).unwrap();
     map.load(rest).unwrap();
-    assert_eq!(content(&map), Vec::from_iter(rows(3_000)));
+    assert_eq!(all_pairs(&map), Vec::from_iter(rows(3_000)));
 }
 
 #[test]
@@ -169,20 +169,20 @@ fn a_load_ends_at_a_row_outside_the_limits_and_swallows_no_later_error() {
         ("k".repeat(5_000), String::new(), Limit::KeyLength),
         ("k".into(), "v".repeat((1 << 20) + 1), Limit::ValueLength),
     ] {
-        let (map, _dir) = open();
+        let (map, _dir) = open_temporary_map();
         let map = map.within("prefix/");
         let mut rest = rows(100).chain([(key, value)]).map(Ok).chain([Err("later")]);
         let failed = map.load(&mut rest).unwrap_err();
         assert!(matches!(&failed.cause, LoadCause::Map(error) if error.limit() == Some(limit)), "{failed:?}");
         assert_eq!((failed.stored, failed.unstored.len()), (100, 1));
         assert_eq!(failed.later.or_else(|| rest.next()?.err()), Some("later"));
-        assert_eq!(content(&map), Vec::from_iter(rows(100)));
+        assert_eq!(all_pairs(&map), Vec::from_iter(rows(100)));
     }
 }
 
 #[test]
 fn a_watch_sees_every_row_of_a_load_under_a_prefix() {
-    let (map, _dir) = open();
+    let (map, _dir) = open_temporary_map();
     let watch = map.watch(Keys::all(), None).unwrap();
     map.within("in/").load(rows(2_500)).unwrap();
     let keys = watch.flat_map(|event| match event.unwrap() {
@@ -194,7 +194,7 @@ fn a_watch_sees_every_row_of_a_load_under_a_prefix() {
 
 #[test]
 fn a_typed_load_returns_typed_rows() {
-    let (map, _dir) = open();
+    let (map, _dir) = open_temporary_map();
     let halves = map.typed::<u32, f64>("halves");
     let half = |number| (number, if number == 1_100 { f64::INFINITY } else { f64::from(number) / 2.0 });
     let failed = halves.load((0..2_000).map(half)).unwrap_err();

@@ -6,9 +6,9 @@ use raftmap::blocking::Map;
 use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
 use raftmap::{Node, NodeConfig, OpenOptions};
-use support::{finishes, free_address, stays_pending};
+use support::{assert_stays_pending, free_address, within_deadline};
 
-fn waiting(timeout: Duration) -> OpenOptions {
+fn options_with_lock_timeout(timeout: Duration) -> OpenOptions {
     OpenOptions::new().lock_timeout(timeout)
 }
 
@@ -17,10 +17,12 @@ async fn a_second_open_in_the_same_process_fails_without_waiting() {
     let dir = tempfile::tempdir().unwrap();
     let config = NodeConfig::new(1, dir.path(), free_address());
     let _first = Node::start(config.clone()).await.unwrap();
-    let open = finishes(Node::open_with(dir.path().join("."), waiting(Duration::MAX))).await;
+    let open =
+        within_deadline(Node::open_with(dir.path().join("."), options_with_lock_timeout(Duration::MAX)))
+            .await;
     for refused in [open.unwrap_err(), Node::start(config).await.unwrap_err()] {
-        let words = refused.to_string();
-        assert!(words.contains("in use by this process") && !words.contains("stop"), "{words}");
+        let message = refused.to_string();
+        assert!(message.contains("in use by this process") && !message.contains("stop"), "{message}");
     }
 }
 
@@ -42,10 +44,10 @@ async fn an_open_waits_for_another_holder_of_the_directory_lock_up_to_the_lock_t
     use raftmap::storage::fs::{Claim, Fs};
     let dir = tempfile::tempdir().unwrap();
     let holder = raftmap::storage::os::OsFs.claim(dir.path(), Claim::Write).unwrap();
-    let refused = Node::open_with(dir.path(), waiting(Duration::ZERO)).await.unwrap_err();
+    let refused = Node::open_with(dir.path(), options_with_lock_timeout(Duration::ZERO)).await.unwrap_err();
     assert!(matches!(refused, StartError::Storage(OpenError::InUse { .. })), "{refused}");
-    let mut patient = Box::pin(Node::open_with(dir.path(), waiting(Duration::MAX)));
-    stays_pending(Duration::from_millis(500), &mut patient).await;
+    let mut patient = Box::pin(Node::open_with(dir.path(), options_with_lock_timeout(Duration::MAX)));
+    assert_stays_pending(Duration::from_millis(500), &mut patient).await;
     drop(holder);
     patient.await.unwrap();
 }

@@ -7,7 +7,7 @@ use support::DEADLINE;
 
 #[tokio::test]
 async fn the_quota_follows_the_memory_option_unless_the_disk_allows_more() {
-    for (disk_bytes, quota, words) in [
+    for (disk_bytes, quota, expected) in [
         (24 << 20, (32 << 20) / 3, "the memory that the map may use (64 MiB)"),
         (600 << 20, (592 << 20) / 3, "the space on the disk"),
     ] {
@@ -17,7 +17,7 @@ async fn the_quota_follows_the_memory_option_unless_the_disk_allows_more() {
             raftmap::Node::open_on(disk, "/map".into(), OpenOptions::new().memory(64 << 20)).await.unwrap();
         let found = map.quota().await.unwrap();
         assert_eq!(found.limit.unwrap() >> 20, quota >> 20, "{found:?}");
-        assert!(found.set_by.unwrap().to_string().contains(words), "{found:?}");
+        assert!(found.set_by.unwrap().to_string().contains(expected), "{found:?}");
     }
 }
 
@@ -59,7 +59,7 @@ fn locks_semaphores_elections_and_claims_work_beyond_the_quota() {
 #[test]
 fn a_map_moves_to_tables_early_under_a_limit_on_address_space() {
     use rustix::process::{Resource, Rlimit, setrlimit};
-    crate::child::isolated(|dir| {
+    crate::child::run_in_own_process(|dir| {
         setrlimit(Resource::As, Rlimit { current: Some(600 << 20), maximum: None }).unwrap();
         let map = Map::open(dir).unwrap().with_deadline(DEADLINE);
         let has_table = || {

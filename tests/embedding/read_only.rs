@@ -9,18 +9,18 @@ use raftmap::blocking::Map;
 use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
 use raftmap::{Condition, Error, Keys, Node, OpenOptions, Transaction};
-use support::finishes;
+use support::within_deadline;
 
-use crate::directory::tree;
+use crate::directory::read_directory_tree;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-fn reading() -> OpenOptions {
+fn read_only_options() -> OpenOptions {
     OpenOptions::new().read_only()
 }
 
 /// A map with a snapshot and a log, as a kill leaves it.
-async fn killed(dir: &Path) {
+async fn create_killed_map(dir: &Path) {
     let node = Node::open_with(dir, OpenOptions::new().max_raft_state(1 << 20)).await.unwrap();
     for number in 0..40 {
         node.put(format!("key/{}", number % 4), vec![number; 100_000]).await.unwrap();
@@ -32,20 +32,20 @@ async fn killed(dir: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_map_serves_every_read_and_changes_no_file() {
     let dir = tempfile::tempdir().unwrap();
-    killed(dir.path()).await;
+    create_killed_map(dir.path()).await;
     fs::remove_file(dir.path().join("LOCK")).unwrap();
     // A writer would delete it.
     fs::write(dir.path().join("snap-0000000000000001-0000000000000001.snap"), "obsolete").unwrap();
     let set_modes = |file, folder| {
-        for path in tree(dir.path()).into_keys() {
+        for path in read_directory_tree(dir.path()).into_keys() {
             fs::set_permissions(&path, fs::Permissions::from_mode(if path.is_dir() { folder } else { file }))
                 .unwrap();
         }
     };
     set_modes(0o400, 0o500);
-    let before = tree(dir.path());
+    let before = read_directory_tree(dir.path());
 
-    let map = Node::open_with(dir.path(), reading().wall_clock_ttls()).await.unwrap();
+    let map = Node::open_with(dir.path(), read_only_options().wall_clock_ttls()).await.unwrap();
     assert_eq!((map.len().await.unwrap(), map.get("key/3").await.unwrap().unwrap().value[0]), (5, 39));
     assert_eq!(map.get_many(["lease", "none"]).await.unwrap().1.iter().flatten().count(), 1);
     assert!(map.snapshot().await.unwrap().get("key/0").await.unwrap().is_some());
@@ -56,15 +56,15 @@ async fn a_read_only_map_serves_every_read_and_changes_no_file() {
     assert_eq!(map.backup(elsewhere.path().join("backup")).await.unwrap().pairs, 5);
     map.shutdown().await.unwrap();
 
-    assert!(tree(dir.path()) == before);
+    assert!(read_directory_tree(dir.path()) == before);
     set_modes(0o600, 0o700);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_map_refuses_every_write() {
     let dir = tempfile::tempdir().unwrap();
-    killed(dir.path()).await;
-    let map = Node::open_with(dir.path(), reading()).await.unwrap();
+    create_killed_map(dir.path()).await;
+    let map = Node::open_with(dir.path(), read_only_options()).await.unwrap();
     // With a session, concurrent puts would take the way of write batches.
     map.apply(Transaction::new().when(Condition::present("lease"))).await.unwrap();
     let writes = async {
@@ -86,7 +86,7 @@ async fn a_read_only_map_refuses_every_write() {
             async { map.lease(HOUR).await?.lock("lock").await }.await.err(),
         ]
     };
-    for (number, refused) in finishes(writes).await.into_iter().enumerate() {
+    for (number, refused) in within_deadline(writes).await.into_iter().enumerate() {
         assert!(matches!(refused, Some(Error::ReadOnly)), "write {number}: {refused:?}");
     }
     let refused = map.put_many((0..100).map(|number| (format!("many/{number}"), "v"))).await.unwrap_err();
@@ -101,12 +101,12 @@ async fn a_read_only_map_refuses_every_write() {
 #[test]
 fn a_read_only_open_creates_no_map() {
     let dir = tempfile::tempdir().unwrap();
-    let before = tree(dir.path());
+    let before = read_directory_tree(dir.path());
     for path in [dir.path(), &dir.path().join("absent/map")] {
-        let refused = Map::open_with(path, reading()).err();
+        let refused = Map::open_with(path, read_only_options()).err();
         assert!(matches!(refused, Some(StartError::NoMap { .. })), "{refused:?}");
     }
-    assert!(tree(dir.path()) == before);
+    assert!(read_directory_tree(dir.path()) == before);
 }
 
 #[test]
@@ -118,10 +118,10 @@ fn read_only_opens_share_a_directory_and_exclude_a_writer() {
     };
     let writer = Map::open(dir.path()).unwrap();
     writer.put("color", "green").unwrap();
-    assert!(is_in_use(reading()));
+    assert!(is_in_use(read_only_options()));
     writer.close().unwrap();
 
-    let readers = [(); 2].map(|()| Map::open_with(dir.path(), reading()).unwrap());
+    let readers = [(); 2].map(|()| Map::open_with(dir.path(), read_only_options()).unwrap());
     for reader in readers {
         assert!(is_in_use(OpenOptions::new()));
         assert_eq!(reader.get("color").unwrap().unwrap().value, "green");

@@ -13,17 +13,17 @@ use raftmap::cluster::StopReason;
 use raftmap::results::{Pairs, Scan};
 use raftmap::settings::Reads;
 use raftmap::{Clerk, Keys, NodeOptions};
-use support::{DEADLINE, Member, Nodes, eventually, finishes, node_config, pause_blocking};
+use support::{DEADLINE, Member, Nodes, eventually, node_config, pause_blocking, within_deadline};
 
 /// The result of a call that needs no other thread. On a thread that has just sent a request, the response may be there already,
 /// so the call must end at once many times in a row. Applying an entry withdraws the map for a moment, and starts the count again.
-async fn at_once<F: Future>(what: &str, call: impl Fn() -> F) -> F::Output {
+async fn expect_ready_on_first_poll<F: Future>(description: &str, call: impl Fn() -> F) -> F::Output {
     let poll = || match pin!(tokio::task::unconstrained(call())).poll(&mut Context::from_waker(Waker::noop()))
     {
         Poll::Ready(result) => Some(result),
         Poll::Pending => None,
     };
-    eventually(what, async || (0..200).try_fold(None, |_, _| poll().map(Some)).flatten()).await
+    eventually(description, async || (0..200).try_fold(None, |_, _| poll().map(Some)).flatten()).await
 }
 
 async fn keys(pairs: Pairs) -> Vec<String> {
@@ -41,20 +41,40 @@ async fn a_sole_voter_serves_every_read_on_the_callers_thread() {
     let counted = async || member.node.metrics().await.unwrap().counters["node_asked_read"];
     let before = counted().await;
 
-    assert_eq!(at_once("get", || member.get("a")).await.unwrap().unwrap().value, "0");
-    assert_eq!(at_once("get with a prefix", || map.get("b")).await.unwrap().unwrap().value, "new");
-    assert_eq!(at_once("get_stale", || map.get_stale("a")).await.unwrap().unwrap().value, "1");
-    assert_eq!(at_once("get_many", || map.get_many(["a", "z"])).await.unwrap().1[1], None);
-    let ttl = at_once("get_with_ttl", || map.get_with_ttl(["c"])).await.unwrap().remove(0).unwrap().left;
+    assert_eq!(expect_ready_on_first_poll("get", || member.get("a")).await.unwrap().unwrap().value, "0");
+    assert_eq!(
+        expect_ready_on_first_poll("get with a prefix", || map.get("b")).await.unwrap().unwrap().value,
+        "new"
+    );
+    assert_eq!(
+        expect_ready_on_first_poll("get_stale", || map.get_stale("a")).await.unwrap().unwrap().value,
+        "1"
+    );
+    assert_eq!(expect_ready_on_first_poll("get_many", || map.get_many(["a", "z"])).await.unwrap().1[1], None);
+    let ttl = expect_ready_on_first_poll("get_with_ttl", || map.get_with_ttl(["c"]))
+        .await
+        .unwrap()
+        .remove(0)
+        .unwrap()
+        .left;
     assert!(ttl.is_some_and(|left| (3_000..=3_600).contains(&left.as_secs())), "{ttl:?}");
-    assert_eq!(at_once("len", || member.len()).await.unwrap(), 5);
-    assert_eq!(at_once("count", || map.count(Keys::range("b"..))).await.unwrap(), 2);
-    assert_eq!(at_once("scan", || map.scan(Scan::prefix(""))).await.unwrap().pairs.len(), 3);
-    assert_eq!(at_once("pairs", || keys(map.pairs(Keys::all()))).await, ["a", "b", "c"]);
-    assert_eq!(at_once("range_back", || keys(map.range_back(Keys::all()))).await, ["c", "b", "a"]);
-    assert_eq!(at_once("Snapshot::get", || snapshot.get("b")).await.unwrap().unwrap().value, "2");
+    assert_eq!(expect_ready_on_first_poll("len", || member.len()).await.unwrap(), 5);
+    assert_eq!(expect_ready_on_first_poll("count", || map.count(Keys::range("b"..))).await.unwrap(), 2);
+    assert_eq!(
+        expect_ready_on_first_poll("scan", || map.scan(Scan::prefix(""))).await.unwrap().pairs.len(),
+        3
+    );
+    assert_eq!(expect_ready_on_first_poll("pairs", || keys(map.pairs(Keys::all()))).await, ["a", "b", "c"]);
+    assert_eq!(
+        expect_ready_on_first_poll("range_back", || keys(map.range_back(Keys::all()))).await,
+        ["c", "b", "a"]
+    );
+    assert_eq!(
+        expect_ready_on_first_poll("Snapshot::get", || snapshot.get("b")).await.unwrap().unwrap().value,
+        "2"
+    );
     let reading = || map.transact(async |attempt| attempt.get("a").await);
-    assert_eq!(at_once("transact", reading).await.unwrap().unwrap().value, "1");
+    assert_eq!(expect_ready_on_first_poll("transact", reading).await.unwrap().unwrap().value, "1");
     assert!(counted().await >= before + 12 * 200, "the metrics count these reads");
 }
 
@@ -67,7 +87,10 @@ async fn a_cluster_member_serves_reads_that_need_no_quorum_on_the_callers_thread
         for reads in [Reads::Own, Reads::Any, Reads::Within(Duration::from_secs(3_600))] {
             let map = nodes[id].with_reads(reads);
             map.get("key").await.unwrap();
-            assert_eq!(at_once("get", || map.get("key")).await.unwrap().unwrap().version, version);
+            assert_eq!(
+                expect_ready_on_first_poll("get", || map.get("key")).await.unwrap().unwrap().version,
+                version
+            );
         }
     }
 
@@ -81,7 +104,7 @@ async fn a_cluster_member_serves_reads_that_need_no_quorum_on_the_callers_thread
     let map = nodes[leader].with_deadline(Duration::from_millis(300));
     assert!(map.get("key").await.is_err(), "a linearizable read without a quorum");
     assert!(map.with_reads(Reads::Within(Duration::ZERO)).get("key").await.is_err());
-    assert!(at_once("get_stale", || map.get_stale("key")).await.unwrap().is_some());
+    assert!(expect_ready_on_first_poll("get_stale", || map.get_stale("key")).await.unwrap().is_some());
     map.saw(u64::MAX);
     assert!(map.with_reads(Reads::Own).get("key").await.is_err(), "a read of less than the client has seen");
 }
@@ -140,20 +163,20 @@ struct Recording {
 
 /// The gets and puts of one node's threads that succeeded, and those that failed.
 #[derive(Default)]
-struct Calls {
+struct CallCounts {
     gets: AtomicU64,
     puts: AtomicU64,
     failed_gets: AtomicU64,
 }
 
-impl Calls {
-    async fn go_on(&self) {
+impl CallCounts {
+    async fn wait_for_progress(&self) {
         let (gets, puts) = (self.gets.load(SeqCst), self.puts.load(SeqCst));
         let more = async || self.gets.load(SeqCst) >= gets + 50 && self.puts.load(SeqCst) >= puts + 10;
         eventually("more gets and puts", more).await;
     }
 
-    async fn fail(&self) {
+    async fn wait_for_failed_gets(&self) {
         let failed = self.failed_gets.load(SeqCst);
         eventually("gets that fail", async || self.failed_gets.load(SeqCst) >= failed + 2).await;
     }
@@ -161,15 +184,15 @@ impl Calls {
 
 impl Recorder {
     /// Starts a writer and two readers. They go on calling after their node has stopped.
-    fn add(&mut self, clerk: &Clerk) -> Arc<Calls> {
-        let calls = Arc::<Calls>::default();
+    fn start_client_threads(&mut self, clerk: &Clerk) -> Arc<CallCounts> {
+        let calls = Arc::<CallCounts>::default();
         for is_writer in [true, false, false] {
             let (shared, calls, client) = (self.shared.clone(), calls.clone(), self.threads.len() as u32);
             let clerk = clerk.with_deadline(Duration::from_secs(5));
             self.threads.push(std::thread::spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
                 for number in (1..).take_while(|_| !shared.is_over.load(SeqCst)) {
-                    let is_done = runtime.block_on(shared.call(&clerk, is_writer, client, number));
+                    let is_done = runtime.block_on(shared.record_call(&clerk, is_writer, client, number));
                     match (is_writer, is_done) {
                         (true, true) => calls.puts.fetch_add(1, SeqCst),
                         (false, true) => calls.gets.fetch_add(1, SeqCst),
@@ -183,7 +206,7 @@ impl Recorder {
         calls
     }
 
-    async fn check(self) {
+    async fn stop_and_check_linearizable(self) {
         self.shared.is_over.store(true, SeqCst);
         eventually("the threads' end", async || self.threads.iter().all(JoinHandle::is_finished)).await;
         self.threads.into_iter().for_each(|thread| thread.join().unwrap());
@@ -194,7 +217,7 @@ impl Recorder {
 
 impl Recording {
     /// Returns whether the call succeeded. A write that finds no server is tried for a minute.
-    async fn call(&self, clerk: &Clerk, is_write: bool, client: u32, number: u32) -> bool {
+    async fn record_call(&self, clerk: &Clerk, is_write: bool, client: u32, number: u32) -> bool {
         let (value, invoked_ns) = (format!("{client}.{number}"), self.clock.fetch_add(1, SeqCst));
         let (call, result) = if is_write {
             let put = clerk.with_deadline(DEADLINE).put("key", &value).await;
@@ -228,14 +251,14 @@ async fn reads_stay_linearizable_while_a_node_stops_and_grows_from_one_member_to
     let (mut nodes, mut recorder) = (Nodes::prepare(3), Recorder::default());
     nodes.configs.values_mut().for_each(|config| config.peers.clear());
     let private = Member::open(&nodes.configs[&1].dir).await;
-    let before = recorder.add(&private);
-    before.go_on().await;
+    let before = recorder.start_client_threads(&private);
+    before.wait_for_progress().await;
     private.node.shutdown().await.unwrap();
 
     nodes.spawn(1).await;
-    let first = recorder.add(&nodes[1]);
-    first.go_on().await;
-    before.fail().await;
+    let first = recorder.start_client_threads(&nodes[1]);
+    first.wait_for_progress().await;
+    before.wait_for_failed_gets().await;
 
     let seed = nodes.address(1);
     for id in [2, 3] {
@@ -243,15 +266,15 @@ async fn reads_stay_linearizable_while_a_node_stops_and_grows_from_one_member_to
     }
     let all_vote = |members: raftmap::cluster::Members| members.voters() == 3 && members.waits_for.is_none();
     eventually("three voters", async || nodes[1].members().await.is_ok_and(all_vote)).await;
-    let second = recorder.add(&nodes[2]);
+    let second = recorder.start_client_threads(&nodes[2]);
     for leader in [2, 1, 3] {
         eventually("a transfer", async || nodes[2].transfer_leadership(Some(leader)).await.is_ok()).await;
-        first.go_on().await;
-        second.go_on().await;
+        first.wait_for_progress().await;
+        second.wait_for_progress().await;
     }
     nodes.shutdown(1).await;
-    second.go_on().await;
-    recorder.check().await;
+    second.wait_for_progress().await;
+    recorder.stop_and_check_linearizable().await;
 }
 
 /// The node has begun a new log in place of a member whose volume was not mounted. Its directory then goes on as a private map.
@@ -263,18 +286,18 @@ async fn reads_stay_linearizable_while_a_sole_voter_is_fenced() {
     [1, 2].into_iter().for_each(|id| nodes.crash(id));
     let dir = nodes.dir.path().join("unmounted");
     let alone = Member::start(NodeOptions::of(node_config(1, &dir, nodes.address(1)))).await;
-    let before = recorder.add(&alone);
-    before.go_on().await;
+    let before = recorder.start_client_threads(&alone);
+    before.wait_for_progress().await;
 
     nodes.spawn(2).await;
-    let reason = finishes(alone.node.stop_reason()).await;
+    let reason = within_deadline(alone.node.stop_reason()).await;
     assert!(matches!(reason, Some(StopReason::Fenced(_))), "{reason:?}");
-    before.fail().await;
+    before.wait_for_failed_gets().await;
 
     alone.node.shutdown().await.unwrap_err();
     std::fs::remove_file(dir.join("FENCED")).unwrap();
     let private = Member::open(&dir).await;
-    recorder.add(&private).go_on().await;
-    before.fail().await;
-    recorder.check().await;
+    recorder.start_client_threads(&private).wait_for_progress().await;
+    before.wait_for_failed_gets().await;
+    recorder.stop_and_check_linearizable().await;
 }

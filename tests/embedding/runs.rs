@@ -17,7 +17,7 @@ async fn open(dir: &Path, options: OpenOptions) -> Member {
     Node::open_with(dir, options).await.unwrap().into()
 }
 
-async fn level(node: &Node) -> u16 {
+async fn cluster_version(node: &Node) -> u16 {
     node.wait_ready(DEADLINE).await.unwrap();
     node.with_deadline(DEADLINE).members().await.unwrap().level
 }
@@ -35,7 +35,7 @@ async fn a_single_node_supports_transactions_after_a_kill_at_any_disk_call_of_it
     let disk = ModelFs::new(1);
     disk.record_states();
     let first = start(&disk).await;
-    assert_eq!(level(&first).await, 2);
+    assert_eq!(cluster_version(&first).await, 2);
     first.crash();
     // The log's entries are the last to be written.
     for (call, photo) in disk.take_recorded_states().into_iter().rev().take(20) {
@@ -53,7 +53,7 @@ async fn an_upgraded_single_node_stays_downgradable_but_a_private_open_raises_th
     let options = || NodeOptions::of(node_config(1, dir.path(), free_address()));
     let old = Member::start(options().max_protocol(1)).await;
     old.put("key", "value").await.unwrap();
-    assert_eq!(level(&old.node).await, 1);
+    assert_eq!(cluster_version(&old.node).await, 1);
     old.node.shutdown().await.unwrap();
 
     let upgraded = Member::start(options()).await;
@@ -61,23 +61,23 @@ async fn an_upgraded_single_node_stays_downgradable_but_a_private_open_raises_th
         upgraded.put("key", "value").await.unwrap();
         support::pause(Duration::from_millis(20)).await;
     }
-    assert_eq!(level(&upgraded.node).await, 1);
+    assert_eq!(cluster_version(&upgraded.node).await, 1);
     upgraded.node.shutdown().await.unwrap();
 
     let private = Member::open(dir.path()).await;
-    assert_eq!((level(&private.node).await, private.add("runs", 1).await.unwrap()), (2, 1));
+    assert_eq!((cluster_version(&private.node).await, private.add("runs", 1).await.unwrap()), (2, 1));
 }
 
 #[test]
 fn processes_that_exit_without_closing_the_map_leave_no_sessions() {
-    if let Some(dir) = child::dir() {
+    if let Some(dir) = child::child_dir() {
         let map = Map::open(dir).unwrap();
         map.add("runs", 1).unwrap();
         std::process::exit(0);
     }
     let dir = tempfile::tempdir().unwrap();
     for _ in 0..4 {
-        assert!(child::command(dir.path()).output().unwrap().status.success());
+        assert!(child::rerun_test_command(dir.path()).output().unwrap().status.success());
     }
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let map = Member::open(dir.path()).await;
@@ -87,7 +87,7 @@ fn processes_that_exit_without_closing_the_map_leave_no_sessions() {
 }
 
 /// Takes one of each, and never gives them back. Returns the lock's fencing token.
-async fn hold_all(map: &Clerk) -> u64 {
+async fn acquire_each_kind_of_lease(map: &Clerk) -> u64 {
     let lease = map.lease(DAY).await.unwrap();
     let lock = lease.try_lock("lock").await.unwrap().expect("it is free");
     let token = lock.token();
@@ -103,7 +103,7 @@ async fn a_reopen_removes_the_keys_of_leases_and_keeps_other_keys_with_a_ttl() {
         let dir = tempfile::tempdir().unwrap();
         let options = OpenOptions::new().max_raft_state(64 << 10);
         let first = open(dir.path(), options.clone()).await;
-        let token = hold_all(&first).await;
+        let token = acquire_each_kind_of_lease(&first).await;
         first.put_for("cached", "", DAY).await.unwrap();
         // An item of a queue looks just like the key of a lock.
         let _done = first.commit(raftmap::Transaction::new().push_for("queue/", "", DAY)).await.unwrap();
@@ -125,7 +125,7 @@ async fn a_reopen_removes_the_keys_of_leases_and_keeps_other_keys_with_a_ttl() {
         assert_eq!(second.len().await.unwrap(), 3, "closes: {closes}, snapshots: {snapshots}");
         assert!(second.get_with_ttl(["cached"]).await.unwrap()[0].as_ref().unwrap().left > Some(HOUR));
         second.set_quota(None).await.unwrap();
-        assert!(hold_all(&second).await > token);
+        assert!(acquire_each_kind_of_lease(&second).await > token);
     }
 }
 
@@ -147,11 +147,11 @@ async fn a_private_reopen_drops_the_session_of_a_remote_client_and_keeps_its_loc
 async fn a_full_disk_defers_the_cleanup_and_fails_no_open() {
     let open = async |disk: &ModelFs| -> Member {
         let options = OpenOptions::new().max_raft_state(64 << 10).wall_clock_ttls();
-        support::finishes(Node::open_on(disk.clone(), "/map".into(), options)).await.unwrap().into()
+        support::within_deadline(Node::open_on(disk.clone(), "/map".into(), options)).await.unwrap().into()
     };
     let disk = ModelFs::new(1);
     let first = open(&disk).await;
-    hold_all(&first).await;
+    acquire_each_kind_of_lease(&first).await;
     disk.set_quota(Some(disk.used()));
     for number in 0.. {
         if first.with_deadline(Duration::from_secs(2)).put(format!("{number}"), [0; 1_000]).await.is_err() {
@@ -165,7 +165,7 @@ async fn a_full_disk_defers_the_cleanup_and_fails_no_open() {
     assert!(second.get("0").await.unwrap().is_some());
     disk.set_quota(None);
     eventually("room for writes", async || second.put("key", "value").await).await;
-    hold_all(&second).await;
+    acquire_each_kind_of_lease(&second).await;
 }
 
 /// Makes it seem that the wall clock was set forward by so many hours, or that the map was closed for that long.
@@ -229,7 +229,7 @@ async fn two_of_three_voters_serve_when_the_first_stops_as_soon_as_it_reports_th
             nodes.spawn_with(id, |options| options.join(all.clone())).await;
         }
         // Without a pause, which would miss the joint consensus.
-        support::finishes(async { while nodes[1].members().await.unwrap().voters() < 3 {} }).await;
+        support::within_deadline(async { while nodes[1].members().await.unwrap().voters() < 3 {} }).await;
         nodes.shutdown(1).await;
         assert!(nodes[2].get("key").await.unwrap().is_some());
     }

@@ -8,13 +8,13 @@ use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
 use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, OpenOptions};
 use raftmap_storage::model::ModelFs;
-use support::{DEADLINE, Nodes, eventually, finishes};
+use support::{DEADLINE, Nodes, eventually, within_deadline};
 
 use crate::child;
 
-const SMALL: u64 = 64 << 10;
+const SMALL_DIRECTORY_BYTES: u64 = 64 << 10;
 
-fn bytes(dir: &Path) -> u64 {
+fn directory_bytes(dir: &Path) -> u64 {
     std::fs::read_dir(dir)
         .unwrap()
         .flatten()
@@ -38,14 +38,17 @@ fn many_runs_with_one_write_each_keep_the_directory_small() {
         let io = std::fs::read_to_string("/proc/self/io").unwrap();
         io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap()
     };
-    child::isolated(|dir| {
+    child::run_in_own_process(|dir| {
         for run in 0..120 {
             let before = written();
             let map = Map::open(dir).unwrap();
             map.put("key", [run; 256]).unwrap();
             map.close().unwrap();
-            let (wrote, has) = (written() - before, bytes(dir));
-            assert!(wrote <= 256 << 10 && has <= SMALL, "run {run} wrote {wrote} bytes, and left {has}");
+            let (wrote, has) = (written() - before, directory_bytes(dir));
+            assert!(
+                wrote <= 256 << 10 && has <= SMALL_DIRECTORY_BYTES,
+                "run {run} wrote {wrote} bytes, and left {has}"
+            );
         }
         assert_eq!(Map::open(dir).unwrap().get("key").unwrap().unwrap().value, [119; 256][..]);
     });
@@ -57,8 +60,8 @@ async fn runs_that_never_close_the_map_keep_the_directory_small() {
     for run in 0..30 {
         let node = Node::open(dir.path()).await.unwrap();
         // Two segments and a snapshot, and perhaps a spare that is being created.
-        let has = bytes(dir.path());
-        assert!(has <= 3 * SMALL, "run {run}: {has} bytes");
+        let has = directory_bytes(dir.path());
+        assert!(has <= 3 * SMALL_DIRECTORY_BYTES, "run {run}: {has} bytes");
         node.put("key", [run; 10_000]).await.unwrap();
         node.crash();
     }
@@ -70,9 +73,9 @@ async fn a_directory_with_full_size_segments_shrinks_on_reopen() {
     let node = Node::start(NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into())).await.unwrap();
     node.with_deadline(DEADLINE).put("key", "value").await.unwrap();
     node.shutdown().await.unwrap();
-    assert!(bytes(dir.path()) >= 16 << 20);
+    assert!(directory_bytes(dir.path()) >= 16 << 20);
     let node = Node::open(dir.path()).await.unwrap();
-    assert!(bytes(dir.path()) <= SMALL, "{} bytes", bytes(dir.path()));
+    assert!(directory_bytes(dir.path()) <= SMALL_DIRECTORY_BYTES, "{} bytes", directory_bytes(dir.path()));
     assert_eq!(node.get("key").await.unwrap().unwrap().value, "value");
 }
 
@@ -84,7 +87,11 @@ fn a_close_right_after_the_deletes_leaves_a_small_directory() {
         map.put_many(rows(count)).unwrap();
         map.delete_all(Keys::all()).unwrap();
         map.close().unwrap();
-        assert!(bytes(dir.path()) <= SMALL, "{} bytes after {count} pairs", bytes(dir.path()));
+        assert!(
+            directory_bytes(dir.path()) <= SMALL_DIRECTORY_BYTES,
+            "{} bytes after {count} pairs",
+            directory_bytes(dir.path())
+        );
         assert_eq!(Map::open(dir.path()).unwrap().len().unwrap(), 0);
     }
 }
@@ -94,12 +101,15 @@ async fn an_open_map_gives_back_the_space_of_expired_pairs() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(dir.path()).await.unwrap();
     node.put_many(rows(200)).await.unwrap();
-    assert!(bytes(dir.path()) >= 20_000_000);
+    assert!(directory_bytes(dir.path()) >= 20_000_000);
     for (key, _) in rows(200) {
         node.touch(key, Duration::from_millis(100)).await.unwrap();
     }
-    let is_small =
-        async || (bytes(dir.path()) < 5 << 20).then_some(()).ok_or(format!("{}", bytes(dir.path())));
+    let is_small = async || {
+        (directory_bytes(dir.path()) < 5 << 20)
+            .then_some(())
+            .ok_or(format!("{}", directory_bytes(dir.path())))
+    };
     eventually("a small directory", is_small).await;
     assert!(counter(&node, "node_snapshots_written").await <= 3);
 }
@@ -122,10 +132,14 @@ fn compact_returns_only_after_the_disk_space_is_freed() {
     for _ in 0..3 {
         map.put_many(rows(20)).unwrap();
     }
-    assert!(bytes(dir.path()) >= 6_000_000);
+    assert!(directory_bytes(dir.path()) >= 6_000_000);
     for _ in 0..2 {
         map.compact().unwrap();
-        assert!(bytes(dir.path()) <= 2_000_000 + SMALL, "{} bytes", bytes(dir.path()));
+        assert!(
+            directory_bytes(dir.path()) <= 2_000_000 + SMALL_DIRECTORY_BYTES,
+            "{} bytes",
+            directory_bytes(dir.path())
+        );
     }
     let other = map.clone();
     map.close().unwrap();
@@ -190,9 +204,9 @@ async fn a_disk_without_room_for_the_next_segment_refuses_a_write_and_a_compacti
     node.put_many(rows(5)).await.unwrap();
     node.compact().await.unwrap();
     disk.set_quota(Some(disk.used() + 100_000));
-    assert!(matches!(finishes(node.put("large", vec![0; 500_000])).await, Err(Error::NoSpace)));
+    assert!(matches!(within_deadline(node.put("large", vec![0; 500_000])).await, Err(Error::NoSpace)));
     node.put("small", "fits").await.unwrap();
-    assert!(matches!(finishes(node.compact()).await, Err(Error::NoSpace)));
+    assert!(matches!(within_deadline(node.compact()).await, Err(Error::NoSpace)));
     node.put("small", "still fits").await.unwrap();
 
     // Far less than one segment of the full size.
@@ -207,7 +221,7 @@ async fn a_disk_without_room_for_the_next_segment_refuses_a_write_and_a_compacti
 #[tokio::test]
 async fn an_open_fails_when_a_full_disk_has_no_room_for_its_election() {
     let disk = ModelFs::new(1);
-    let open = || finishes(Node::open_on(disk.clone(), "/map".into(), OpenOptions::new()));
+    let open = || within_deadline(Node::open_on(disk.clone(), "/map".into(), OpenOptions::new()));
     let node = open().await.unwrap();
     node.put("key", vec![7; 12_000]).await.unwrap();
     node.shutdown().await.unwrap();

@@ -9,10 +9,10 @@ use raftmap::Keys;
 use raftmap::blocking::Map;
 use support::{DEADLINE, eventually_blocking, pause_blocking};
 
-use crate::child::isolated;
+use crate::child::run_in_own_process;
 
 /// The name of each of the map's threads, and how often it has gone to sleep.
-fn sleeps() -> Vec<(String, u64)> {
+fn sleep_counts_by_thread() -> Vec<(String, u64)> {
     let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let statuses = threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("status")));
     let of_one = |status: String| {
@@ -26,16 +26,16 @@ fn sleeps() -> Vec<(String, u64)> {
 
 fn wait_until_asleep() {
     eventually_blocking("three threads, and six seconds without a wake-up", || {
-        let before = sleeps();
+        let before = sleep_counts_by_thread();
         pause_blocking(Duration::from_secs(if before.len() == 3 { 6 } else { 1 }));
-        let after = sleeps();
+        let after = sleep_counts_by_thread();
         if after.len() == 3 && after == before { Ok(()) } else { Err((before, after)) }
     });
 }
 
 #[test]
 fn an_idle_map_stops_ticking_and_its_timers_resume_when_needed() {
-    isolated(|dir| {
+    run_in_own_process(|dir| {
         let map = Map::open(dir).unwrap();
         map.put("key", "value").unwrap();
         assert_eq!(map.count(Keys::all()).unwrap(), 1);
@@ -51,9 +51,10 @@ fn an_idle_map_stops_ticking_and_its_timers_resume_when_needed() {
 /// The requests that the replica has taken on the caller's thread never woke its task.
 #[test]
 fn a_blocking_caller_runs_the_replica_unless_it_has_a_deadline() {
-    isolated(|dir| {
+    run_in_own_process(|dir| {
         let map = Map::open(dir).unwrap();
-        let node_sleeps = || sleeps().into_iter().find(|(name, _)| name == "raftmap-node").unwrap().1;
+        let node_sleeps =
+            || sleep_counts_by_thread().into_iter().find(|(name, _)| name == "raftmap-node").unwrap().1;
         // Opening a read snapshot needs no disk, whose speed would decide which thread syncs.
         let wake_ups = |map: &Map| {
             let (before, mut snapshots) = (node_sleeps(), Vec::new());

@@ -11,7 +11,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::{Clerk, Node, NodeOptions, Timing};
 use support::{DEADLINE, Member, Nodes, WAIT_UNIT, pause};
 
-use crate::bare::{self, shown};
+use crate::bare::{self, load_credentials};
 
 /// Small segments: they are part of the heap here.
 const MAX_RAFT_STATE: u64 = 4 * 1024 * 1024;
@@ -67,7 +67,7 @@ impl Arena {
     }
 
     /// Term and role of each node.
-    pub(crate) async fn roles(&self) -> Vec<(u64, String)> {
+    pub(crate) async fn terms_and_roles(&self) -> Vec<(u64, String)> {
         let mut roles = Vec::new();
         for member in self.nodes.running.values() {
             let status = member.node.node_status().await.expect("it runs");
@@ -76,20 +76,26 @@ impl Arena {
         roles
     }
 
-    /// [`bare::exchange`] with node `to`, under the named certificate. A node's transport has fixed, short timeouts.
+    /// [`bare::run_on_new_connection`] with node `to`, under the named certificate. A node's transport has fixed, short timeouts.
     pub(crate) async fn exchange<T>(
         &self,
-        what: &str,
-        (who, alpn, to): (&str, &[u8], u64),
+        description: &str,
+        (name, alpn, to): (&str, &[u8], u64),
         steps: impl AsyncFnMut(&Connection) -> Option<T>,
     ) -> T {
-        let config = bare::quic(bare::tls(&self.path("ca"), shown(&self.path(who)), alpn));
+        let config =
+            bare::quic_config(bare::tls_config(&self.path("ca"), load_credentials(&self.path(name)), alpn));
         let address = self.nodes.address(to);
-        bare::exchange(what, async || bare::knock(&self.endpoint, config.clone(), address).await, steps).await
+        bare::run_on_new_connection(
+            description,
+            async || bare::connect_raw(&self.endpoint, config.clone(), address).await,
+            steps,
+        )
+        .await
     }
 
     /// Writes one key after the other, `between` apart, during `attack` and after it. In the end all nodes have applied them.
-    pub(crate) async fn while_writing(
+    pub(crate) async fn write_during_attack(
         &self,
         between: Duration,
         mut write: impl AsyncFnMut(String, String),

@@ -27,13 +27,13 @@ use self::arena::Arena;
 use self::counted::{HEAP, ran_in_own_process};
 
 /// How many waves a flood has.
-const WAVES: usize = 1;
+const FLOOD_WAVES: usize = 1;
 const EXTRA_BYTES: usize = 64 * 1024 * 1024;
 /// Between two writes. They probe the cluster; without a pause they take a whole processor.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Starts these members of three, and attacks them while a client writes.
-fn under_attack(running: &[u64], attack: impl AsyncFnOnce(&Arena)) {
+fn run_under_attack(running: &[u64], attack: impl AsyncFnOnce(&Arena)) {
     // Any thread or task counts, also one that is never joined.
     static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
     if ran_in_own_process() {
@@ -52,7 +52,7 @@ fn under_attack(running: &[u64], attack: impl AsyncFnOnce(&Arena)) {
         };
         HEAP.reset_peak_usage();
         let heap = HEAP.current_usage();
-        arena.while_writing(WRITE_PAUSE, write, attack(&arena)).await;
+        arena.write_during_attack(WRITE_PAUSE, write, attack(&arena)).await;
         let extra = HEAP.peak_usage().saturating_sub(heap);
         assert!(extra < EXTRA_BYTES, "{extra} bytes of heap more than before");
     });

@@ -17,8 +17,8 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Positi
 use support::{eventually, pause};
 
 use super::arena::Arena;
-use super::under_attack;
-use crate::bare::{EXTENDED_PEER, HELLO, PEER, ends_with, frame};
+use super::run_under_attack;
+use crate::bare::{EXTENDED_PEER, HELLO, PEER_ALPN, expect_close_reason, frame};
 
 const SNAPSHOT_OFFER: u8 = 4;
 const SNAPSHOT_ACCEPT: u8 = 5;
@@ -27,7 +27,7 @@ const SNAPSHOT_REFUSE: u8 = 6;
 const BAD_MESSAGE: [&str; 2] = ["malformed message", "arrived damaged"];
 
 /// A connection of node 1, and its first stream.
-struct Mad {
+struct HostilePeer {
     connection: Connection,
     send: SendStream,
     _recv: RecvStream,
@@ -46,7 +46,7 @@ async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
 }
 
 /// The hello of node 1: that of the others, with its own id.
-fn hello(arena: &Arena) -> Hello {
+fn valid_hello(arena: &Arena) -> Hello {
     let cluster = raftmap::net::Identity::load(&arena.path("n1")).unwrap().cluster();
     let members = (1..=3).map(NodeId).collect();
     let limits = Bytes::from(raftmap::Limits::default().encode().unwrap());
@@ -67,28 +67,33 @@ fn hello(arena: &Arena) -> Hello {
 }
 
 /// [`Arena::exchange`] as node 1, once node `to` has accepted its hello.
-async fn as_member<T>(arena: &Arena, to: u64, what: &str, mut steps: impl AsyncFnMut(Mad) -> Option<T>) -> T {
-    let hello = frame(HELLO, &hello(arena).encode().unwrap());
+async fn exchange_as_member<T>(
+    arena: &Arena,
+    to: u64,
+    description: &str,
+    mut steps: impl AsyncFnMut(HostilePeer) -> Option<T>,
+) -> T {
+    let hello = frame(HELLO, &valid_hello(arena).encode().unwrap());
     let greeted = async |connection: &Connection| {
         let (mut send, mut recv) = connection.open_bi().await.ok()?;
         send.write_all(&hello).await.ok()?;
         read_frame(&mut recv).await?;
         send.write_all(&frame(HELLO, b"")).await.ok()?;
-        steps(Mad { connection: connection.clone(), send, _recv: recv, log: None }).await
+        steps(HostilePeer { connection: connection.clone(), send, _recv: recv, log: None }).await
     };
-    arena.exchange(what, ("n1", PEER, to), greeted).await
+    arena.exchange(description, ("n1", PEER_ALPN, to), greeted).await
 }
 
-impl Mad {
+impl HostilePeer {
     /// Waits until the node has processed all earlier messages, by sending a request after them on the same stream. `None` if
     /// the connection has ended. The request is a stale leader's append, and its rejection names the entry, so `question` must
     /// be new on this connection.
-    async fn was_heard(&mut self, question: u64) -> Option<()> {
+    async fn wait_until_processed(&mut self, question: u64) -> Option<()> {
         let prev = Position::new(question, 0);
         let body = Body::Append(Append { number: 1, prev, commit: Index(0), entries: vec![] });
-        self.says(&Message { term: Term(0), body }).await;
+        self.send_message(&Message { term: Term(0), body }).await;
         loop {
-            match self.hears().await?.body {
+            match self.receive_message().await?.body {
                 Body::AppendReply(AppendOutcome::Rejected { prev, .. }) if prev.0 == question => {
                     return Some(());
                 }
@@ -97,13 +102,13 @@ impl Mad {
         }
     }
 
-    async fn says(&mut self, message: &Message) {
+    async fn send_message(&mut self, message: &Message) {
         let bytes = peer::encode(message).unwrap().unwrap();
         let _closed_or_not = self.send.write_all(&frame(KIND_RAFT, &bytes)).await;
     }
 
     /// The next message on the stream of the log; `None` where the connection has ended.
-    async fn hears(&mut self) -> Option<Message> {
+    async fn receive_message(&mut self) -> Option<Message> {
         if self.log.is_none() {
             self.log = Some(self.connection.accept_uni().await.ok()?);
         }
@@ -115,19 +120,19 @@ impl Mad {
     async fn is_closed_for(&self, frame: &[u8], reasons: &[&str]) -> Option<()> {
         let mut log = self.connection.open_uni().await.ok()?;
         let _closed_or_not = log.write_all(frame).await;
-        self.ends_with(reasons).await
+        self.expect_close_reason(reasons).await
     }
 
-    async fn ends_with(&self, reasons: &[&str]) -> Option<()> {
+    async fn expect_close_reason(&self, reasons: &[&str]) -> Option<()> {
         let end = self.connection.closed().await.to_string();
-        reasons.iter().any(|words| end.contains(words)).then_some(())
+        reasons.iter().any(|expected| end.contains(expected)).then_some(())
     }
 }
 
 #[test]
 fn an_incompatible_hello_is_refused_with_a_reason() {
-    under_attack(&[2, 3], async |arena| {
-        let sound = hello(arena);
+    run_under_attack(&[2, 3], async |arena| {
+        let sound = valid_hello(arena);
         let cases = [
             ("certificate of node 1, hello of node 2", Hello { node: NodeId(2), ..sound.clone() }),
             ("node 1 is of 0909", Hello { cluster: ClusterId([9; 16]), ..sound.clone() }),
@@ -138,15 +143,15 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
             ),
             ("we are group 0", Hello { group: u64::MAX, ..sound }),
         ];
-        for (words, hello) in cases {
+        for (message, hello) in cases {
             let before = arena.stats(2).refused;
             let greet = async |connection: &Connection| {
                 let (mut send, _recv) = connection.open_bi().await.ok()?;
                 send.write_all(&frame(HELLO, &hello.encode().unwrap())).await.ok()?;
-                ends_with(connection, words).await
+                expect_close_reason(connection, message).await
             };
-            arena.exchange(words, ("n1", PEER, 2), greet).await;
-            assert!(arena.stats(2).refused > before, "{words}: it is counted");
+            arena.exchange(message, ("n1", PEER_ALPN, 2), greet).await;
+            assert!(arena.stats(2).refused > before, "{message}: it is counted");
         }
     });
 }
@@ -155,8 +160,8 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
 /// absurd move nothing.
 #[test]
 fn malformed_handshakes_and_notes_close_their_connection() {
-    under_attack(&[2, 3], async |arena| {
-        let sound = hello(arena).encode().unwrap();
+    run_under_attack(&[2, 3], async |arena| {
+        let sound = valid_hello(arena).encode().unwrap();
         // Process 7, at an address of 2^63 bytes.
         let endless = [&sound[..], &[7, 253], &(1_u64 << 63).to_le_bytes()].concat();
         let too_long = vec![0; 64 * 1024 + 1];
@@ -167,7 +172,7 @@ fn malformed_handshakes_and_notes_close_their_connection() {
             Note::Compare(CommitMark { position: Position::ZERO, ..mark }),
             Note::Compared { mark, is_absent: true, leads: Some(Term(u64::MAX)) },
             Note::Compared { mark, is_absent: false, leads: None },
-            Note::Handshake(Box::new(Handshake { hello: hello(arena), extension: None })),
+            Note::Handshake(Box::new(Handshake { hello: valid_hello(arena), extension: None })),
         ];
         let compare = absurd[0].encode().unwrap();
         let in_a_note = [&[0], &sound[..], &[1, 7, 253], &(1_u64 << 63).to_le_bytes()].concat();
@@ -189,7 +194,7 @@ fn malformed_handshakes_and_notes_close_their_connection() {
                 assert!(verdict.starts_with(b"malformed hello"), "handshake {number}: {verdict:?}");
                 // As if it had been admitted.
                 send.write_all(&frame(HELLO, b"")).await.ok()?;
-                ends_with(connection, "malformed hello").await
+                expect_close_reason(connection, "malformed hello").await
             };
             arena.exchange(&format!("handshake {number}"), ("n1", EXTENDED_PEER, 2), greet).await;
         }
@@ -197,21 +202,22 @@ fn malformed_handshakes_and_notes_close_their_connection() {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
             let _closed_or_not = send.write_all(&frame(HELLO, &too_long)).await;
             assert_eq!(read_frame(&mut recv).await, None, "it is not read, so not answered");
-            ends_with(connection, "65537 bytes").await
+            expect_close_reason(connection, "65537 bytes").await
         };
         arena.exchange("a handshake that is too long", ("n1", EXTENDED_PEER, 2), greet).await;
         for (number, bytes) in notes.iter().enumerate() {
-            let note =
-                async |mad: Mad| mad.is_closed_for(&frame(KIND_NOTE, bytes), &["malformed note"]).await;
-            as_member(arena, 2, &format!("note {number}"), note).await;
+            let note = async |mad: HostilePeer| {
+                mad.is_closed_for(&frame(KIND_NOTE, bytes), &["malformed note"]).await
+            };
+            exchange_as_member(arena, 2, &format!("note {number}"), note).await;
         }
-        let all_absurd = async |mut mad: Mad| {
+        let all_absurd = async |mut mad: HostilePeer| {
             for note in &absurd {
                 mad.send.write_all(&frame(KIND_NOTE, &note.encode().unwrap())).await.ok()?;
             }
-            mad.was_heard(1).await
+            mad.wait_until_processed(1).await
         };
-        as_member(arena, 2, "absurd notes", all_absurd).await;
+        exchange_as_member(arena, 2, "absurd notes", all_absurd).await;
     });
 }
 
@@ -219,7 +225,7 @@ fn malformed_handshakes_and_notes_close_their_connection() {
 #[test]
 fn a_member_that_opens_all_streams_and_sends_nothing_blocks_no_other_traffic() {
     // All streams that a member may have, each with the first bytes of a frame and nothing more.
-    let fall_silent = async |mut mad: Mad| {
+    let fall_silent = async |mut mad: HostilePeer| {
         let (mut two_way, mut one_way) = (Vec::new(), Vec::new());
         for _ in 0..3 {
             let (mut send, recv) = mad.connection.open_bi().await.ok()?;
@@ -233,18 +239,18 @@ fn a_member_that_opens_all_streams_and_sends_nothing_blocks_no_other_traffic() {
         }
         pause(Duration::from_secs(2)).await;
         // Messages on its first stream are still processed.
-        mad.was_heard(1).await
+        mad.wait_until_processed(1).await
     };
-    under_attack(&[2, 3], async |arena| {
+    run_under_attack(&[2, 3], async |arena| {
         tokio::join!(
-            as_member(arena, 2, "silence", fall_silent),
-            as_member(arena, 3, "silence", fall_silent)
+            exchange_as_member(arena, 2, "silence", fall_silent),
+            exchange_as_member(arena, 3, "silence", fall_silent)
         );
     });
 }
 
 /// Numbers that no member gets to, in every kind of message.
-fn absurd() -> Vec<Message> {
+fn extreme_messages() -> Vec<Message> {
     let far = [u64::MAX, u64::MAX - 1, 1 << 63, (1 << 62) + 1, 1 << 62, 1 << 61, 1 << 40];
     let mut messages = Vec::new();
     for number in far {
@@ -300,39 +306,39 @@ fn absurd() -> Vec<Message> {
 /// elect a leader again.
 #[test]
 fn extreme_terms_and_indexes_from_a_peer_do_not_disrupt_the_cluster() {
-    under_attack(&[2, 3], async |arena| {
-        let messages = absurd();
+    run_under_attack(&[2, 3], async |arena| {
+        let messages = extreme_messages();
         for to in [2, 3] {
             let before = arena.stats(to).malformed;
-            let (mut heard, mut ended) = (0, 0);
-            while heard + ended < messages.len() {
-                let until_the_end = async |mut mad: Mad| {
-                    while let Some(message) = messages.get(heard + ended) {
-                        mad.says(message).await;
-                        if mad.was_heard(heard as u64 + 1).await.is_none() {
-                            return mad.ends_with(&BAD_MESSAGE).await.map(|()| ended += 1);
+            let (mut received, mut ended) = (0, 0);
+            while received + ended < messages.len() {
+                let until_the_end = async |mut mad: HostilePeer| {
+                    while let Some(message) = messages.get(received + ended) {
+                        mad.send_message(message).await;
+                        if mad.wait_until_processed(received as u64 + 1).await.is_none() {
+                            return mad.expect_close_reason(&BAD_MESSAGE).await.map(|()| ended += 1);
                         }
-                        heard += 1;
+                        received += 1;
                     }
                     Some(())
                 };
-                as_member(arena, to, "absurd messages", until_the_end).await;
+                exchange_as_member(arena, to, "absurd messages", until_the_end).await;
             }
-            assert!(heard >= 90, "node {to} heard {heard} of them to the end");
+            assert!(received >= 90, "node {to} heard {received} of them to the end");
             let counted = arena.stats(to).malformed - before;
             assert!(
                 counted >= ended as u64,
                 "node {to}: {counted} of {ended} malformed messages are counted"
             );
             // An election may raise a term, but not to one of the absurd ones.
-            let roles = arena.roles().await;
+            let roles = arena.terms_and_roles().await;
             assert!(roles.iter().all(|(term, _)| *term < 1 << 20), "{roles:?}");
         }
     });
 }
 
 /// A head that no encoder of ours writes.
-fn message_of(head: &[u8]) -> Vec<u8> {
+fn frame_with_raw_header(head: &[u8]) -> Vec<u8> {
     [&(head.len() as u32).to_le_bytes()[..], head].concat()
 }
 
@@ -342,25 +348,26 @@ fn messages_with_false_length_fields_close_their_connection() {
     let append = |entries: &[u8]| [&[1, 4, 1, 1, 1][..], entries].concat();
     let million = 1_000_000_u32.to_le_bytes();
     let entries = [&[252][..], &million, &[1, 7, 0].repeat(1_000_000)].concat();
-    let cut = message_of(&append(&[1, 1, 7, 9]));
+    let cut = frame_with_raw_header(&append(&[1, 1, 7, 9]));
     let cases = [
-        message_of(&append(&entries)),
-        message_of(&append(&[&[252][..], &million, &[1, 7, 0].repeat(80_000)].concat())),
-        message_of(&append(&[&[253][..], &(1_u64 << 32).to_le_bytes()].concat())),
-        message_of(&append(&[&[253][..], &(1_u64 << 63).to_le_bytes()].concat())),
+        frame_with_raw_header(&append(&entries)),
+        frame_with_raw_header(&append(&[&[252][..], &million, &[1, 7, 0].repeat(80_000)].concat())),
+        frame_with_raw_header(&append(&[&[253][..], &(1_u64 << 32).to_le_bytes()].concat())),
+        frame_with_raw_header(&append(&[&[253][..], &(1_u64 << 63).to_le_bytes()].concat())),
         // One entry that says it has 2^32 - 1 bytes, and one whose checksum is another's.
-        message_of(&append(&[1, 1, 7, 252, 255, 255, 255, 255])),
-        [message_of(&append(&[1, 1, 7, 3])), vec![1, 2, 3]].concat(),
+        frame_with_raw_header(&append(&[1, 1, 7, 252, 255, 255, 255, 255])),
+        [frame_with_raw_header(&append(&[1, 1, 7, 3])), vec![1, 2, 3]].concat(),
         u32::MAX.to_le_bytes().to_vec(),
-        [message_of(&[1, 9]), vec![0]].concat(),
-        message_of(&[1, 200]),
+        [frame_with_raw_header(&[1, 9]), vec![0]].concat(),
+        frame_with_raw_header(&[1, 200]),
         cut[..cut.len() - 1].to_vec(),
     ];
-    under_attack(&[2, 3], async |arena| {
+    run_under_attack(&[2, 3], async |arena| {
         for (number, bytes) in cases.iter().enumerate() {
             let before = arena.stats(2).malformed;
-            let lie = async |mad: Mad| mad.is_closed_for(&frame(KIND_RAFT, bytes), &BAD_MESSAGE).await;
-            as_member(arena, 2, &format!("case {number}"), lie).await;
+            let lie =
+                async |mad: HostilePeer| mad.is_closed_for(&frame(KIND_RAFT, bytes), &BAD_MESSAGE).await;
+            exchange_as_member(arena, 2, &format!("case {number}"), lie).await;
             assert!(arena.stats(2).malformed > before, "case {number}: it is counted");
         }
     });
@@ -380,37 +387,41 @@ fn snapshots_with_invalid_metadata_are_not_installed() {
         (1 << 32, 1 << 32, 100_000, "4294867296 bytes fewer than were announced"),
         (0, 0, 0, "no snapshot is that short"),
     ];
-    under_attack(&[2, 3], async |arena| {
-        for (length, announced, sent, words) in cases {
+    run_under_attack(&[2, 3], async |arena| {
+        for (length, announced, sent, expected) in cases {
             let position = Position::new(u64::MAX, u64::MAX);
             let snapshot = SnapshotId { position, length: announced, digest: [7; 32] };
             let offer = peer::Announcement { term: Term(u64::MAX), snapshot, membership: membership.clone() };
             let offer = [&length.to_le_bytes()[..], &offer.encode().unwrap()].concat();
-            let transfer = async |mad: Mad| {
+            let transfer = async |mad: HostilePeer| {
                 let (mut send, mut recv) = mad.connection.open_bi().await.ok()?;
                 send.write_all(&frame(SNAPSHOT_OFFER, &offer)).await.ok()?;
-                let (kind, said) = read_frame(&mut recv).await?;
+                let (kind, output) = read_frame(&mut recv).await?;
                 if kind != SNAPSHOT_ACCEPT {
-                    return Some((kind, said));
+                    return Some((kind, output));
                 }
                 let _refused_in_the_middle = send.write_all(&vec![7; sent]).await;
                 let _refused_in_the_middle = send.finish();
                 read_frame(&mut recv).await
             };
-            let (kind, said) = as_member(arena, 2, words, transfer).await;
-            let said = String::from_utf8_lossy(&said);
-            assert!(kind == SNAPSHOT_REFUSE && said.contains(words), "{words}: kind {kind}, {said}");
+            let (kind, output) = exchange_as_member(arena, 2, expected, transfer).await;
+            let output = String::from_utf8_lossy(&output);
+            assert!(
+                kind == SNAPSHOT_REFUSE && output.contains(expected),
+                "{expected}: kind {kind}, {output}"
+            );
         }
         // The next offer removes the previous transfer's file: at most one temporary file exists, and none at the end.
-        let is_clean =
-            async || Some(leavings(arena, 2)).filter(|files| !files.is_empty()).map_or(Ok(()), Err);
+        let is_clean = async || {
+            Some(stray_snapshot_files(arena, 2)).filter(|files| !files.is_empty()).map_or(Ok(()), Err)
+        };
         eventually("no file of a transfer", is_clean).await;
         assert_eq!(arena.stats(2).snapshots_received, 0);
     });
 }
 
 /// The complete or temporary files that a forged snapshot could leave in a node's directory.
-fn leavings(arena: &Arena, id: u64) -> Vec<PathBuf> {
+fn stray_snapshot_files(arena: &Arena, id: u64) -> Vec<PathBuf> {
     let absurd = file_name(Position::new(u64::MAX, u64::MAX));
     let mut files = arena.disks[&id].files();
     files.retain(|path| {

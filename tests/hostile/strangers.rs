@@ -14,11 +14,11 @@ use raftmap::wire::client::{
 use raftmap::{Clerk, ConnectOptions};
 use support::{DEADLINE, eventually};
 
-use super::{WAVES, under_attack};
-use crate::bare::{self, CLIENT, HELLO, PEER, REQUEST, ends_with, frame};
+use super::{FLOOD_WAVES, run_under_attack};
+use crate::bare::{self, CLIENT_ALPN, HELLO, PEER_ALPN, REQUEST, expect_close_reason, frame};
 
 /// Runs all of them at once.
-async fn all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
+async fn join_all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
     let mut pending: Vec<_> = futures.map(Box::pin).collect();
     std::future::poll_fn(|context| {
         pending.retain_mut(|future| future.as_mut().poll(context).is_pending());
@@ -28,14 +28,14 @@ async fn all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
 }
 
 /// Opens a client's stream, and says hello on it.
-async fn greet(connection: &Connection) -> Option<(SendStream, RecvStream)> {
+async fn open_stream_with_hello(connection: &Connection) -> Option<(SendStream, RecvStream)> {
     let (mut send, recv) = connection.open_bi().await.ok()?;
     send.write_all(&frame(HELLO, &ClientHello::OURS.encode().unwrap())).await.ok()?;
     Some((send, recv))
 }
 
 /// Waits for the end of a connection whose client has opened its stream. Until then it must get no other stream to fill.
-async fn gets_no_other_stream(connection: &Connection) {
+async fn assert_no_second_stream(connection: &Connection) {
     let opened = tokio::select! {
         two_way = connection.open_bi() => two_way.is_ok(),
         one_way = connection.open_uni() => one_way.is_ok(),
@@ -44,7 +44,7 @@ async fn gets_no_other_stream(connection: &Connection) {
 }
 
 /// Initial packets from many addresses, with invalid keys and no follow-up, as if they were forged.
-async fn rubbish(target: SocketAddr) {
+async fn send_forged_initial_packets(target: SocketAddr) {
     let mut state = 7_u64;
     for _ in 0..200 {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -65,7 +65,7 @@ async fn rubbish(target: SocketAddr) {
 
 /// A relay to `target` for one client, on which handshakes begin and never complete. It forwards only the server's Retry
 /// packet, which a server under load sends before it allocates anything.
-async fn dead_end(front: tokio::net::UdpSocket, target: SocketAddr) {
+async fn relay_that_stalls_handshakes(front: tokio::net::UdpSocket, target: SocketAddr) {
     let back = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     back.connect(target).await.unwrap();
     let (mut there, mut here, mut client) = ([0; 2_048], [0; 2_048], None);
@@ -87,16 +87,16 @@ async fn dead_end(front: tokio::net::UdpSocket, target: SocketAddr) {
 /// gives up the others in their time, so that a new client gets through while all of them still try.
 #[test]
 fn a_flood_of_handshakes_is_turned_away() {
-    under_attack(&[1, 2, 3], async |arena| {
+    run_under_attack(&[1, 2, 3], async |arena| {
         let leader = arena.nodes.leader().await;
         let target = arena.nodes.address(leader);
-        rubbish(target).await;
+        send_forged_initial_packets(target).await;
         let front = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let road = front.local_addr().unwrap();
-        let dead_end = tokio::spawn(dead_end(front, target));
-        let config = bare::quic(bare::tls(&arena.path("ca"), None, PEER));
+        let dead_end = tokio::spawn(relay_that_stalls_handshakes(front, target));
+        let config = bare::quic_config(bare::tls_config(&arena.path("ca"), None, PEER_ALPN));
         let begin = |_| arena.endpoint.connect_with(config.clone(), road, identity::SERVER_NAME).unwrap();
-        for _ in 0..WAVES {
+        for _ in 0..FLOOD_WAVES {
             let before = arena.stats(leader);
             let (mut begun, mut polls) = (Vec::new(), 0_u32);
             // A slow machine gives handshakes up as fast as they begin, so the flood goes on until it has reached the bound.
@@ -126,14 +126,17 @@ fn idle_client_streams_block_no_other_client() {
     let fall_silent = async |connection: &Connection| {
         let (mut send, _recv) = connection.open_bi().await.ok()?;
         send.write_all(&frame(HELLO, b"hi")[..9]).await.ok()?;
-        gets_no_other_stream(connection).await;
-        ends_with(connection, "no hello in time").await
+        assert_no_second_stream(connection).await;
+        expect_close_reason(connection, "no hello in time").await
     };
-    under_attack(&[1, 2, 3], async |arena| {
+    run_under_attack(&[1, 2, 3], async |arena| {
         let leader = arena.nodes.leader().await;
-        for _ in 0..WAVES {
+        for _ in 0..FLOOD_WAVES {
             let before = arena.stats(leader).refused;
-            all((0..CLIENTS).map(|_| arena.exchange("silence", ("eve", CLIENT, leader), fall_silent))).await;
+            join_all(
+                (0..CLIENTS).map(|_| arena.exchange("silence", ("eve", CLIENT_ALPN, leader), fall_silent)),
+            )
+            .await;
             assert!(arena.stats(leader).refused >= before + CLIENTS, "each is counted");
         }
     });
@@ -144,23 +147,23 @@ fn idle_client_streams_block_no_other_client() {
 #[test]
 fn unfinished_requests_block_no_other_client() {
     const CLIENTS: u64 = 12;
-    under_attack(&[1, 2, 3], async |arena| {
+    run_under_attack(&[1, 2, 3], async |arena| {
         let leader = arena.nodes.leader().await;
         // The largest request, without its last byte. The clients share the buffer, so the heap measures only the node.
         let request = Bytes::from(frame(REQUEST, &vec![7; Limits::default().request_frame]));
         let hoard = async |connection: &Connection| {
-            let (mut send, _recv) = greet(connection).await?;
+            let (mut send, _recv) = open_stream_with_hello(connection).await?;
             let begun = send.write_chunk(request.slice(..request.len() - 1));
-            let (_closed_or_not, ()) = tokio::join!(begun, gets_no_other_stream(connection));
-            ends_with(connection, "came too slowly").await
+            let (_closed_or_not, ()) = tokio::join!(begun, assert_no_second_stream(connection));
+            expect_close_reason(connection, "came too slowly").await
         };
-        all((0..CLIENTS).map(|_| arena.exchange("hoarding", ("eve", CLIENT, leader), hoard))).await;
+        join_all((0..CLIENTS).map(|_| arena.exchange("hoarding", ("eve", CLIENT_ALPN, leader), hoard))).await;
         assert!(arena.stats(leader).slow_senders >= CLIENTS, "each is counted");
     });
 }
 
 /// Requests that are well formed, and in which every number is absurd.
-fn absurd_requests() -> Vec<Ask> {
+fn extreme_requests() -> Vec<Ask> {
     let (key, value) = (Bytes::from_static(b"key"), Bytes::from_static(b"value"));
     let session = SessionId(u64::MAX);
     let write = |sequence, acked_below, command| {
@@ -184,20 +187,20 @@ fn absurd_requests() -> Vec<Ask> {
 
 #[test]
 fn requests_with_extreme_values_get_a_response() {
-    const FIRST: u64 = u64::MAX - 100;
+    const FIRST_REQUEST_ID: u64 = u64::MAX - 100;
     let ask = async |connection: &Connection| {
-        let (mut send, recv) = greet(connection).await?;
-        for (id, body) in (FIRST..).zip(absurd_requests()) {
+        let (mut send, recv) = open_stream_with_hello(connection).await?;
+        for (id, body) in (FIRST_REQUEST_ID..).zip(extreme_requests()) {
             send.write_all(&frame(REQUEST, &encode_request(&Request { id, body }).unwrap())).await.ok()?;
         }
-        answers(recv, absurd_requests().len()).await
+        read_responses(recv, extreme_requests().len()).await
     };
-    under_attack(&[1, 2, 3], async |arena| {
+    run_under_attack(&[1, 2, 3], async |arena| {
         let clerk = arena.clerk().await;
         clerk.put("key", "before").await.unwrap();
         let from_a_leader = async || {
             let leader = arena.nodes.leader().await;
-            let answers = arena.exchange("absurd requests", ("eve", CLIENT, leader), ask).await;
+            let answers = arena.exchange("absurd requests", ("eve", CLIENT_ALPN, leader), ask).await;
             assert_eq!(arena.stats(leader).malformed, 0);
             let is_deposed =
                 |answer: &Response| matches!(answer.body, Err(Refusal::NotLeader { .. } | Refusal::Lost));
@@ -205,14 +208,14 @@ fn requests_with_extreme_values_get_a_response() {
         };
         for Response { id, body } in eventually("a leader's answers", from_a_leader).await {
             // Reads are answered, and writes in unknown sessions are refused.
-            assert_eq!(body.is_ok(), id - FIRST >= 5, "{id}: {body:?}");
+            assert_eq!(body.is_ok(), id - FIRST_REQUEST_ID >= 5, "{id}: {body:?}");
         }
         assert_eq!(clerk.get("key").await.unwrap().expect("it is there").value, "before");
     });
 }
 
 /// Reads `count` responses after the server's hello.
-async fn answers(mut recv: RecvStream, count: usize) -> Option<Vec<Response>> {
+async fn read_responses(mut recv: RecvStream, count: usize) -> Option<Vec<Response>> {
     let (mut decoder, mut answers) = (Decoder::new(0..=u8::MAX, 4 << 20), Vec::new());
     while answers.len() < count {
         let chunk = recv.read_chunk(65_536, true).await.ok()??;
@@ -254,24 +257,24 @@ fn malformed_requests() -> Vec<(&'static str, Vec<u8>)> {
 /// A malformed frame closes the connection and is counted. A valid frame that is not a request gets an error response.
 #[test]
 fn malformed_requests_get_an_error_and_affect_no_other_client() {
-    under_attack(&[1, 2, 3], async |arena| {
+    run_under_attack(&[1, 2, 3], async |arena| {
         let leader = arena.nodes.leader().await;
-        for (words, bytes) in malformed_requests() {
+        for (expected, bytes) in malformed_requests() {
             let send_it = async |connection: &Connection| {
                 let before = arena.stats(leader).malformed;
-                let (mut send, recv) = greet(connection).await?;
+                let (mut send, recv) = open_stream_with_hello(connection).await?;
                 let _closed_or_not = send.write_all(&bytes).await;
-                if words == "malformed request" {
-                    let answer = format!("{:?}", answers(recv, 1).await?);
-                    assert!(answer.contains(words), "{answer}");
+                if expected == "malformed request" {
+                    let answer = format!("{:?}", read_responses(recv, 1).await?);
+                    assert!(answer.contains(expected), "{answer}");
                     assert_eq!(arena.stats(leader).malformed, before, "{answer}");
                 } else {
-                    ends_with(connection, words).await?;
-                    assert!(arena.stats(leader).malformed > before, "{words}: it is counted");
+                    expect_close_reason(connection, expected).await?;
+                    assert!(arena.stats(leader).malformed > before, "{expected}: it is counted");
                 }
                 Some(())
             };
-            arena.exchange(words, ("eve", CLIENT, leader), send_it).await;
+            arena.exchange(expected, ("eve", CLIENT_ALPN, leader), send_it).await;
         }
     });
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmap_sim::history::{End, What};
-use raftmap_sim::net::End as NetEnd;
+use raftmap_sim::history::{CallKind, CallOutcome};
+use raftmap_sim::net::LinkEnd;
 
 use crate::cluster::{Lab, millis};
 
@@ -12,57 +12,57 @@ use crate::cluster::{Lab, millis};
 const CALL_MAX: Duration = millis(10_000);
 
 /// Both directions.
-fn link(a: NetEnd, b: NetEnd) -> [(NetEnd, NetEnd); 2] {
+fn both_directions(a: LinkEnd, b: LinkEnd) -> [(LinkEnd, LinkEnd); 2] {
     [(a, b), (b, a)]
 }
 
 impl Lab {
     /// How the call in this place of the history ended; `Unknown` before that.
-    pub(crate) fn end(&self, call: usize) -> End {
-        self.world.history[call].end.clone()
+    pub(crate) fn call_outcome(&self, call: usize) -> CallOutcome {
+        self.world.history[call].outcome.clone()
     }
 
     /// One call to its end.
     #[track_caller]
-    pub(crate) fn clerk_does(&mut self, clerk: usize, key: &str, what: What) -> End {
+    pub(crate) fn run_client_call(&mut self, clerk: usize, key: &str, kind: CallKind) -> CallOutcome {
         let until = self.world.now + CALL_MAX;
-        let mut call = self.world.call(clerk, key, what.clone());
-        while self.world.step(until) {
-            match self.end(call) {
-                End::Unknown => {}
+        let mut call = self.world.issue_scripted_call(clerk, key, kind.clone());
+        while self.world.step_until(until) {
+            match self.call_outcome(call) {
+                CallOutcome::Unknown => {}
                 // No server was reachable.
-                End::NotDone => call = self.world.call(clerk, key, what.clone()),
+                CallOutcome::NotDone => call = self.world.issue_scripted_call(clerk, key, kind.clone()),
                 end => return end,
             }
         }
-        panic!("clerk {clerk} waits {CALL_MAX:?} for {what:?} of {key}");
+        panic!("clerk {clerk} waits {CALL_MAX:?} for {kind:?} of {key}");
     }
 
-    pub(crate) fn clerk_puts(&mut self, clerk: usize, key: &str, value: &str) {
-        let end = self.clerk_does(clerk, key, What::Put { value: value.into() });
-        assert!(matches!(end, End::Written { .. }), "{end:?}");
+    pub(crate) fn put_as_client(&mut self, clerk: usize, key: &str, value: &str) {
+        let end = self.run_client_call(clerk, key, CallKind::Put { value: value.into() });
+        assert!(matches!(end, CallOutcome::Written { .. }), "{end:?}");
     }
 
     /// It reads this value.
     #[track_caller]
-    pub(crate) fn clerk_finds(&mut self, clerk: usize, key: &str, value: &str) {
-        let End::Read { found, .. } = self.clerk_does(clerk, key, What::Read) else {
+    pub(crate) fn assert_client_reads(&mut self, clerk: usize, key: &str, value: &str) {
+        let CallOutcome::Read { found, .. } = self.run_client_call(clerk, key, CallKind::Read) else {
             panic!("{key} was not read")
         };
         assert_eq!(found.map(|(_, value)| value).as_deref(), Some(value), "{key}");
     }
 
     /// Two parts, `one` and the rest, and for each clerk the members it reaches.
-    pub(crate) fn part(&mut self, one: &[usize], reach: &[&[usize]]) {
-        let mut cut: BTreeSet<(NetEnd, NetEnd)> = BTreeSet::new();
-        for at in self.all().filter(|at| one.contains(at)) {
-            let others = self.all().filter(|other| !one.contains(other));
-            others.for_each(|other| cut.extend(link(NetEnd::Node(at), NetEnd::Node(other))));
+    pub(crate) fn partition_with_clients(&mut self, one: &[usize], reach: &[&[usize]]) {
+        let mut cut: BTreeSet<(LinkEnd, LinkEnd)> = BTreeSet::new();
+        for at in self.member_indexes().filter(|at| one.contains(at)) {
+            let others = self.member_indexes().filter(|other| !one.contains(other));
+            others.for_each(|other| cut.extend(both_directions(LinkEnd::Node(at), LinkEnd::Node(other))));
         }
         for (clerk, members) in reach.iter().enumerate() {
-            let hidden = self.all().filter(|at| !members.contains(at));
-            hidden.for_each(|at| cut.extend(link(NetEnd::Client(clerk), NetEnd::Node(at))));
+            let hidden = self.member_indexes().filter(|at| !members.contains(at));
+            hidden.for_each(|at| cut.extend(both_directions(LinkEnd::Client(clerk), LinkEnd::Node(at))));
         }
-        self.cut_only(cut);
+        self.set_cut_links(cut);
     }
 }

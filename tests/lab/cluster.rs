@@ -11,23 +11,23 @@ use raftmap::node::start::open::Sizes;
 use raftmap::raft::{RoleKind, Status};
 use raftmap::storage::Options;
 use raftmap::{Limits, Timing};
-use raftmap_sim::dice::Dice;
+use raftmap_sim::dice::Rng;
 use raftmap_sim::history;
-use raftmap_sim::net::{End, Shape};
-use raftmap_sim::setup::{Faults, Load, Net, Setup, WAKEUP};
-use raftmap_sim::tap::{Tap, Traffic};
+use raftmap_sim::net::{LinkEnd, PartitionShape};
+use raftmap_sim::setup::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX};
+use raftmap_sim::tap::{ScriptObserver, Traffic};
 use raftmap_sim::world::World;
 
-use crate::commands::Agreed;
+use crate::commands::CommittedCommands;
 
 pub(crate) const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
 /// The course's election timeout.
-pub(crate) const ELECTION: Duration = millis(1_000);
+pub(crate) const ELECTION_TIMEOUT: Duration = millis(1_000);
 /// Looks for a leader, about half a second apart.
-const ROUNDS: u64 = 10;
+const LEADER_POLLS: u64 = 10;
 /// The limit on a test's simulated time.
 const TEST_MAX: Duration = Duration::from_secs(120);
 
@@ -35,29 +35,29 @@ const TEST_MAX: Duration = Duration::from_secs(120);
 pub(crate) struct Lab {
     pub(crate) world: World,
     connected: Vec<bool>,
-    pub(crate) dice: Dice,
+    pub(crate) rng: Rng,
     /// The session that the script writes in, once it is open.
     pub(crate) session: Option<SessionId>,
     pub(crate) sequence: u64,
     pub(crate) requests: u64,
     /// The numbers of all commands, by their requests.
-    pub(crate) asked: BTreeMap<u64, u64>,
+    pub(crate) sequence_by_request: BTreeMap<u64, u64>,
     /// Those of them that append to the common key.
     pub(crate) tokens: BTreeSet<u64>,
-    pub(crate) agreed: Agreed,
+    pub(crate) agreed: CommittedCommands,
 }
 
 /// A cluster before it begins.
-pub(crate) struct Plan {
+pub(crate) struct LabBuilder {
     setup: Setup,
 }
 
-impl Plan {
+impl LabBuilder {
     /// `nodes` with production's times and sizes, but small segments, on a network and disks that the seed
     /// draws.
     pub(crate) fn new(seed: u64, nodes: usize) -> Self {
-        let mut dice = Dice::new(seed, "lab");
-        let mut setup = Setup::fixed(seed);
+        let mut rng = Rng::new(seed, "lab");
+        let mut setup = Setup::draw_with_static_members(seed);
         // A value holds the tokens of the longest story: three commands in 10 ms for 14 seconds, six bytes
         // each.
         let limits = Limits { key_bytes: 64, value_bytes: 32 * 1_024, sessions: 1_024, ..Limits::default() };
@@ -69,24 +69,26 @@ impl Plan {
         setup.limits = limits;
         setup.inbox = Bounds::default();
         setup.sizes = Sizes { log, ..Sizes::new(None, payload_max) };
-        setup.load = Load { clients: 0, pipeline: 0, forget: 0, deadline: millis(5_000), ..setup.load };
-        setup.faults = Faults { kill: true, power: true, torn: true, ..Faults::none() };
-        setup.net = Net {
-            delay: dice.time(millis(1) / 20, millis(1)),
+        setup.load =
+            Load { clients: 0, pipeline: 0, abandon_per_mille: 0, deadline: millis(5_000), ..setup.load };
+        setup.faults =
+            EnabledFaults { kill: true, power_cut: true, torn_writes: true, ..EnabledFaults::none() };
+        setup.net = NetworkConditions {
+            delay: rng.duration_between(millis(1) / 20, millis(1)),
             jitter: millis(1) / 10,
             loss: 0,
-            doubled: 0,
+            duplicated: 0,
             late: 0,
             broken: 0,
             uneven: false,
         };
-        setup.clocks = vec![1_000; nodes];
-        setup.offsets = vec![Duration::ZERO; nodes];
-        setup.syncs = (0..nodes).map(|_| dice.time(millis(1) / 10, millis(3))).collect();
-        setup.wakeup = WAKEUP;
+        setup.clock_rates = vec![1_000; nodes];
+        setup.clock_offsets = vec![Duration::ZERO; nodes];
+        setup.sync_durations = (0..nodes).map(|_| rng.duration_between(millis(1) / 10, millis(3))).collect();
+        setup.wake_delay_max = WAKE_DELAY_MAX;
         // Never by itself.
-        setup.safety = TEST_MAX * 1_000;
-        setup.sabotage = None;
+        setup.fault_duration = TEST_MAX * 1_000;
+        setup.planted_bug = None;
         Self { setup }
     }
 
@@ -98,14 +100,14 @@ impl Plan {
     }
 
     /// But for production's tail, which stays on the heap.
-    pub(crate) fn tail(mut self) -> Self {
+    pub(crate) fn with_production_log_tail(mut self) -> Self {
         let Setup { max_raft_state, sizes, .. } = &mut self.setup;
         sizes.tail_bytes = Sizes::new(*max_raft_state, sizes.log.payload_max).tail_bytes;
         self
     }
 
     /// With as many clerks.
-    pub(crate) fn clerks(mut self, clerks: usize) -> Self {
+    pub(crate) fn with_clients(mut self, clerks: usize) -> Self {
         self.setup.load.clients = clerks;
         self.setup.load.window = 1_024;
         self
@@ -114,28 +116,33 @@ impl Plan {
     /// The course's bad network: up to 26 ms each way, one message of ten lost, and one of ten that a clerk
     /// sends or is sent: with its connection, for a stream repeats what is lost as long as it stands.
     pub(crate) fn unreliable(mut self) -> Self {
-        self.setup.net =
-            Net { delay: Duration::ZERO, jitter: millis(26), loss: 100, broken: 100, ..self.setup.net };
+        self.setup.net = NetworkConditions {
+            delay: Duration::ZERO,
+            jitter: millis(26),
+            loss: 100,
+            broken: 100,
+            ..self.setup.net
+        };
         self
     }
 
     pub(crate) fn start(self) -> Lab {
         let Setup { seed, nodes, limits, .. } = self.setup;
         let mut world = World::new(self.setup);
-        world.tap = Some(Tap::new(limits));
+        world.observer = Some(ScriptObserver::new(limits));
         world.clients.iter_mut().for_each(|client| client.stopped = true);
         let connected = vec![true; nodes];
-        let dice = Dice::new(seed, "script");
+        let rng = Rng::new(seed, "script");
         Lab {
             world,
             connected,
-            dice,
+            rng,
             session: None,
             sequence: 0,
             requests: 0,
-            asked: BTreeMap::new(),
+            sequence_by_request: BTreeMap::new(),
             tokens: BTreeSet::new(),
-            agreed: Agreed::default(),
+            agreed: CommittedCommands::default(),
         }
     }
 }
@@ -143,184 +150,188 @@ impl Plan {
 impl Lab {
     // ---- Time ----
 
-    pub(crate) fn run(&mut self, time: Duration) {
+    pub(crate) fn run_for(&mut self, time: Duration) {
         let until = self.world.now + time;
-        while self.world.step(until) {}
+        while self.world.step_until(until) {}
         assert!(self.world.now < TEST_MAX, "the test takes longer than {TEST_MAX:?} of its own time");
     }
 
     /// Whether it comes true in this time; looked at every 20 ms.
-    pub(crate) fn within(&mut self, time: Duration, mut holds: impl FnMut(&mut Self) -> bool) -> bool {
+    pub(crate) fn becomes_true_within(
+        &mut self,
+        time: Duration,
+        mut holds: impl FnMut(&mut Self) -> bool,
+    ) -> bool {
         let until = self.world.now + time;
         while !holds(self) {
             if self.world.now >= until {
                 return false;
             }
-            self.run(millis(20));
+            self.run_for(millis(20));
         }
         true
     }
 
     // ---- Members ----
 
-    pub(crate) fn len(&self) -> usize {
+    pub(crate) fn member_count(&self) -> usize {
         self.connected.len()
     }
 
-    pub(crate) fn all(&self) -> std::ops::Range<usize> {
-        0..self.len()
+    pub(crate) fn member_indexes(&self) -> std::ops::Range<usize> {
+        0..self.member_count()
     }
 
     /// The member `steps` after this one, wrapping around.
-    pub(crate) fn next(&self, at: usize, steps: usize) -> usize {
-        (at + steps) % self.len()
+    pub(crate) fn member_after(&self, node_index: usize, steps: usize) -> usize {
+        (node_index + steps) % self.member_count()
     }
 
-    pub(crate) fn runs(&self, at: usize) -> bool {
-        self.world.nodes[at].life.is_some()
+    pub(crate) fn is_running(&self, node_index: usize) -> bool {
+        self.world.nodes[node_index].process.is_some()
     }
 
-    pub(crate) fn running(&self) -> usize {
-        self.all().filter(|at| self.runs(*at)).count()
+    pub(crate) fn running_count(&self) -> usize {
+        self.member_indexes().filter(|at| self.is_running(*at)).count()
     }
 
-    pub(crate) fn down(&self) -> Vec<usize> {
-        self.all().filter(|at| !self.runs(*at)).collect()
+    pub(crate) fn stopped_members(&self) -> Vec<usize> {
+        self.member_indexes().filter(|at| !self.is_running(*at)).collect()
     }
 
-    pub(crate) fn status(&self, at: usize) -> Option<Status> {
-        self.world.nodes[at].life.as_ref().map(|life| life.replica.raft().status())
+    pub(crate) fn status(&self, node_index: usize) -> Option<Status> {
+        self.world.nodes[node_index].process.as_ref().map(|process| process.replica.raft().status())
     }
 
     /// Whether it takes itself for the leader.
-    pub(crate) fn leads(&self, at: usize) -> bool {
-        self.status(at).is_some_and(|status| status.role == RoleKind::Leader)
+    pub(crate) fn is_leader(&self, node_index: usize) -> bool {
+        self.status(node_index).is_some_and(|status| status.role == RoleKind::Leader)
     }
 
-    pub(crate) fn tap(&mut self) -> &mut Tap {
-        self.world.tap.as_mut().expect("a lab has one")
+    pub(crate) fn observer(&mut self) -> &mut ScriptObserver {
+        self.world.observer.as_mut().expect("a lab has one")
     }
 
     pub(crate) fn traffic(&mut self) -> Traffic {
-        self.tap().traffic
+        self.observer().traffic
     }
 
     /// How often the world noted this.
-    pub(crate) fn mark(&self, name: &str) -> u64 {
+    pub(crate) fn mark_count(&self, name: &str) -> u64 {
         self.world.trace.marks.get(name).copied().unwrap_or(0)
     }
 
     // ---- Links ----
 
-    pub(crate) fn is_connected(&self, at: usize) -> bool {
-        self.connected[at]
+    pub(crate) fn is_connected(&self, node_index: usize) -> bool {
+        self.connected[node_index]
     }
 
-    pub(crate) fn connected_len(&self) -> usize {
+    pub(crate) fn connected_count(&self) -> usize {
         self.connected.iter().filter(|it| **it).count()
     }
 
-    pub(crate) fn disconnect(&mut self, at: usize) {
-        self.connected[at] = false;
-        self.relink();
+    pub(crate) fn disconnect(&mut self, node_index: usize) {
+        self.connected[node_index] = false;
+        self.apply_connectivity();
     }
 
-    pub(crate) fn connect(&mut self, at: usize) {
-        self.connected[at] = true;
-        self.relink();
+    pub(crate) fn connect(&mut self, node_index: usize) {
+        self.connected[node_index] = true;
+        self.apply_connectivity();
     }
 
     pub(crate) fn connect_all(&mut self) {
         self.connected.fill(true);
-        self.relink();
+        self.apply_connectivity();
     }
 
     /// Cuts every link of the disconnected members, including those to clients.
-    fn relink(&mut self) {
+    fn apply_connectivity(&mut self) {
         let mut cut = BTreeSet::new();
         let clients = 0..self.world.clients.len();
-        for at in self.all().filter(|at| !self.connected[*at]) {
-            let others = self.all().filter(|other| *other != at).map(End::Node);
-            for other in others.chain(clients.clone().map(End::Client)) {
-                cut.extend([(End::Node(at), other), (other, End::Node(at))]);
+        for at in self.member_indexes().filter(|at| !self.connected[*at]) {
+            let others = self.member_indexes().filter(|other| *other != at).map(LinkEnd::Node);
+            for other in others.chain(clients.clone().map(LinkEnd::Client)) {
+                cut.extend([(LinkEnd::Node(at), other), (other, LinkEnd::Node(at))]);
             }
         }
-        self.cut_only(cut);
+        self.set_cut_links(cut);
     }
 
     /// Exactly these links are cut: some may lose their leader by it, and some may find another one.
-    pub(crate) fn cut_only(&mut self, cut: BTreeSet<(End, End)>) {
-        self.world.upsets += 2;
-        self.world.links.cut_only(cut);
+    pub(crate) fn set_cut_links(&mut self, cut: BTreeSet<(LinkEnd, LinkEnd)>) {
+        self.world.election_budget += 2;
+        self.world.links.set_cut_links(cut);
     }
 
     /// Members reach only those with the same flag. Clients reach all members.
-    pub(crate) fn split(&mut self, part: &[bool]) {
-        let pairs = self.all().flat_map(|from| self.all().map(move |to| (from, to)));
+    pub(crate) fn partition_by_flags(&mut self, part: &[bool]) {
+        let pairs = self.member_indexes().flat_map(|from| self.member_indexes().map(move |to| (from, to)));
         let cut = pairs.filter(|(from, to)| part[*from] != part[*to]);
-        let cut = cut.map(|(from, to)| (End::Node(from), End::Node(to))).collect();
-        self.cut_only(cut);
+        let cut = cut.map(|(from, to)| (LinkEnd::Node(from), LinkEnd::Node(to))).collect();
+        self.set_cut_links(cut);
     }
 
     /// Cuts links between members by this shape, often around the leader, and some of those between clerks
     /// and members.
     #[track_caller]
-    pub(crate) fn cut(&mut self, shape: Shape) {
+    pub(crate) fn partition_by_shape(&mut self, shape: PartitionShape) {
         let leader = self.world.leader().unwrap_or(0);
-        let (nodes, clients) = (self.len(), self.world.clients.len());
-        self.world.upsets += 2;
-        self.world.links.heal();
-        self.world.links.cut(shape, nodes, clients, leader, &mut self.dice);
-        assert!(self.world.links.parts_nodes(), "{shape:?} cut nothing");
+        let (nodes, clients) = (self.member_count(), self.world.clients.len());
+        self.world.election_budget += 2;
+        self.world.links.heal_partitions();
+        self.world.links.partition(shape, nodes, clients, leader, &mut self.rng);
+        assert!(self.world.links.is_any_node_link_cut(), "{shape:?} cut nothing");
     }
 
     /// As the course's reliable network: nothing is lost or late from now on.
-    pub(crate) fn calm_network(&mut self) {
-        let calm = Net {
+    pub(crate) fn make_network_reliable(&mut self) {
+        let calm = NetworkConditions {
             delay: millis(1),
             jitter: millis(1),
             loss: 0,
-            doubled: 0,
+            duplicated: 0,
             late: 0,
             broken: 0,
             uneven: false,
         };
-        self.world.links.become_like(calm);
-        self.tap().late = None;
+        self.world.links.set_conditions(calm);
+        self.observer().reply_delay_rng = None;
     }
 
     /// Two replies of three come 200 ms late and more.
     pub(crate) fn reorder_replies(&mut self) {
-        let dice = Dice::new(self.world.setup.seed, "late replies");
-        self.tap().late = Some(dice);
+        let rng = Rng::new(self.world.setup.seed, "late replies");
+        self.observer().reply_delay_rng = Some(rng);
     }
 
     // ---- Processes ----
 
     /// Killed, or the power is cut.
-    pub(crate) fn crash(&mut self, at: usize) {
+    pub(crate) fn crash(&mut self, node_index: usize) {
         let crash = self.world.draw_crash();
-        self.world.crash(at, crash);
+        self.world.crash(node_index, crash);
     }
 
     /// Begins again, connected.
-    pub(crate) fn restart(&mut self, at: usize) {
-        self.world.start(at);
-        self.connect(at);
+    pub(crate) fn restart(&mut self, node_index: usize) {
+        self.world.start_node(node_index);
+        self.connect(node_index);
     }
 
     pub(crate) fn crash_all(&mut self) {
-        self.all().for_each(|at| self.crash(at));
+        self.member_indexes().for_each(|at| self.crash(at));
     }
 
     pub(crate) fn restart_all(&mut self) {
-        self.all().for_each(|at| self.restart(at));
+        self.member_indexes().for_each(|at| self.restart(at));
     }
 
     /// Stops all members as SIGTERM would, which answers every waiting request, and ends their processes.
     pub(crate) fn stop_all(&mut self) {
-        self.all().for_each(|at| self.world.push(at, Input::Stop));
-        self.run(millis(1));
+        self.member_indexes().for_each(|at| self.world.push_input(at, Input::Stop));
+        self.run_for(millis(1));
         self.crash_all();
     }
 
@@ -328,12 +339,12 @@ impl Lab {
 
     /// The leader of the latest term among the connected members. No term may have two.
     #[track_caller]
-    pub(crate) fn one_leader(&mut self) -> usize {
-        for _ in 0..ROUNDS {
-            let pause = self.dice.between(450, 550);
-            self.run(millis(pause));
+    pub(crate) fn expect_one_leader(&mut self) -> usize {
+        for _ in 0..LEADER_POLLS {
+            let pause = self.rng.between(450, 550);
+            self.run_for(millis(pause));
             let mut leaders: BTreeMap<_, usize> = BTreeMap::new();
-            for at in self.all().filter(|at| self.connected[*at]) {
+            for at in self.member_indexes().filter(|at| self.connected[*at]) {
                 let Some(status) = self.status(at).filter(|status| status.role == RoleKind::Leader) else {
                     continue;
                 };
@@ -344,12 +355,12 @@ impl Lab {
                 return *at;
             }
         }
-        panic!("no leader in {ROUNDS} looks");
+        panic!("no leader in {LEADER_POLLS} looks");
     }
 
     #[track_caller]
-    pub(crate) fn no_leader(&self) {
-        for at in self.all().filter(|at| self.connected[*at]) {
+    pub(crate) fn assert_no_leader(&self) {
+        for at in self.member_indexes().filter(|at| self.connected[*at]) {
             let leads = self.status(at).is_some_and(|status| status.role == RoleKind::Leader);
             assert!(!leads, "{at} leads without a majority");
         }
@@ -357,8 +368,8 @@ impl Lab {
 
     /// The term of the connected members, which must agree.
     #[track_caller]
-    pub(crate) fn one_term(&self) -> u64 {
-        let connected = self.all().filter(|at| self.connected[*at]);
+    pub(crate) fn expect_one_term(&self) -> u64 {
+        let connected = self.member_indexes().filter(|at| self.connected[*at]);
         let terms: BTreeSet<u64> =
             connected.filter_map(|at| self.status(at)).map(|status| status.term.0).collect();
         assert_eq!(terms.len(), 1, "they are in terms {terms:?}");
@@ -367,7 +378,7 @@ impl Lab {
 
     /// Bytes of the log that counts, on the member that has most.
     pub(crate) fn raft_state_bytes(&self) -> u64 {
-        self.all()
+        self.member_indexes()
             .filter_map(|at| self.status(at))
             .map(|status| status.raft_state_bytes)
             .max()
@@ -375,14 +386,14 @@ impl Lab {
     }
 
     /// Bytes of the largest snapshot on a disk.
-    pub(crate) fn snapshot_bytes(&self) -> u64 {
+    pub(crate) fn largest_snapshot_bytes(&self) -> u64 {
         let latest = |at: usize| {
             let disk = &self.world.nodes[at].disk;
             let files =
                 disk.files().into_iter().filter(|path| path.extension().is_some_and(|it| it == "snap"));
             files.filter_map(|path| Some(disk.peek(&path)?.len() as u64)).max()
         };
-        self.all().filter_map(latest).max().unwrap_or(0)
+        self.member_indexes().filter_map(latest).max().unwrap_or(0)
     }
 
     // ---- The end ----
@@ -390,28 +401,28 @@ impl Lab {
     /// Restarts and reconnects all members, which must converge within five seconds. Then checks logs, disks, maps and the
     /// clients' history, and returns the number of checks.
     #[track_caller]
-    pub(crate) fn finish(mut self) -> Checks {
+    pub(crate) fn converge_and_check(mut self) -> Checks {
         self.restart_all();
-        self.calm_network();
-        let alike = self.within(millis(5_000), |lab| lab.are_alike());
+        self.make_network_reliable();
+        let alike = self.becomes_true_within(millis(5_000), |lab| lab.have_members_converged());
         assert!(alike, "five seconds of peace, and they differ");
         self.check_commands();
         self.check_outcomes();
-        self.world.judge();
-        let checks = history::checks(|name| self.world.checked.get(name).copied().unwrap_or(0));
+        self.world.check_final_state();
+        let checks = history::checks_from_counts(|name| self.world.checked.get(name).copied().unwrap_or(0));
         // A check that gave up has not passed.
         assert!(!checks.too_many_unknown(), "too many checks came to no end: {checks:?}");
         assert!(checks.all() > 0 || self.world.history.is_empty(), "clerks called, and nothing was checked");
         checks
     }
 
-    fn are_alike(&self) -> bool {
-        let states: Option<Vec<Status>> = self.all().map(|at| self.status(at)).collect();
+    fn have_members_converged(&self) -> bool {
+        let states: Option<Vec<Status>> = self.member_indexes().map(|at| self.status(at)).collect();
         let alike = |it: &Status, first: &Status| {
             (it.last, it.committed, it.applied) == (first.last, first.last.index, first.last.index)
         };
         let Some(states) = states else { return false };
-        let quiet = self.world.clients.iter().all(|client| client.is_quiet());
+        let quiet = self.world.clients.iter().all(|client| client.is_stopped_and_idle());
         quiet
             && states.iter().all(|it| alike(it, &states[0]))
             && states.iter().any(|it| it.role == RoleKind::Leader)

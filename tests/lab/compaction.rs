@@ -3,37 +3,37 @@
 use raftmap::storage::types::frame_len;
 use raftmap::wire::client::Refusal;
 
-use crate::cluster::{ELECTION, Lab, Plan, millis};
-use crate::seeds::each_seed;
+use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
+use crate::seeds::for_each_seed;
 
 /// The bound of the log: about ten commands, which is the course's distance between snapshots.
-const BOUND: u64 = 1_000;
+const LOG_BOUND: u64 = 1_000;
 /// Bytes of Raft state on any member at which no command is taken any more.
 const LOG_MAX: u64 = 2_000;
 /// Bytes of one of our commands in the log, and of a new leader's no-op.
-const COMMAND: u64 = frame_len(48);
-const NO_OP: u64 = frame_len(1);
+const COMMAND_FRAME_BYTES: u64 = frame_len(48);
+const NO_OP_FRAME_BYTES: u64 = frame_len(1);
 const ROUNDS: usize = 30;
 
 /// The fault of a round's victim.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Harm {
+enum MemberFault {
     None,
     Disconnect,
     Crash,
 }
 
-fn plan(seed: u64) -> Plan {
-    Plan::new(seed, 3).max_raft_state(BOUND)
+fn builder_with_log_bound(seed: u64) -> LabBuilder {
+    LabBuilder::new(seed, 3).max_raft_state(LOG_BOUND)
 }
 
 impl Lab {
     /// As many commands as make a snapshot due, more or less; how many of them were taken.
-    fn start_a_few(&mut self, at: usize) -> (usize, usize) {
-        let count = self.dice.between(5, 14) as usize;
+    fn submit_some_commands(&mut self, node_index: usize) -> (usize, usize) {
+        let count = self.rng.between(5, 14) as usize;
         let taken = (0..count).filter(|_| {
-            let taken = self.start(at).is_some();
-            self.check_log();
+            let taken = self.start(node_index).is_some();
+            self.assert_log_within_bound();
             taken
         });
         (taken.count(), count)
@@ -43,10 +43,10 @@ impl Lab {
     /// accept only the no-op of each new leader. A log grows only at its end, so above the limit there is less than one
     /// command, and the no-ops after it.
     #[track_caller]
-    fn check_log(&self) {
-        for (at, status) in self.all().filter_map(|at| Some((at, self.status(at)?))) {
+    fn assert_log_within_bound(&self) {
+        for (at, status) in self.member_indexes().filter_map(|at| Some((at, self.status(at)?))) {
             let (bytes, no_ops) = (status.raft_state_bytes, self.no_ops_at_the_end(at));
-            let most = LOG_MAX + COMMAND + no_ops * NO_OP;
+            let most = LOG_MAX + COMMAND_FRAME_BYTES + no_ops * NO_OP_FRAME_BYTES;
             assert!(bytes < most, "{bytes} bytes of Raft state on {at}, less than {most} are allowed");
         }
     }
@@ -54,72 +54,75 @@ impl Lab {
     /// When a round is over: soon every member that runs is below the limit, whatever a command or a no-op
     /// added.
     #[track_caller]
-    fn check_log_at_the_end(&mut self) {
-        let below = self.within(ELECTION, |lab| lab.raft_state_bytes() < LOG_MAX);
+    fn assert_log_bound_at_round_end(&mut self) {
+        let below = self.becomes_true_within(ELECTION_TIMEOUT, |lab| lab.raft_state_bytes() < LOG_MAX);
         let bytes = self.raft_state_bytes();
-        assert!(below, "{bytes} bytes of Raft state {ELECTION:?} after the round, {LOG_MAX} are too many");
+        assert!(
+            below,
+            "{bytes} bytes of Raft state {ELECTION_TIMEOUT:?} after the round, {LOG_MAX} are too many"
+        );
     }
 
     /// The no-ops of new leaders after the last command in this member's log. Each is the first entry of its term.
-    fn no_ops_at_the_end(&self, at: usize) -> u64 {
-        let log = &self.world.nodes[at].shadow.log;
+    fn no_ops_at_the_end(&self, node_index: usize) -> u64 {
+        let log = &self.world.nodes[node_index].shadow.log;
         let last = log.entries.last();
         let from_the_end = std::iter::successors(last, |index| (index.0 > 1).then(|| index.prev()));
         from_the_end.take_while(|index| log.term_at(*index) != log.term_at(index.prev())).count() as u64
     }
 
     fn snapshots_taken(&self) -> u64 {
-        self.mark("a snapshot was marked")
+        self.mark_count("a snapshot was marked")
     }
 
     fn snapshots_sent(&self) -> u64 {
-        self.mark("a snapshot was delivered")
+        self.mark_count("a snapshot was delivered")
     }
 }
 
 /// Thirty rounds: a victim fails, every third time the leader; the current leader gets commands; the victim returns.
-fn snapshots(plan: Plan, harm: Harm) {
+fn run_snapshot_rounds(plan: LabBuilder, harm: MemberFault) {
     let mut lab = plan.start();
-    lab.agree_at_last(3);
-    let mut leader = lab.one_leader();
+    lab.commit_command_with_retries(3);
+    let mut leader = lab.expect_one_leader();
     for round in 0..ROUNDS {
-        let victim = if round % 3 == 1 { leader } else { lab.next(leader, 1) };
+        let victim = if round % 3 == 1 { leader } else { lab.member_after(leader, 1) };
         match harm {
-            Harm::None => {}
-            Harm::Disconnect => lab.disconnect(victim),
-            Harm::Crash => lab.crash(victim),
+            MemberFault::None => {}
+            MemberFault::Disconnect => lab.disconnect(victim),
+            MemberFault::Crash => lab.crash(victim),
         }
-        let there = if harm == Harm::None { 3 } else { 2 };
-        if harm != Harm::None {
-            lab.agree_at_last(there);
+        let there = if harm == MemberFault::None { 3 } else { 2 };
+        if harm != MemberFault::None {
+            lab.commit_command_with_retries(there);
         }
-        leader = lab.one_leader();
-        let (taken, count) = lab.start_a_few(leader);
+        leader = lab.expect_one_leader();
+        let (taken, count) = lab.submit_some_commands(leader);
         assert_eq!(taken, count, "round {round}: of {count} commands {taken} were taken");
-        lab.agree_at_last(there);
-        if harm != Harm::None && round % 3 == 2 {
+        lab.commit_command_with_retries(there);
+        if harm != MemberFault::None && round % 3 == 2 {
             // For a member that is silent for so long, nothing is kept that a snapshot holds.
-            lab.run(3 * ELECTION);
+            lab.run_for(3 * ELECTION_TIMEOUT);
         }
         match harm {
-            Harm::None => {}
-            Harm::Disconnect => lab.connect(victim),
-            Harm::Crash => lab.restart(victim),
+            MemberFault::None => {}
+            MemberFault::Disconnect => lab.connect(victim),
+            MemberFault::Crash => lab.restart(victim),
         }
-        lab.agree_at_last(3);
-        lab.check_log_at_the_end();
-        leader = lab.one_leader();
+        lab.commit_command_with_retries(3);
+        lab.assert_log_bound_at_round_end();
+        leader = lab.expect_one_leader();
     }
     assert!(lab.snapshots_taken() >= 3, "hardly anything was cut");
     match harm {
-        Harm::None => {
+        MemberFault::None => {
             assert_eq!(lab.world.transfers_begun, 0, "a snapshot was sent although no member lagged")
         }
-        Harm::Disconnect | Harm::Crash => {
+        MemberFault::Disconnect | MemberFault::Crash => {
             assert!(lab.snapshots_sent() > 0, "no member caught up by snapshot")
         }
     }
-    lab.finish();
+    lab.converge_and_check();
 }
 
 #[test]
@@ -127,80 +130,84 @@ fn snapshot_basic_2d_snapshots_keep_the_log_within_its_bound() {
     // A follower whose log is full, since its own snapshot takes longer, leaves entries out, and the leader
     // has cut them meanwhile: without a tail on the heap that is a snapshot to send, though nothing went
     // wrong.
-    each_seed("snapshot_basic_2d_snapshots_keep_the_log_within_its_bound", |seed| {
-        snapshots(plan(seed).tail(), Harm::None)
+    for_each_seed("snapshot_basic_2d_snapshots_keep_the_log_within_its_bound", |seed| {
+        run_snapshot_rounds(builder_with_log_bound(seed).with_production_log_tail(), MemberFault::None)
     });
 }
 
 #[test]
 fn snapshot_install_2d_a_disconnected_member_catches_up_by_snapshot() {
-    each_seed("snapshot_install_2d_a_disconnected_member_catches_up_by_snapshot", |seed| {
-        snapshots(plan(seed), Harm::Disconnect)
+    for_each_seed("snapshot_install_2d_a_disconnected_member_catches_up_by_snapshot", |seed| {
+        run_snapshot_rounds(builder_with_log_bound(seed), MemberFault::Disconnect)
     });
 }
 
 #[test]
 fn snapshot_install_unreliable_2d_a_disconnected_member_catches_up_despite_message_loss() {
-    each_seed(
+    for_each_seed(
         "snapshot_install_unreliable_2d_a_disconnected_member_catches_up_despite_message_loss",
-        |seed| snapshots(plan(seed).unreliable(), Harm::Disconnect),
+        |seed| run_snapshot_rounds(builder_with_log_bound(seed).unreliable(), MemberFault::Disconnect),
     );
 }
 
 #[test]
 fn snapshot_install_crash_2d_a_crashed_member_catches_up_by_snapshot() {
-    each_seed("snapshot_install_crash_2d_a_crashed_member_catches_up_by_snapshot", |seed| {
-        snapshots(plan(seed), Harm::Crash)
+    for_each_seed("snapshot_install_crash_2d_a_crashed_member_catches_up_by_snapshot", |seed| {
+        run_snapshot_rounds(builder_with_log_bound(seed), MemberFault::Crash)
     });
 }
 
 #[test]
 fn snapshot_install_un_crash_2d_a_crashed_member_catches_up_despite_message_loss() {
-    each_seed("snapshot_install_un_crash_2d_a_crashed_member_catches_up_despite_message_loss", |seed| {
-        snapshots(plan(seed).unreliable(), Harm::Crash)
+    for_each_seed("snapshot_install_un_crash_2d_a_crashed_member_catches_up_despite_message_loss", |seed| {
+        run_snapshot_rounds(builder_with_log_bound(seed).unreliable(), MemberFault::Crash)
     });
 }
 
 #[test]
 fn snapshot_all_crash_2d_all_members_restart_from_their_snapshots() {
-    each_seed("snapshot_all_crash_2d_all_members_restart_from_their_snapshots", |seed| {
+    for_each_seed("snapshot_all_crash_2d_all_members_restart_from_their_snapshots", |seed| {
         // Half of the seeds on the bad network: both have been the course's.
-        let plan = if seed % 2 == 0 { plan(seed) } else { plan(seed).unreliable() };
+        let plan = if seed % 2 == 0 {
+            builder_with_log_bound(seed)
+        } else {
+            builder_with_log_bound(seed).unreliable()
+        };
         let mut lab = plan.start();
-        lab.agree_at_last(3);
+        lab.commit_command_with_retries(3);
         for _ in 0..5 {
-            let count = lab.dice.between(5, 14) as usize;
-            lab.agree_often(count, 3);
-            lab.agree_at_last(3);
-            let before = lab.executed_most();
+            let count = lab.rng.between(5, 14) as usize;
+            lab.commit_commands(count, 3);
+            lab.commit_command_with_retries(3);
+            let before = lab.longest_applied_tokens();
             lab.crash_all();
             lab.restart_all();
-            lab.agree_at_last(3);
-            for (at, after) in lab.executed() {
+            lab.commit_command_with_retries(3);
+            for (at, after) in lab.applied_tokens_by_member() {
                 assert!(after.starts_with(&before), "{at} executed {after}, and before the crash {before}");
             }
-            lab.check_log_at_the_end();
+            lab.assert_log_bound_at_round_end();
         }
         assert!(lab.snapshots_taken() >= 3, "hardly anything was cut");
-        lab.finish();
+        lab.converge_and_check();
     });
 }
 
 /// A member that restarts from a snapshot must still have it after its next write.
 #[test]
 fn snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts() {
-    each_seed("snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts", |seed| {
-        let mut lab = plan(seed).start();
-        lab.agree_at_last(3);
-        lab.agree_often(11, 3);
+    for_each_seed("snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts", |seed| {
+        let mut lab = builder_with_log_bound(seed).start();
+        lab.commit_command_with_retries(3);
+        lab.commit_commands(11, 3);
         assert!(lab.snapshots_taken() >= 3, "each member cut its log once");
         for _ in 0..2 {
             lab.crash_all();
             lab.restart_all();
-            lab.agree_at_last(3);
+            lab.commit_command_with_retries(3);
         }
-        assert_eq!(lab.agreed_len(), 14);
-        lab.finish();
+        assert_eq!(lab.committed_count(), 14);
+        lab.converge_and_check();
     });
 }
 
@@ -208,32 +215,32 @@ fn snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts() {
 /// goes on later.
 #[test]
 fn snapshot_rush_2d_writes_that_outpace_snapshots_wait_at_the_log_limit() {
-    const RUSH: usize = 100;
-    each_seed("snapshot_rush_2d_writes_that_outpace_snapshots_wait_at_the_log_limit", |seed| {
-        let mut lab = plan(seed).start();
-        lab.agree_at_last(3);
-        let leader = lab.one_leader();
+    const BURST_COMMANDS: usize = 100;
+    for_each_seed("snapshot_rush_2d_writes_that_outpace_snapshots_wait_at_the_log_limit", |seed| {
+        let mut lab = builder_with_log_bound(seed).start();
+        lab.commit_command_with_retries(3);
+        let leader = lab.expect_one_leader();
         let mut requests = Vec::new();
-        for _ in 0..RUSH {
-            let sequence = lab.number();
-            requests.push(lab.put_in(leader, sequence, Lab::token(sequence)).request);
+        for _ in 0..BURST_COMMANDS {
+            let sequence = lab.next_sequence();
+            requests.push(lab.submit_command(leader, sequence, Lab::append_command(sequence)).request);
         }
         let mut most = 0;
-        for _ in 0..RUSH {
-            lab.run(millis(1) / 10);
-            lab.check_log();
+        for _ in 0..BURST_COMMANDS {
+            lab.run_for(millis(1) / 10);
+            lab.assert_log_within_bound();
             most = most.max(lab.raft_state_bytes());
         }
         let busy = |request: &u64| {
             lab.world
-                .tap
+                .observer
                 .as_ref()
-                .and_then(|tap| tap.answers.get(request))
+                .and_then(|tap| tap.responses.get(request))
                 .is_some_and(|it| it.body == Err(Refusal::Busy))
         };
         let refused = requests.iter().filter(|request| busy(request)).count();
         assert!(most >= LOG_MAX && refused > 0, "{refused} commands were refused at {most} bytes");
-        lab.agree_at_last(3);
-        lab.finish();
+        lab.commit_command_with_retries(3);
+        lab.converge_and_check();
     });
 }

@@ -1,33 +1,33 @@
 //! Each test under several seeds.
 
 /// Seeds of a test in `cargo test`; `.ci/run` asks for four.
-const USUAL: u64 = 1;
+const DEFAULT_SEED_COUNT: u64 = 1;
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
 /// Runs `test` with seed 0, or those that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.
-pub(crate) fn each_seed(name: &str, test: impl Fn(u64)) {
-    let seeds = match number("RAFTMAP_SEED") {
+pub(crate) fn for_each_seed(name: &str, test: impl Fn(u64)) {
+    let seeds = match env_number("RAFTMAP_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("RAFTMAP_SEEDS").unwrap_or(USUAL),
+        None => 0..env_number("RAFTMAP_SEEDS").unwrap_or(DEFAULT_SEED_COUNT),
     };
     assert!(!seeds.is_empty(), "no seed, no test");
     for seed in seeds {
-        let replay = Replay { name, seed };
+        let replay = PrintSeedOnPanic { name, seed };
         test(seed);
         drop(replay);
     }
 }
 
 /// Says how to see a failure again.
-struct Replay<'a> {
+struct PrintSeedOnPanic<'a> {
     name: &'a str,
     seed: u64,
 }
 
-impl Drop for Replay<'_> {
+impl Drop for PrintSeedOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("RAFTMAP_SEED={} cargo test --test lab {}", self.seed, self.name);

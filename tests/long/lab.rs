@@ -16,16 +16,16 @@ use raftmap::{Clerk, Error};
 use support::{Cluster, DEADLINE, eventually, pause};
 
 /// A partition lasts at least this long, which is longer than an election.
-const PARTITION: Duration = Duration::from_secs(2);
+const PARTITION_TIME_MIN: Duration = Duration::from_secs(2);
 /// An iteration that needs more partitions for its operations has failed.
 const PARTITIONS_MAX: u32 = 100;
 /// All are dead for as long, and after a partition has ended all hear each other for as long.
-const PAUSE: Duration = Duration::from_secs(1);
+const OUTAGE_TIME: Duration = Duration::from_secs(1);
 /// The course's bound of the log, and our least one.
-const BOUND: u64 = 1_000;
+const LOG_BOUND: u64 = 1_000;
 /// The course's bad network, each way: up to 26 ms, and one message of ten lost. A message of ours is at
 /// least a datagram and its acknowledgement, so it loses one datagram of twenty.
-const BAD: Weather = Weather {
+const UNRELIABLE_NETWORK: Weather = Weather {
     cut: false,
     delay: Duration::ZERO,
     jitter: Duration::from_millis(26),
@@ -35,7 +35,7 @@ const BAD: Weather = Weather {
 };
 /// Between two calls of a client, where there is no time for the course's length: many tests share the
 /// processors.
-const BREATH: Duration = Duration::from_millis(20);
+const THINK_TIME: Duration = Duration::from_millis(20);
 /// Of the calls under faults: short, so that some end with an unknown outcome. The history records every error.
 const CALL_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -49,11 +49,11 @@ struct Workload {
     bounded: bool,
 }
 
-const CALM: Workload = Workload { clients: 5, servers: 5, bad_network: false, bounded: false };
+const NO_FAULTS: Workload = Workload { clients: 5, servers: 5, bad_network: false, bounded: false };
 
 /// How long it goes on.
 #[derive(Clone, Copy)]
-struct Length {
+struct RunLength {
     iterations: u32,
     /// An iteration is over when the clients have done so many more operations,
     operations: u64,
@@ -61,7 +61,7 @@ struct Length {
     partitions: u32,
 }
 
-impl Length {
+impl RunLength {
     /// A short run, or the course's three iterations if `RAFTMAP_EXHAUSTIVE` is set.
     fn of(workload: Workload) -> Self {
         if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() {
@@ -78,12 +78,12 @@ impl Length {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn persist_concurrent_3a_clients_stay_linearizable_across_restarts() {
-    CALM.run("persist_concurrent_3a_clients_stay_linearizable_across_restarts").await;
+    NO_FAULTS.run("persist_concurrent_3a_clients_stay_linearizable_across_restarts").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_recover_many_clients_3b_lose_no_write_across_snapshots_and_restarts() {
-    let workload = Workload { clients: 20, bounded: true, ..CALM };
+    let workload = Workload { clients: 20, bounded: true, ..NO_FAULTS };
     workload.run("snapshot_recover_many_clients_3b_lose_no_write_across_snapshots_and_restarts").await;
 }
 
@@ -97,80 +97,84 @@ async fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b_holds_
 
 impl Workload {
     async fn run(self, name: &str) {
-        let mut dice = Dice::new();
-        println!("RAFTMAP_SEED={} cargo slow --test long lab::{name}", dice.0);
-        let bound = BOUND.to_string();
+        let mut rng = Lcg::new();
+        println!("RAFTMAP_SEED={} cargo slow --test long lab::{name}", rng.0);
+        let bound = LOG_BOUND.to_string();
         let mut more = vec!["--heartbeat", "100ms"];
         more.extend(self.bounded.then_some(["--max-raft-state", &bound]).into_iter().flatten());
         let mut cluster = Cluster::prepare(self.servers, &more);
-        let network = if self.bad_network { Some(Network::lay(&mut cluster).await) } else { None };
+        let network =
+            if self.bad_network { Some(RelayNetwork::in_front_of(&mut cluster).await) } else { None };
         cluster.spawn_all().await;
-        let (clock, board) = (Arc::new(AtomicU64::new(0)), Arc::new(Board::default()));
+        let (clock, board) = (Arc::new(AtomicU64::new(0)), Arc::new(SharedProgress::default()));
         let mut client = |id| {
-            let servers = network
-                .as_ref()
-                .map_or_else(|| cluster.addresses.values().copied().collect(), Network::front);
+            let servers = network.as_ref().map_or_else(
+                || cluster.addresses.values().copied().collect(),
+                RelayNetwork::client_addresses,
+            );
             let clerk = Clerk::connect(&servers, &cluster.options()).unwrap().with_deadline(CALL_DEADLINE);
-            let dice = Dice(dice.draw(1 << 31));
+            let rng = Lcg(rng.below(1 << 31));
             Client {
                 id,
                 clerk,
                 clock: clock.clone(),
                 keys: self.clients,
-                dice,
+                rng,
                 history: History::default(),
                 number: 0,
             }
         };
         let clients: Vec<Client> = (1..=self.clients).map(&mut client).collect();
-        let clients: Vec<_> =
-            clients.into_iter().map(|client| tokio::spawn(client.work(board.clone()))).collect();
-        let length = Length::of(self);
+        let clients: Vec<_> = clients
+            .into_iter()
+            .map(|client| tokio::spawn(client.call_until_stopped(board.clone())))
+            .collect();
+        let length = RunLength::of(self);
         for _ in 0..length.iterations {
             match &network {
-                Some(network) => network.torn(&board, length, &mut dice).await,
+                Some(network) => network.run_partitions(&board, length, &mut rng).await,
                 None => board.wait_for(length.operations).await,
             }
             cluster.kill_all();
-            pause(PAUSE).await;
+            pause(OUTAGE_TIME).await;
             cluster.spawn_each(&Vec::from_iter(1..=self.servers));
             board.wait_for(1).await;
         }
         board.stop.store(true, Ordering::Relaxed);
         if let Some(network) = &network {
-            network.set(Weather::default(), |_, _| Weather::default());
+            network.set_conditions(Weather::default(), |_, _| Weather::default());
         }
         let mut history = History::default();
         for client in clients {
             history.extend(client.await.unwrap());
         }
-        self.judge(&cluster, history, clock).await;
+        self.check_linearizable(&cluster, history, clock).await;
         if let Some(network) = network {
-            assert!(network.harmed(), "nothing was lost or cut");
+            assert!(network.has_injected_faults(), "nothing was lost or cut");
         }
     }
 
-    async fn judge(self, cluster: &Cluster, mut history: History, clock: Arc<AtomicU64>) {
+    async fn check_linearizable(self, cluster: &Cluster, mut history: History, clock: Arc<AtomicU64>) {
         let last = Client {
             id: 0,
             clerk: cluster.clerk(),
             clock,
             keys: self.clients,
-            dice: Dice(0),
+            rng: Lcg(0),
             history: History::default(),
             number: 0,
         };
-        history.extend(last.last_gets(&history).await);
+        history.extend(last.read_all_keys(&history).await);
         let verdict = raftmap::check::check(&history);
         assert!(verdict.passed(), "{verdict}\n{}", cluster.logs());
         let done = history.operations().iter().filter(|operation| operation.reply().is_some()).count();
         assert!(done >= 50 && verdict.checks.all() > 0, "{done} operations show nothing: {verdict}");
         cluster.wait_all_applied().await;
-        cluster.wait_equal().await;
+        cluster.wait_equal_digests().await;
         for id in cluster.addresses.keys() {
             let status = cluster.status(*id).await;
             if self.bounded {
-                assert!(status.raft_state_bytes <= 8 * BOUND && status.snapshot.0 > 0, "{status:?}");
+                assert!(status.raft_state_bytes <= 8 * LOG_BOUND && status.snapshot.0 > 0, "{status:?}");
             } else {
                 assert_eq!(status.snapshot.0, 0, "a snapshot long before any is due: {status:?}");
             }
@@ -179,54 +183,56 @@ impl Workload {
 }
 
 /// One relay in front of each node, for all its callers. It recognises other nodes by their listen addresses.
-struct Network(BTreeMap<u64, Relay>);
+struct RelayNetwork(BTreeMap<u64, Relay>);
 
-impl Network {
+impl RelayNetwork {
     /// Lays bad roads to all nodes of a cluster that does not run yet.
-    async fn lay(cluster: &mut Cluster) -> Self {
+    async fn in_front_of(cluster: &mut Cluster) -> Self {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let mut relays = BTreeMap::new();
         for (to, address) in cluster.addresses.clone() {
             let relay = Relay::bind(any, address, to).await.unwrap();
             let roads = cluster.addresses.keys().map(|from| ((*from, to), relay.address()));
-            cluster.roads.extend(roads);
+            cluster.address_overrides.extend(roads);
             relays.insert(to, relay);
         }
         Self(relays)
     }
 
     /// Where clients find the nodes.
-    fn front(&self) -> Vec<SocketAddr> {
+    fn client_addresses(&self) -> Vec<SocketAddr> {
         self.0.values().map(Relay::address).collect()
     }
 
     /// One iteration: one partition after another, and at its end all hear each other again.
-    async fn torn(&self, board: &Board, length: Length, dice: &mut Dice) {
+    async fn run_partitions(&self, board: &SharedProgress, length: RunLength, rng: &mut Lcg) {
         let (before, mut partitions) = (board.done(), 0);
         while partitions < length.partitions || board.done() - before < length.operations {
             assert!(partitions < PARTITIONS_MAX, "only {} operations", board.done() - before);
-            self.split(dice);
+            self.partition_randomly(rng);
             partitions += 1;
-            pause(PARTITION + Duration::from_millis(dice.draw(200))).await;
+            pause(PARTITION_TIME_MIN + Duration::from_millis(rng.below(200))).await;
         }
         self.heal();
-        pause(PAUSE).await;
+        pause(OUTAGE_TIME).await;
     }
 
     /// Two parts at random, none of them empty.
-    fn split(&self, dice: &mut Dice) {
-        let parts = dice.draw((1 << self.0.len()) - 2) + 1;
+    fn partition_randomly(&self, rng: &mut Lcg) {
+        let parts = rng.below((1 << self.0.len()) - 2) + 1;
         let part = |id: u64| parts >> (id - 1) & 1;
-        self.set(BAD, |a, b| if part(a) == part(b) { BAD } else { Weather::CUT });
+        self.set_conditions(UNRELIABLE_NETWORK, |a, b| {
+            if part(a) == part(b) { UNRELIABLE_NETWORK } else { Weather::CUT }
+        });
     }
 
     /// All hear each other, badly.
     fn heal(&self) {
-        self.set(BAD, |_, _| BAD);
+        self.set_conditions(UNRELIABLE_NETWORK, |_, _| UNRELIABLE_NETWORK);
     }
 
     /// Gives clients this weather, and each two nodes theirs.
-    fn set(&self, clients: Weather, between: impl Fn(u64, u64) -> Weather) {
+    fn set_conditions(&self, clients: Weather, between: impl Fn(u64, u64) -> Weather) {
         for (to, relay) in &self.0 {
             relay.set_there(clients);
             relay.set_back(clients);
@@ -237,7 +243,7 @@ impl Network {
         }
     }
 
-    fn harmed(&self) -> bool {
+    fn has_injected_faults(&self) -> bool {
         let counts: Vec<_> = self.0.values().flat_map(|relay| [relay.counts().0, relay.counts().1]).collect();
         counts.iter().any(|counts| counts.lost > 0) && counts.iter().any(|counts| counts.cut > 0)
     }
@@ -245,13 +251,13 @@ impl Network {
 
 /// State shared by the clients and the test.
 #[derive(Default)]
-struct Board {
+struct SharedProgress {
     stop: AtomicBool,
     /// Operations with an answer.
     done: AtomicU64,
 }
 
-impl Board {
+impl SharedProgress {
     fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
@@ -267,9 +273,9 @@ impl Board {
 
 /// A generator with a new seed in each run, or `RAFTMAP_SEED`. The seed repeats the faults, but not the scheduling of the
 /// processes.
-struct Dice(u64);
+struct Lcg(u64);
 
-impl Dice {
+impl Lcg {
     fn new() -> Self {
         let seed =
             std::env::var("RAFTMAP_SEED").ok().map(|seed| seed.parse().expect("RAFTMAP_SEED is a number"));
@@ -278,7 +284,7 @@ impl Dice {
         Self(seed.unwrap_or_else(any))
     }
 
-    fn draw(&mut self, below: u64) -> u64 {
+    fn below(&mut self, below: u64) -> u64 {
         // Knuth's; the high bits are the random ones.
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % below
@@ -292,7 +298,7 @@ struct Client {
     /// Orders the calls and returns of all clients.
     clock: Arc<AtomicU64>,
     keys: u32,
-    dice: Dice,
+    rng: Lcg,
     history: History,
     number: u32,
 }
@@ -303,24 +309,26 @@ impl Client {
     }
 
     /// Calls until it is stopped. As in the course, half of the calls append to shared keys.
-    async fn work(mut self, board: Arc<Board>) -> History {
-        let breath = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { Duration::ZERO } else { BREATH };
+    async fn call_until_stopped(mut self, board: Arc<SharedProgress>) -> History {
+        let breath =
+            if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { Duration::ZERO } else { THINK_TIME };
         while !board.stop.load(Ordering::Relaxed) {
             self.number += 1;
-            let key = self.dice.draw(self.keys.into());
+            let key = self.rng.below(self.keys.into());
             let token = format!("{}.{};", self.id, self.number);
-            match self.dice.draw(10) {
+            match self.rng.below(10) {
                 0..5 => {
                     let name = format!("log-{key}");
                     let begun = self.now();
                     let result = self.clerk.append(&name, &token).await;
-                    self.wrote(&name, Call::Append(Content::of(token.as_bytes())), begun, result).await;
+                    self.record_write(&name, Call::Append(Content::of(token.as_bytes())), begun, result)
+                        .await;
                 }
                 5 => {
                     let name = format!("register-{key}");
                     let begun = self.now();
                     let result = self.clerk.put(&name, &token).await;
-                    self.wrote(&name, Call::Put(Content::of(token.as_bytes())), begun, result).await;
+                    self.record_write(&name, Call::Put(Content::of(token.as_bytes())), begun, result).await;
                 }
                 6 => drop(self.get(&format!("register-{key}")).await),
                 _ => drop(self.get(&format!("log-{key}")).await),
@@ -332,7 +340,7 @@ impl Client {
         self.history
     }
 
-    async fn wrote(&mut self, name: &str, call: Call, invoked_ns: u64, result: raftmap::Result<u64>) {
+    async fn record_write(&mut self, name: &str, call: Call, invoked_ns: u64, result: raftmap::Result<u64>) {
         let version = match result {
             Ok(version) => Ok(version),
             Err(Error::Unknown(pending)) => {
@@ -353,7 +361,7 @@ impl Client {
             index: version,
             reply: Reply::Stored { version },
         };
-        self.note(name, call, invoked_ns, version.map_or_else(|outcome| outcome, done));
+        self.record_operation(name, call, invoked_ns, version.map_or_else(|outcome| outcome, done));
     }
 
     /// One get; its place in the history, and the value, where there was an answer.
@@ -365,17 +373,17 @@ impl Client {
             value: Content::of(&found.value),
         });
         let outcome = Outcome::Done { returned_ns: self.now(), index, reply };
-        let place = self.note(name, Call::Get, invoked_ns, outcome);
+        let place = self.record_operation(name, Call::Get, invoked_ns, outcome);
         Some((place, found.map_or_else(Vec::new, |found| found.value.to_vec())))
     }
 
-    fn note(&mut self, name: &str, call: Call, invoked_ns: u64, outcome: Outcome) -> usize {
+    fn record_operation(&mut self, name: &str, call: Call, invoked_ns: u64, outcome: Outcome) -> usize {
         let key = self.history.key(name.as_bytes());
         self.history.push(Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome })
     }
 
     /// Reads every key of the history one last time.
-    async fn last_gets(mut self, history: &History) -> History {
+    async fn read_all_keys(mut self, history: &History) -> History {
         let names: Vec<String> =
             history.keys().map(|key: KeyId| String::from_utf8_lossy(history.name(key)).into()).collect();
         for name in names {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftmap::{Clerk, Keys};
-use support::{Cluster, Ended, Program};
+use support::{Cluster, CommandOutput, Program};
 use tokio::task::JoinSet;
 
 const MEMORY: u64 = 256 << 20;
@@ -11,7 +11,7 @@ const SMALL_PAIRS: u64 = 600_000;
 const LARGE_PAIRS: u64 = 200;
 
 /// Runs `work` for the numbers below `count` in no order, on this many tasks.
-async fn spread<W>(map: &Clerk, tasks: u64, count: u64, work: fn(Clerk, u64) -> W)
+async fn run_on_tasks<W>(map: &Clerk, tasks: u64, count: u64, work: fn(Clerk, u64) -> W)
 where
     W: Future<Output = ()> + Send + 'static,
 {
@@ -27,11 +27,11 @@ where
     running.join_all().await;
 }
 
-fn small(number: u64) -> String {
+fn small_value_key(number: u64) -> String {
     format!("small/{:09}", number % SMALL_PAIRS)
 }
 
-fn large(number: u64) -> String {
+fn large_value_key(number: u64) -> String {
     format!("large/{:09}", number % LARGE_PAIRS)
 }
 
@@ -48,32 +48,51 @@ async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
         assert!(peak < MEMORY, "{load}: {peak} bytes");
     };
 
-    map.load((0..SMALL_PAIRS).map(|number| (small(number), [7; 256]))).await.unwrap();
-    map.load((0..LARGE_PAIRS).map(|number| (large(number), vec![7; 1_000_000]))).await.unwrap();
+    map.load((0..SMALL_PAIRS).map(|number| (small_value_key(number), [7; 256]))).await.unwrap();
+    map.load((0..LARGE_PAIRS).map(|number| (large_value_key(number), vec![7; 1_000_000]))).await.unwrap();
     check("a load");
-    spread(&map, 256, 100_000, |map, it| async move { _ = map.put(small(it), [8; 256]).await.unwrap() })
-        .await;
+    run_on_tasks(&map, 256, 100_000, |map, it| async move {
+        _ = map.put(small_value_key(it), [8; 256]).await.unwrap()
+    })
+    .await;
     check("overwrites");
-    spread(&map, 64, 300, |map, it| async move { _ = map.put(large(it), vec![8; 1_000_000]).await.unwrap() })
-        .await;
+    run_on_tasks(&map, 64, 300, |map, it| async move {
+        _ = map.put(large_value_key(it), vec![8; 1_000_000]).await.unwrap()
+    })
+    .await;
     check("long values");
-    spread(&map, 256, 500, |map, it| async move { _ = map.append(large(it), "!").await.unwrap() }).await;
+    run_on_tasks(
+        &map,
+        256,
+        500,
+        |map, it| async move { _ = map.append(large_value_key(it), "!").await.unwrap() },
+    )
+    .await;
     check("appends to long values");
-    spread(&map, 64, 500, |map, it| async move { _ = map.get(large(it)).await.unwrap().unwrap() }).await;
+    run_on_tasks(
+        &map,
+        64,
+        500,
+        |map, it| async move { _ = map.get(large_value_key(it)).await.unwrap().unwrap() },
+    )
+    .await;
     check("gets of long values");
 
-    let scans = spread(&map, 32, 200, |map, it| async move {
-        let scan = raftmap::results::Scan { keys: Keys::range(small(it)..), after: None, limit: 10_000 };
+    let scans = run_on_tasks(&map, 32, 200, |map, it| async move {
+        let scan =
+            raftmap::results::Scan { keys: Keys::range(small_value_key(it)..), after: None, limit: 10_000 };
         map.scan(scan).await.unwrap();
     });
-    let gets =
-        spread(&map, 64, 50_000, |map, it| async move { _ = map.get(small(it)).await.unwrap().unwrap() });
-    let puts =
-        spread(&map, 64, 50_000, |map, it| async move { _ = map.put(small(it), [9; 256]).await.unwrap() });
+    let gets = run_on_tasks(&map, 64, 50_000, |map, it| async move {
+        _ = map.get(small_value_key(it)).await.unwrap().unwrap()
+    });
+    let puts = run_on_tasks(&map, 64, 50_000, |map, it| async move {
+        _ = map.put(small_value_key(it), [9; 256]).await.unwrap()
+    });
     let file = tempfile::tempdir().unwrap();
     let mut backup = cluster.operator_command(&Program::current());
     backup.args(["backup", "--timeout", "300s", "--out"]).arg(file.path().join("backup"));
-    let backup = tokio::task::spawn_blocking(move || Ended::run(&mut backup));
-    tokio::join!(backup, scans, gets, puts).0.unwrap().code(0);
+    let backup = tokio::task::spawn_blocking(move || CommandOutput::run(&mut backup));
+    tokio::join!(backup, scans, gets, puts).0.unwrap().expect_code(0);
     check("scans, gets, puts and a backup");
 }

@@ -1,19 +1,19 @@
 //! Members whose map is larger than their memory catch up under load.
 
 use raftmap::Clerk;
-use support::{Bulk, Cluster, Load, PAIRS_PER_MIB, SHORT_WAITS, eventually};
+use support::{AppendLoad, BulkPairs, Cluster, PAIRS_PER_MIB, SHORT_WAITS, eventually};
 
 const FOUNDERS: [u64; 3] = [1, 2, 3];
-const NEW: u64 = 4;
+const JOINER_ID: u64 = 4;
 const MEMORY: u64 = 32 << 20;
 const PAIRS: u64 = 48 * PAIRS_PER_MIB;
 
 /// Three members on tables, and a fourth node that does not run yet.
-async fn loaded() -> (Cluster, Clerk, Bulk) {
-    let mut cluster = Cluster::prepare(NEW, &[&["--memory", "32MiB"][..], &SHORT_WAITS].concat());
+async fn start_loaded_cluster() -> (Cluster, Clerk, BulkPairs) {
+    let mut cluster = Cluster::prepare(JOINER_ID, &[&["--memory", "32MiB"][..], &SHORT_WAITS].concat());
     cluster.founders = FOUNDERS.into();
     cluster.spawn_each(&FOUNDERS);
-    let (clerk, mut bulk) = (cluster.clerk(), Bulk::default());
+    let (clerk, mut bulk) = (cluster.clerk(), BulkPairs::default());
     eventually("the quota to follow the disks", async || {
         clerk.quota().await.unwrap().limit > Some(4 * MEMORY)
     })
@@ -26,10 +26,10 @@ async fn loaded() -> (Cluster, Clerk, Bulk) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_restarted_in_turn_without_a_whole_transfer_or_an_error() {
-    let (mut cluster, clerk, mut bulk) = loaded().await;
-    let load = Load::start(&clerk, 16);
+    let (mut cluster, clerk, mut bulk) = start_loaded_cluster().await;
+    let load = AppendLoad::start(&clerk, 16);
     for id in FOUNDERS {
-        load.wait_for(100).await;
+        load.wait_for_more_writes(100).await;
         assert!(cluster.terminate(id).await.success());
         // More than a leader with this memory keeps of its log.
         let first = (id - 1) * PAIRS / 3;
@@ -46,37 +46,37 @@ async fn members_are_restarted_in_turn_without_a_whole_transfer_or_an_error() {
     }
     load.stop_and_check(&clerk).await;
     bulk.check(&clerk).await;
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_transfer_to_a_new_member_resumes_under_load() {
-    let (mut cluster, clerk, mut bulk) = loaded().await;
-    let load = Load::start(&clerk, 8);
-    cluster.spawn(NEW);
+    let (mut cluster, clerk, mut bulk) = start_loaded_cluster().await;
+    let load = AppendLoad::start(&clerk, 8);
+    cluster.spawn(JOINER_ID);
     for attempt in 1.. {
         if cut_and_resume(&cluster, &clerk, &mut bulk).await {
             break;
         }
         assert!(attempt < 5, "no transfer was cut in its middle and seen to go on");
-        cluster.kill(NEW);
-        std::fs::remove_dir_all(cluster.node_dir(NEW)).unwrap();
-        cluster.spawn(NEW);
+        cluster.kill(JOINER_ID);
+        std::fs::remove_dir_all(cluster.node_dir(JOINER_ID)).unwrap();
+        cluster.spawn(JOINER_ID);
     }
-    cluster.wait_whole(4).await;
-    assert_eq!(cluster.counters(NEW).await["node_snapshots_received_whole"], 1);
+    cluster.wait_all_voting(4).await;
+    assert_eq!(cluster.counters(JOINER_ID).await["node_snapshots_received_whole"], 1);
     load.stop_and_check(&clerk).await;
     bulk.check(&clerk).await;
-    cluster.wait_equal().await;
-    assert!(cluster.has_tables(NEW));
+    cluster.wait_equal_digests().await;
+    assert!(cluster.has_tables(JOINER_ID));
 }
 
 /// Pauses the new member until its connections are lost, and checks that its transfer never falls back. Returns `false` if that
 /// shows nothing: the transfer was over too soon, or another leader has begun its own.
-async fn cut_and_resume(cluster: &Cluster, clerk: &Clerk, bulk: &mut Bulk) -> bool {
+async fn cut_and_resume(cluster: &Cluster, clerk: &Clerk, bulk: &mut BulkPairs) -> bool {
     // `None` once the whole map has arrived.
     let arrived = async || {
-        let counters = cluster.counters(NEW).await;
+        let counters = cluster.counters(JOINER_ID).await;
         (counters["node_snapshots_received_whole"] == 0).then_some(counters["node_filled_bytes_now"])
     };
     let leader = cluster.leader().await;
@@ -84,14 +84,15 @@ async fn cut_and_resume(cluster: &Cluster, clerk: &Clerk, bulk: &mut Bulk) -> bo
     let a_third = async || Some(arrived().await).filter(|bytes| bytes.is_none_or(|bytes| bytes > 16 << 20));
     let Some(at_the_cut) = eventually("a third of the map", a_third).await else { return false };
 
-    let logged = |id, words| cluster.log(id).matches(words).count();
-    let (lost, made) = (|| logged(leader, "peer disconnected peer=4"), || logged(NEW, "peer connected"));
+    let logged = |id, message| cluster.log(id).matches(message).count();
+    let (lost, made) =
+        (|| logged(leader, "peer disconnected peer=4"), || logged(JOINER_ID, "peer connected"));
     let before = (lost(), made());
-    cluster.signal(NEW, "STOP");
+    cluster.signal(JOINER_ID, "STOP");
     // The leader replaces some of the tables that it is sending.
     bulk.put(clerk, 0..PAIRS / 8).await;
     eventually("the connection to be lost", async || lost() > before.0).await;
-    cluster.signal(NEW, "CONT");
+    cluster.signal(JOINER_ID, "CONT");
     eventually("a new connection", async || made() > before.1).await;
 
     let mut seen = Vec::new();

@@ -8,18 +8,18 @@ use std::fs;
 use raftmap::net::Fingerprint;
 use raftmap::storage::os::OsFs;
 use raftmap::{Clerk, Keys, MemberRole, Members, Scan};
-use support::{Cluster, DEADLINE, Ended, Program, TIMEOUT, eventually};
+use support::{Cluster, CommandOutput, DEADLINE, Program, TIMEOUT, eventually};
 
-use super::fixtures::contents::{Contents, Value, text};
+use super::fixtures::contents::{Contents, Value, escape_bytes};
 
 /// Starts all nodes with `program`, and waits until they serve.
 pub(crate) async fn start_all(cluster: &mut Cluster, program: &Program, more: &[&str]) {
     cluster.ids().into_iter().for_each(|id| cluster.spawn_as(id, program, more));
-    settle(cluster).await;
+    wait_until_applied(cluster).await;
 }
 
 /// Waits until all running nodes have applied the acknowledged writes.
-pub(crate) async fn settle(cluster: &Cluster) {
+pub(crate) async fn wait_until_applied(cluster: &Cluster) {
     // A new leader knows the commit index only once it serves reads.
     cluster.clerk().len().await.unwrap();
     cluster.wait_all_applied().await;
@@ -45,13 +45,14 @@ pub(crate) fn wipe(cluster: &mut Cluster, id: u64) {
 
 /// Runs an operator's command of `program`, which must succeed.
 #[track_caller]
-pub(crate) fn call(cluster: &Cluster, program: &Program, args: &[&str]) -> Ended {
+pub(crate) fn call(cluster: &Cluster, program: &Program, args: &[&str]) -> CommandOutput {
     let mut command = cluster.operator_command(program);
-    Ended::of(command.args(args).args(["--timeout", TIMEOUT]).output().unwrap()).code(0)
+    CommandOutput::from_output(command.args(args).args(["--timeout", TIMEOUT]).output().unwrap())
+        .expect_code(0)
 }
 
 /// Waits until the members are exactly the cluster's nodes, each in its role and with the data directory that it runs on.
-pub(crate) async fn members(cluster: &Cluster) -> Members {
+pub(crate) async fn wait_for_membership(cluster: &Cluster) -> Members {
     let (clerk, ids) = (cluster.clerk(), cluster.ids());
     let all = async || {
         let members = clerk.members().await.unwrap();
@@ -73,12 +74,12 @@ pub(crate) async fn members(cluster: &Cluster) -> Members {
 
 /// Sets the voters, learners, removed ids and revoked keys of `contents` to those of the cluster.
 pub(crate) async fn with_membership(cluster: &Cluster, contents: Contents) -> Contents {
-    let members = members(cluster).await.members;
+    let members = wait_for_membership(cluster).await.members;
     let disks = |role| {
         let members = members.iter().filter(|member| member.role == role);
         members.map(|member| (member.id, member.disk.unwrap().to_string())).collect()
     };
-    settle(cluster).await;
+    wait_until_applied(cluster).await;
     let info = raftmap::admin::node_info(cluster.addresses[&1], &cluster.options(), DEADLINE).await.unwrap();
     Contents {
         members: disks(MemberRole::Voter),
@@ -90,22 +91,24 @@ pub(crate) async fn with_membership(cluster: &Cluster, contents: Contents) -> Co
 }
 
 /// All pairs, as a client reads them.
-pub(crate) async fn pairs(clerk: &Clerk) -> BTreeMap<String, Value> {
+pub(crate) async fn read_all_pairs(clerk: &Clerk) -> BTreeMap<String, Value> {
     let mut pairs = BTreeMap::new();
     let mut rest = Some(Scan { keys: Keys::Prefix("".into()), after: None, limit: 7 });
     while let Some(scan) = rest {
         let page = clerk.scan(scan.clone()).await.unwrap();
-        pairs.extend(page.pairs.iter().map(|pair| (text(&pair.key), Value::new(pair.version, &pair.value))));
+        pairs.extend(
+            page.pairs.iter().map(|pair| (escape_bytes(&pair.key), Value::new(pair.version, &pair.value))),
+        );
         rest = scan.next(&page);
     }
     pairs
 }
 
 /// The milliseconds that each key with a TTL has left.
-pub(crate) async fn ttls(clerk: &Clerk) -> BTreeMap<String, u64> {
+pub(crate) async fn read_ttls(clerk: &Clerk) -> BTreeMap<String, u64> {
     let page = clerk.scan(Scan::prefix("")).await.unwrap();
     assert!(!page.more);
     let keys = page.pairs.iter().map(|pair| &pair.key);
     let found = keys.clone().zip(clerk.get_with_ttl(keys).await.unwrap());
-    found.filter_map(|(key, found)| Some((text(key), found?.left?.as_millis() as u64))).collect()
+    found.filter_map(|(key, found)| Some((escape_bytes(key), found?.left?.as_millis() as u64))).collect()
 }

@@ -25,7 +25,7 @@ impl Release {
         let has = |subcommand| program.run(&[subcommand, "--help"]).code == Some(0);
         let printed = format!("raftmap {}.0\n", if later.is_some() { "0.1" } else { self.version });
         assert!(has(own) && !later.is_some_and(has), "{program:?} is of another release");
-        assert_eq!(program.run(&["--version"]).text(), printed);
+        assert_eq!(program.run(&["--version"]).stdout_text(), printed);
         program
     }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use raftmap::Address;
-use support::{ALL, Cluster, Nodes, TIMEOUT, eventually, free_address};
+use support::{Cluster, Nodes, THREE_IDS, TIMEOUT, eventually, free_address};
 
 /// Gives a node that is down a new address.
-fn relocate(nodes: &mut Nodes, id: u64) {
+fn assign_new_address(nodes: &mut Nodes, id: u64) {
     let config = nodes.configs.get_mut(&id).unwrap();
     config.listen = free_address();
     config.peers.clear();
@@ -15,21 +15,21 @@ fn relocate(nodes: &mut Nodes, id: u64) {
 /// Starts a node with the current addresses of all nodes, as host names.
 async fn spawn(nodes: &mut Nodes, id: u64, protocol: u32) {
     let name = |id| format!("localhost:{}", nodes.address(id).port()).parse().unwrap();
-    let named: BTreeMap<u64, Address> = ALL.map(|id| (id, name(id))).into();
+    let named: BTreeMap<u64, Address> = THREE_IDS.map(|id| (id, name(id))).into();
     nodes.spawn_with(id, |options| options.peers(named).max_protocol(protocol)).await;
 }
 
-async fn spawn_all_elsewhere(nodes: &mut Nodes, protocol: u32) {
-    ALL.into_iter().for_each(|id| relocate(nodes, id));
-    for id in ALL {
+async fn spawn_all_at_new_addresses(nodes: &mut Nodes, protocol: u32) {
+    THREE_IDS.into_iter().for_each(|id| assign_new_address(nodes, id));
+    for id in THREE_IDS {
         spawn(nodes, id, protocol).await;
     }
     nodes.wait_all_applied().await;
 }
 
-async fn all_read(nodes: &Nodes, key: &str, value: &str) {
+async fn assert_all_read(nodes: &Nodes, key: &str, value: &str) {
     for member in nodes.running.values() {
-        member.ready().await;
+        member.wait_ready().await;
         assert_eq!(member.get(key).await.unwrap().expect("it was acknowledged").value, value);
     }
 }
@@ -40,12 +40,12 @@ async fn members_that_all_restart_at_new_addresses_find_each_other() {
     for protocol in [1, 2] {
         let mut nodes = Nodes::prepare(3);
         for time in 0..3 {
-            spawn_all_elsewhere(&mut nodes, protocol).await;
+            spawn_all_at_new_addresses(&mut nodes, protocol).await;
             if time > 0 {
-                all_read(&nodes, "times", &time.to_string()).await;
+                assert_all_read(&nodes, "times", &time.to_string()).await;
             }
             nodes[1].put("times", (time + 1).to_string()).await.unwrap();
-            for id in ALL {
+            for id in THREE_IDS {
                 nodes.shutdown(id).await;
             }
         }
@@ -58,15 +58,15 @@ async fn a_member_that_has_moved_finds_the_others() {
     // The smaller id dials, and by protocol 2 the larger one, too, if it must.
     for (protocol, moves, dies) in [(1, 1, 2), (2, 3, 1)] {
         let mut nodes = Nodes::prepare(3);
-        spawn_all_elsewhere(&mut nodes, protocol).await;
+        spawn_all_at_new_addresses(&mut nodes, protocol).await;
         nodes.shutdown(moves).await;
         nodes[2].put("moved", "yes").await.unwrap();
-        relocate(&mut nodes, moves);
+        assign_new_address(&mut nodes, moves);
         spawn(&mut nodes, moves, protocol).await;
-        nodes[moves].ready().await;
+        nodes[moves].wait_ready().await;
         // From here on the cluster depends on it.
         nodes.crash(dies);
-        all_read(&nodes, "moved", "yes").await;
+        assert_all_read(&nodes, "moved", "yes").await;
     }
 }
 
@@ -75,8 +75,8 @@ async fn a_member_that_has_moved_finds_the_others() {
 async fn moved_members_that_know_one_current_address_find_each_other() {
     let mut nodes = Nodes::prepare(3);
     for time in ["first", "second"] {
-        ALL.into_iter().for_each(|id| relocate(&mut nodes, id));
-        for id in ALL {
+        THREE_IDS.into_iter().for_each(|id| assign_new_address(&mut nodes, id));
+        for id in THREE_IDS {
             let known = (id > 1).then(|| nodes.address(1).into());
             nodes.spawn_with(id, |options| options.max_protocol(2).join(known)).await;
         }
@@ -85,30 +85,31 @@ async fn moved_members_that_know_one_current_address_find_each_other() {
             let is_there =
                 |id| members.get(id).is_some_and(|member| member.address == Some(nodes.address(id).into()));
             let is_whole = members.tolerates == Some(1) && members.waits_for.is_none();
-            if is_whole && ALL.into_iter().all(is_there) { Ok(()) } else { Err(members) }
+            if is_whole && THREE_IDS.into_iter().all(is_there) { Ok(()) } else { Err(members) }
         })
         .await;
         nodes[1].put("time", time).await.unwrap();
         // The others know each other by now.
         nodes.crash(1);
-        all_read(&nodes, "time", time).await;
+        assert_all_read(&nodes, "time", time).await;
         [2, 3].into_iter().for_each(|id| nodes.crash(id));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_duplicate_advertised_address_is_reported_and_its_member_is_still_found_as_the_leader() {
-    let mut cluster = Cluster::by_init().await;
+    let mut cluster = Cluster::start_with_init().await;
     let (own, copied) = (cluster.addresses[&3], format!("localhost:{}", cluster.addresses[&1].port()));
     cluster.terminate(3).await;
     cluster.spawn_with(3, &["--advertise", &copied]);
-    let words = format!("node 3 advertises {copied}, but node 1 answers there");
-    for asked in ALL {
-        let is_named = async || cluster.call_at(&[asked], TIMEOUT, &["status"]).text().contains(&words);
+    let expected = format!("node 3 advertises {copied}, but node 1 answers there");
+    for asked in THREE_IDS {
+        let is_named =
+            async || cluster.call_at(&[asked], TIMEOUT, &["status"]).stdout_text().contains(&expected);
         eventually("the address in `status`", is_named).await;
     }
-    cluster.wait_whole(3).await;
-    let leads = async || cluster.operate(&["member", "lead", "3"]).code == Some(0);
+    cluster.wait_all_voting(3).await;
+    let leads = async || cluster.call_as_operator(&["member", "lead", "3"]).code == Some(0);
     eventually("node 3 to lead", leads).await;
     cluster.put(&[2], "through a follower");
     let members = cluster.clerk().members().await.unwrap();
@@ -116,6 +117,7 @@ async fn a_duplicate_advertised_address_is_reported_and_its_member_is_still_foun
 
     cluster.terminate(3).await;
     cluster.spawn(3);
-    let wrong = || cluster.call_at(&ALL, TIMEOUT, &["status", "--json"]).json()["wrong_addresses"].take();
+    let wrong =
+        || cluster.call_at(&THREE_IDS, TIMEOUT, &["status", "--json"]).json()["wrong_addresses"].take();
     eventually("no wrong address", async || wrong() == serde_json::json!([])).await;
 }

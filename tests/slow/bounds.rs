@@ -5,65 +5,68 @@ use std::error::Error;
 use std::time::Duration;
 
 use raftmap::{Error as CallError, Limits, Node};
-use support::{Nodes, finishes, free_addresses, node_config, pause};
+use support::{Nodes, free_addresses, node_config, pause, within_deadline};
 
-type Outcome = Result<(), Box<dyn Error>>;
+type TestResult = Result<(), Box<dyn Error>>;
 
 /// The bound of a log of at most `max` bytes whose largest entry carries `value` bytes.
-fn hard_bound(max: u64, value: u64) -> u64 {
+fn log_bytes_limit(max: u64, value: u64) -> u64 {
     2 * max + value + 200
 }
 
-async fn assert_bounded(nodes: &Nodes, max: u64, value: u64) -> Outcome {
+async fn assert_bounded(nodes: &Nodes, max: u64, value: u64) -> TestResult {
     for member in nodes.running.values() {
         let status = member.node.node_status().await?;
         let bytes = status.raft_state_bytes;
-        assert!(bytes < hard_bound(max, value), "node {} holds {bytes} bytes of log", status.id);
+        assert!(bytes < log_bytes_limit(max, value), "node {} holds {bytes} bytes of log", status.id);
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_a_thousand_bytes_holds_its_bound_also_while_a_member_is_down() -> Outcome {
-    const MAX: u64 = 1_000;
-    let mut nodes = Nodes::start_with(3, |config| config.max_raft_state = Some(MAX)).await;
+async fn a_log_of_a_thousand_bytes_holds_its_bound_also_while_a_member_is_down() -> TestResult {
+    const LOG_BOUND: u64 = 1_000;
+    let mut nodes = Nodes::start_with(3, |config| config.max_raft_state = Some(LOG_BOUND)).await;
     nodes.crash(3);
     for round in 0..60 {
         nodes[round % 2 + 1].put(format!("key-{}", round % 7), vec![b'x'; 300]).await?;
-        assert_bounded(&nodes, MAX, 300).await?;
+        assert_bounded(&nodes, LOG_BOUND, 300).await?;
     }
     nodes.spawn(3).await;
-    nodes.wait_equal().await;
+    nodes.wait_equal_digests().await;
     let status = nodes[3].node.node_status().await?;
     assert!(status.snapshot.0 > 10, "it came back by a snapshot: {status:?}");
-    assert_bounded(&nodes, MAX, 300).await?;
+    assert_bounded(&nodes, LOG_BOUND, 300).await?;
     Ok(())
 }
 
 /// The other end: 160 MiB of large values under the bound that suits a server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_64_mib_holds_its_bound() -> Outcome {
-    const MAX: u64 = 64 << 20;
-    const VALUE: usize = (1 << 20) - 1_000;
-    let nodes = Nodes::start_with(1, |config| config.max_raft_state = Some(MAX)).await;
+async fn a_log_of_64_mib_holds_its_bound() -> TestResult {
+    const LOG_BOUND: u64 = 64 << 20;
+    const VALUE_BYTES: usize = (1 << 20) - 1_000;
+    let nodes = Nodes::start_with(1, |config| config.max_raft_state = Some(LOG_BOUND)).await;
     let mut most = 0;
     for round in 0..40 {
-        let puts = (0..4).map(|key| nodes[1].put(format!("key-{key}"), vec![round; VALUE]));
+        let puts = (0..4).map(|key| nodes[1].put(format!("key-{key}"), vec![round; VALUE_BYTES]));
         for put in puts.collect::<Vec<_>>() {
             put.await?;
         }
-        assert_bounded(&nodes, MAX, VALUE as u64).await?;
+        assert_bounded(&nodes, LOG_BOUND, VALUE_BYTES as u64).await?;
         most = most.max(nodes[1].node.node_status().await?.raft_state_bytes);
     }
     let status = nodes[1].node.node_status().await?;
-    assert!(most > MAX / 2 && status.snapshot.0 > 0, "the log at most {most}, then a snapshot: {status:?}");
+    assert!(
+        most > LOG_BOUND / 2 && status.snapshot.0 > 0,
+        "the log at most {most}, then a snapshot: {status:?}"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_at_a_small_log_bound_are_throttled_and_all_served() -> Outcome {
-    const MAX: u64 = 20_000;
-    let nodes = Nodes::start_with(3, |config| config.max_raft_state = Some(MAX)).await;
+async fn many_writers_at_a_small_log_bound_are_throttled_and_all_served() -> TestResult {
+    const LOG_BOUND: u64 = 20_000;
+    let nodes = Nodes::start_with(3, |config| config.max_raft_state = Some(LOG_BOUND)).await;
     let mut tasks = Vec::new();
     for client in 0..16 {
         let clerk = nodes[client % 3 + 1].clone();
@@ -76,7 +79,7 @@ async fn many_writers_at_a_small_log_bound_are_throttled_and_all_served() -> Out
         }));
     }
     while tasks.iter().any(|task| !task.is_finished()) {
-        assert_bounded(&nodes, MAX, 2_000).await?;
+        assert_bounded(&nodes, LOG_BOUND, 2_000).await?;
         pause(Duration::from_millis(5)).await;
     }
     for task in tasks {
@@ -90,12 +93,12 @@ async fn many_writers_at_a_small_log_bound_are_throttled_and_all_served() -> Out
         let expected: Vec<String> = (0..25).map(|number| format!("{client}-{number}")).collect();
         assert_eq!(mine, expected, "each once, in the order of its client");
     }
-    nodes.wait_equal().await;
+    nodes.wait_equal_digests().await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn size_limits_are_checked_before_proposing_and_when_applying() -> Outcome {
+async fn size_limits_are_checked_before_proposing_and_when_applying() -> TestResult {
     let limits = Limits { key_bytes: 10, value_bytes: 100, ..Limits::default() };
     let nodes = Nodes::start_with(1, |config| config.limits = limits).await;
     let (node, member) = (&nodes[1].node, &nodes[1]);
@@ -113,7 +116,7 @@ async fn size_limits_are_checked_before_proposing_and_when_applying() -> Outcome
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn initial_members_and_limits_are_fixed_at_bootstrap() -> Outcome {
+async fn initial_members_and_limits_are_fixed_at_bootstrap() -> TestResult {
     let dir = tempfile::tempdir()?;
     let peers = free_addresses(2);
     let mut config = node_config(1, dir.path(), peers[&1]);
@@ -129,15 +132,15 @@ async fn initial_members_and_limits_are_fixed_at_bootstrap() -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_call_hangs_when_the_majority_is_gone_or_the_node_stops() -> Outcome {
+async fn no_call_hangs_when_the_majority_is_gone_or_the_node_stops() -> TestResult {
     let mut nodes = Nodes::start(3).await;
     nodes[1].put("k", "v").await?;
     // A follower learns of the commit a little later; a stale read would be right to find nothing before.
-    nodes[1].ready().await;
+    nodes[1].wait_ready().await;
     nodes.crash(2);
     nodes.crash(3);
     let hasty = nodes[1].with_deadline(Duration::from_millis(700));
-    let (put, get) = finishes(async { tokio::join!(hasty.put("k", "w"), hasty.get("k")) }).await;
+    let (put, get) = within_deadline(async { tokio::join!(hasty.put("k", "w"), hasty.get("k")) }).await;
     assert!(put.is_err() && get.is_err(), "{put:?} {get:?}");
     assert_eq!(nodes[1].get_stale("k").await?.expect("applied here").value, "v");
 
@@ -147,7 +150,7 @@ async fn no_call_hangs_when_the_majority_is_gone_or_the_node_stops() -> Outcome 
         pause(Duration::from_millis(100)).await;
         nodes.shutdown(1).await;
     };
-    let (late, ()) = finishes(async { tokio::join!(clerk.put("k", "x"), stop) }).await;
+    let (late, ()) = within_deadline(async { tokio::join!(clerk.put("k", "x"), stop) }).await;
     assert!(late.is_err(), "{late:?}");
     Ok(())
 }

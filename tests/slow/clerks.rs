@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::net::relay::{Relay, Weather};
 use raftmap::{Clerk, ConnectOptions};
-use support::{DEADLINE, Member, finishes, free_address, node_config};
+use support::{DEADLINE, Member, free_address, node_config, within_deadline};
 
 const CLERKS: usize = 3;
 /// The writes of each client before another client joins it.
@@ -27,14 +27,14 @@ async fn writes_that_a_new_cluster_acknowledges_to_clients_of_the_old_cluster_ar
     };
 
     let (mut clerks, old) = (connect(), start("old").await);
-    write(&clerks, "old").await;
+    append_in_turns(&clerks, "old").await;
     old.node.shutdown().await?;
     // Others do in the new log what these did in the old one: their sessions have the same names and as many
     // writes.
     let (others, new) = (connect(), start("new").await);
-    let mut acknowledged = write(&others, "new").await;
+    let mut acknowledged = append_in_turns(&others, "new").await;
     clerks.extend(others);
-    acknowledged.extend(write(&clerks, "both").await);
+    acknowledged.extend(append_in_turns(&clerks, "both").await);
 
     let found = new.get("log").await?.ok_or("nothing was written")?;
     let mut there: BTreeMap<&str, usize> = BTreeMap::new();
@@ -62,7 +62,7 @@ async fn a_client_reports_a_node_of_another_certificate_authority_immediately() 
     raftmap::net::issue_client(&authority, "stranger", &identity)?;
     let options = ConnectOptions { identity: Some(identity) };
     let clerk = Clerk::connect(&[address], &options)?.with_deadline(Duration::from_secs(3_600));
-    let refused = finishes(clerk.put("k", "v")).await;
+    let refused = within_deadline(clerk.put("k", "v")).await;
     let error = refused.expect_err("the node is another cluster's");
     assert!(matches!(error, raftmap::Error::NotConnected { .. }), "{error}");
     assert!(error.to_string().contains("belongs to cluster"), "{error}");
@@ -87,7 +87,7 @@ async fn a_client_reaches_a_server_with_a_slow_handshake() -> Result<(), Box<dyn
 }
 
 /// Each clerk appends tokens of its own, by turns; which of them were acknowledged.
-async fn write(clerks: &[Clerk], round: &str) -> Vec<String> {
+async fn append_in_turns(clerks: &[Clerk], round: &str) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for write in 0..WRITES {
         for (name, clerk) in clerks.iter().enumerate() {

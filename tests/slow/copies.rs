@@ -2,15 +2,15 @@
 
 use std::fs;
 
-use support::{ALL, Cluster};
+use support::{Cluster, THREE_IDS};
 
 /// Two machines are believed gone, and boot after the third was restored at its address. They boot in turn, because a member
 /// that has a leader is not fenced.
 #[tokio::test(flavor = "multi_thread")]
 async fn old_members_that_come_back_after_a_restore_are_fenced() {
-    let mut cluster = Cluster::by_peers().await;
-    cluster.put(&ALL, "old");
-    cluster.wait_equal().await;
+    let mut cluster = Cluster::start_with_peers().await;
+    cluster.put(&THREE_IDS, "old");
+    cluster.wait_equal_digests().await;
     cluster.kill_all();
     let left = cluster.dir.path().join("left");
     fs::rename(cluster.node_dir(1), &left).unwrap();
@@ -29,14 +29,14 @@ async fn old_members_that_come_back_after_a_restore_are_fenced() {
 /// Node 2 is down. Nodes 1 and 3 take a write; then node 3 is set back, and serves with node 2 before node 1 has booted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_member_keeps_a_write_that_a_rolled_back_member_and_a_lagging_member_lack() {
-    let mut cluster = Cluster::by_peers().await;
+    let mut cluster = Cluster::start_with_peers().await;
     cluster.stop_each(&[3]).await;
     cluster.copy_volume(3);
     cluster.spawn(3);
-    cluster.wait_whole(3).await;
+    cluster.wait_all_voting(3).await;
     cluster.stop_each(&[2]).await;
     cluster.put(&[1, 3], "acknowledged");
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
     cluster.stop_each(&[1, 3]).await;
     let term =
         raftmap::storage::verify(raftmap::storage::os::OsFs, &cluster.node_dir(1), |_| ()).unwrap().last.term;

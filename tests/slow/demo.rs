@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::process::signal;
-use super::runs::{command, demo_is_clean, nodes_in};
-use support::{Running, eventually_blocking, run};
+use super::runs::{assert_demo_is_clean, command, node_pids_in};
+use support::{RunningProcess, eventually_blocking, run};
 
 /// A slow machine may do too little in a short run, which then says so. A run that finds a problem is never repeated.
 #[test]
@@ -14,16 +14,16 @@ fn a_short_demo_passes() {
         let line = format!(
             "demo --seconds {seconds} --kill-every 1500ms --clients 4 --seed 3 --history history.jsonl"
         );
-        let ended = Running::start(&mut command(&temp, &line)).ended();
-        demo_is_clean(&ended);
+        let ended = RunningProcess::start(&mut command(&temp, &line)).wait_output();
+        assert_demo_is_clean(&ended);
         ended.json()["says_nothing"].is_null().then_some((ended, temp))
     };
     let (ended, temp) = [4, 60].into_iter().find_map(conclusive).expect("a minute's run is inconclusive");
-    let json = ended.code(0).json();
+    let json = ended.expect_code(0).json();
     assert!(json["passed"] == true && json["dir"].is_null() && json["seed"] == 3, "{json}");
     assert!(json["acked"].as_u64() > Some(0) && json["leader_kills"].as_u64() > Some(0), "{json}");
     let history = temp.path().join("history.jsonl");
-    let checked = run(&["check", history.to_str().unwrap(), "--json"]).code(0).json();
+    let checked = run(&["check", history.to_str().unwrap(), "--json"]).expect_code(0).json();
     assert!(
         checked["passed"] == true && checked["operations"].as_u64() >= json["acked"].as_u64(),
         "{checked}"
@@ -31,12 +31,13 @@ fn a_short_demo_passes() {
 }
 
 /// A demo whose three nodes have a leader, and which kills none of them for a long time.
-fn start_long_demo(temp: &tempfile::TempDir) -> Running {
+fn start_long_demo(temp: &tempfile::TempDir) -> RunningProcess {
     let mut demo = command(temp, "demo --seconds 3600 --kill-every 3000s --clients 1");
     // The variables of a real node must not reach the demo's.
-    let demo = Running::start(demo.envs([("RAFTMAP_LEARNER", "true"), ("RAFTMAP_MEMORY", "nonsense")]));
-    demo.says(" leads; ");
-    assert_eq!(nodes_in(temp).len(), 3);
+    let demo =
+        RunningProcess::start(demo.envs([("RAFTMAP_LEARNER", "true"), ("RAFTMAP_MEMORY", "nonsense")]));
+    demo.wait_for_line(" leads; ");
+    assert_eq!(node_pids_in(temp).len(), 3);
     demo
 }
 
@@ -44,15 +45,15 @@ fn start_long_demo(temp: &tempfile::TempDir) -> Running {
 fn the_nodes_of_the_demo_exit_when_the_demo_is_killed() {
     let temp = tempfile::tempdir().unwrap();
     start_long_demo(&temp).kill();
-    eventually_blocking("the nodes to end", || nodes_in(&temp).is_empty());
+    eventually_blocking("the nodes to end", || node_pids_in(&temp).is_empty());
 }
 
 #[test]
 fn a_node_killed_from_outside_fails_the_demo_and_its_data_is_kept() {
     let temp = tempfile::tempdir().unwrap();
     let demo = start_long_demo(&temp);
-    signal(nodes_in(&temp)[0], "KILL");
-    let json = demo.ended().code(1).json();
+    signal(node_pids_in(&temp)[0], "KILL");
+    let json = demo.wait_output().expect_code(1).json();
     assert!(
         json["passed"] == false && json["problems"][0].as_str().unwrap().contains("exited unexpectedly"),
         "{json}"

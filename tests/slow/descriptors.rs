@@ -3,33 +3,34 @@
 
 use std::process::{Command, Stdio};
 
-use super::process::after;
-use support::{Cluster, Running, eventually};
+use super::process::after_shell_command;
+use support::{Cluster, RunningProcess, eventually};
 
-const ENOUGH: u64 = 64;
+const SUFFICIENT_DESCRIPTORS: u64 = 64;
 
 /// The outcome of a start under a limit on open files.
-enum End {
+enum StartOutcome {
     /// It acknowledged this, and was killed.
     Served(String),
     /// It exited by itself, with this code and message.
     Stopped(Option<i32>, String),
 }
 
-async fn with_files(cluster: &Cluster, files: u64) -> End {
-    let mut node =
-        Running::start(after(&format!("ulimit -n {files}"), &cluster.serve(1)).stdin(Stdio::piped()));
+async fn start_with_descriptor_limit(cluster: &Cluster, files: u64) -> StartOutcome {
+    let mut node = RunningProcess::start(
+        after_shell_command(&format!("ulimit -n {files}"), &cluster.serve_command(1)).stdin(Stdio::piped()),
+    );
     let (clerk, token) = (cluster.clerk(), format!("{files}."));
     tokio::select! {
-        Ok(_) = clerk.append("log", token.as_str()) => return End::Served(token),
+        Ok(_) = clerk.append("log", token.as_str()) => return StartOutcome::Served(token),
         () = eventually("the node to serve or to end", async || node.has_ended()) => {}
     }
-    let ended = node.ended();
-    End::Stopped(ended.code, ended.stderr)
+    let ended = node.wait_output();
+    StartOutcome::Stopped(ended.code, ended.stderr)
 }
 
 /// The state of the node's segment maintenance thread: `S` while it waits, `R` or `D` while it works.
-fn chores_thread(pid: u32) -> Option<char> {
+fn maintenance_thread_state(pid: u32) -> Option<char> {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let stats =
         tasks.map(|task| std::fs::read_to_string(task.unwrap().path().join("stat")).unwrap_or_default());
@@ -44,8 +45,10 @@ async fn wait_for_the_next_segment(cluster: &Cluster) {
         names.filter(|name| name.to_string_lossy().ends_with(".wal")).count()
     };
     // Having a name is not the last step: the directory is opened after it, for its sync.
-    eventually("the next segment", async || segments() >= 2 && chores_thread(cluster.pid(1)) == Some('S'))
-        .await;
+    eventually("the next segment", async || {
+        segments() >= 2 && maintenance_thread_state(cluster.pid(1)) == Some('S')
+    })
+    .await;
 }
 
 /// Case P13. The log's files are open by then: nothing more may be opened, and writes go on.
@@ -78,23 +81,25 @@ async fn a_node_with_a_low_file_descriptor_limit_either_serves_or_stops_with_a_m
     cluster.clerk().put("log", "").await.unwrap();
     cluster.kill(1);
     let (mut stopped, mut served) = (0, Vec::new());
-    for files in [10, 14, 18, 22, 26, ENOUGH] {
-        match with_files(&cluster, files).await {
-            End::Served(token) => served.push(token),
+    for files in [10, 14, 18, 22, 26, SUFFICIENT_DESCRIPTORS] {
+        match start_with_descriptor_limit(&cluster, files).await {
+            StartOutcome::Served(token) => served.push(token),
             // Here not even the system's libraries could be opened: no code of ours ran.
-            End::Stopped(_, words) if words.contains("error while loading shared libraries") => {}
-            End::Stopped(code, words) => {
+            StartOutcome::Stopped(_, message) if message.contains("error while loading shared libraries") => {
+            }
+            StartOutcome::Stopped(code, message) => {
                 assert!(
-                    words.contains("Too many open files") && !words.contains("panicked"),
-                    "{files}: {words}"
+                    message.contains("Too many open files") && !message.contains("panicked"),
+                    "{files}: {message}"
                 );
-                assert!(matches!(code, Some(2..=5)), "{files}: {code:?}, {words}");
+                assert!(matches!(code, Some(2..=5)), "{files}: {code:?}, {message}");
                 stopped += 1;
             }
         }
     }
     assert!(
-        stopped > 0 && served.last().is_some_and(|token| token.starts_with(&format!("{ENOUGH}."))),
+        stopped > 0
+            && served.last().is_some_and(|token| token.starts_with(&format!("{SUFFICIENT_DESCRIPTORS}."))),
         "{stopped} stopped, {served:?} served"
     );
     cluster.spawn_all().await;

@@ -2,14 +2,14 @@
 
 use raftmap::net::{issue_node, new_cluster};
 use raftmap::{Node, NodeConfig, StartError};
-use support::{ALL, Member, Nodes, finishes, free_address, node_config};
+use support::{Member, Nodes, THREE_IDS, free_address, node_config, within_deadline};
 
 /// A cluster that has stored its name, and is down.
 async fn stopped_cluster(name: &str) -> Nodes {
     let mut nodes = Nodes::start(3).await;
     nodes[1].put("name", name).await.unwrap();
     nodes.wait_all_applied().await;
-    for id in ALL {
+    for id in THREE_IDS {
         nodes.shutdown(id).await;
     }
     nodes
@@ -21,10 +21,10 @@ async fn stopped_cluster(name: &str) -> Nodes {
 async fn a_node_with_the_directory_of_another_cluster_is_not_admitted() {
     let (mut ours, mut theirs) = tokio::join!(stopped_cluster("ours"), stopped_cluster("theirs"));
     ours.configs.get_mut(&3).unwrap().dir.clone_from(&theirs.configs[&3].dir);
-    for id in ALL {
+    for id in THREE_IDS {
         ours.spawn(id).await;
     }
-    let fault = finishes(ours[3].node.stopped()).await.expect("it stops with a fault");
+    let fault = within_deadline(ours[3].node.stopped()).await.expect("it stops with a fault");
     assert!(fault.to_string().contains("another cluster"), "{fault}");
     ours.crash(3);
     assert_eq!(ours[2].get("name").await.unwrap().unwrap().value, "ours");

@@ -35,6 +35,6 @@ async fn a_second_machine_with_a_members_id_waits_until_the_first_stops() {
         members.voters() == 3 && disk(members).is_some_and(|disk| disk != first)
     })
     .await;
-    second.ready().await;
+    second.wait_ready().await;
     assert_eq!(second.get("writer").await.unwrap().unwrap().value, "the first");
 }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use support::{Cluster, Ended, raftmap};
+use support::{Cluster, CommandOutput, raftmap_command};
 
 /// Without privileges a disk fails in one way only: a file is gone.
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +27,7 @@ async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
     fs::rename(gone.join("NODE"), dir.join("NODE")).unwrap();
     cluster.spawn(3);
     cluster.wait_all_applied().await;
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
 }
 
 /// As for a service with `LimitFSIZE`: without us the write beyond the limit is a signal that ends the
@@ -35,9 +35,9 @@ async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
 #[test]
 fn exceeding_the_file_size_limit_gives_an_error_and_no_fatal_signal() {
     let dir = tempfile::tempdir().unwrap();
-    let long = raftmap(&["completions", "bash"]);
+    let long = raftmap_command(&["completions", "bash"]);
     let mut shell = Command::new("sh");
     shell.args(["-c", "ulimit -f 1; exec \"$@\" > out", "sh"]).arg(long.get_program()).args(long.get_args());
-    let ended = Ended::of(shell.current_dir(dir.path()).output().unwrap()).code(4);
+    let ended = CommandOutput::from_output(shell.current_dir(dir.path()).output().unwrap()).expect_code(4);
     assert!(ended.stderr.contains("File too large"), "{ended:?}");
 }

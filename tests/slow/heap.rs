@@ -6,13 +6,13 @@ use support::{Nodes, TIMING, eventually, pause};
 use tokio::task::JoinSet;
 
 use crate::counted::{HEAP, ran_in_own_process};
-use crate::slow_fs::{Slow, nodes_on, spawn_on};
+use crate::slow_fs::{SlowFs, spawn_on, start_nodes_on};
 
 const MIB: usize = 1 << 20;
 
 /// Writes to the same few keys, many at a time, while a member is away for half of them; then all are alike
 /// again.
-async fn burst(nodes: &mut Nodes) {
+async fn write_burst_with_outage(nodes: &mut Nodes) {
     for half in 0..2 {
         if half == 1 {
             nodes.crash(3);
@@ -27,8 +27,8 @@ async fn burst(nodes: &mut Nodes) {
         };
         JoinSet::from_iter((0..64).map(write)).join_all().await;
     }
-    spawn_on(&Slow::default(), nodes, 3).await;
-    nodes.wait_equal().await;
+    spawn_on(&SlowFs::default(), nodes, 3).await;
+    nodes.wait_equal_digests().await;
 }
 
 /// After the idle timeout of the connections to the node that crashed. On a slow machine the reading may be too high.
@@ -45,15 +45,15 @@ fn the_heap_of_a_cluster_returns_to_its_baseline_after_a_load() {
     }
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         // Without real syncs: the nodes write thousands of snapshots.
-        let mut nodes = nodes_on(&Slow::default(), 3, 16 << 10, TIMING).await;
+        let mut nodes = start_nodes_on(&SlowFs::default(), 3, 16 << 10, TIMING).await;
         // The first two fill the history of changes.
         for _ in 0..2 {
-            burst(&mut nodes).await;
+            write_burst_with_outage(&mut nodes).await;
         }
         let base = settled_heap().await;
         let mut later = Vec::new();
         for _ in 0..5 {
-            burst(&mut nodes).await;
+            write_burst_with_outage(&mut nodes).await;
             later.push(settled_heap().await);
         }
         // Some loads leave a megabyte that the next one gives back. A leak raises the lowest reading too.

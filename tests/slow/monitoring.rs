@@ -6,9 +6,9 @@ use std::net::{SocketAddr, TcpStream};
 use raftmap::Readiness;
 use serde_json::Value;
 
-use support::{Cluster, DEADLINE, Nodes, TIMEOUT, eventually, eventually_blocking, finishes};
+use support::{Cluster, DEADLINE, Nodes, TIMEOUT, eventually, eventually_blocking, within_deadline};
 
-fn send(address: SocketAddr, request: &str) -> std::io::Result<(u16, String)> {
+fn send_http_request(address: SocketAddr, request: &str) -> std::io::Result<(u16, String)> {
     let (mut stream, mut text) = (TcpStream::connect(address)?, String::new());
     stream.set_read_timeout(Some(DEADLINE))?;
     stream.write_all(format!("{request} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes())?;
@@ -19,80 +19,89 @@ fn send(address: SocketAddr, request: &str) -> std::io::Result<(u16, String)> {
 
 /// The body, once the path responds with this code.
 #[track_caller]
-fn once(address: SocketAddr, path: &str, code: u16) -> String {
-    eventually_blocking(path, || match send(address, &format!("GET {path}")) {
+fn wait_for_http_status(address: SocketAddr, path: &str, code: u16) -> String {
+    eventually_blocking(path, || match send_http_request(address, &format!("GET {path}")) {
         Ok((got, body)) if got == code => Ok(body),
         other => Err(other),
     })
 }
 
 /// Starts a node with a listener, and returns that listener's address.
-fn spawn(cluster: &mut Cluster, id: u64) -> SocketAddr {
-    spawn_with(cluster, id, &[])
+fn spawn_with_http(cluster: &mut Cluster, id: u64) -> SocketAddr {
+    spawn_with_http_and_flags(cluster, id, &[])
 }
 
-fn spawn_with(cluster: &mut Cluster, id: u64, flags: &[&str]) -> SocketAddr {
+fn spawn_with_http_and_flags(cluster: &mut Cluster, id: u64, flags: &[&str]) -> SocketAddr {
     cluster.spawn_with(id, &[&["--http", "127.0.0.1:0"], flags].concat());
     eventually_blocking("the listener", || {
         cluster.log(id).split_once("serves its status at http://")?.1.split_once('\n')?.0.parse().ok()
     })
 }
 
-fn metric(text: &str, name: &str) -> Option<f64> {
+fn metric_value(text: &str, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_live_without_a_quorum_and_ready_only_with_one() {
     let mut cluster = Cluster::prepare(3, &[]);
-    let first = spawn(&mut cluster, 1);
-    once(first, "/livez", 200);
-    once(first, "/status", 200);
-    assert_eq!(send(first, "GET /readyz").unwrap().0, 503);
+    let first = spawn_with_http(&mut cluster, 1);
+    wait_for_http_status(first, "/livez", 200);
+    wait_for_http_status(first, "/status", 200);
+    assert_eq!(send_http_request(first, "GET /readyz").unwrap().0, 503);
 
-    let all = [first, spawn(&mut cluster, 2), spawn(&mut cluster, 3)];
-    all.iter().for_each(|address| assert_eq!(once(*address, "/readyz", 200), "ready\n"));
+    let all = [first, spawn_with_http(&mut cluster, 2), spawn_with_http(&mut cluster, 3)];
+    all.iter().for_each(|address| assert_eq!(wait_for_http_status(*address, "/readyz", 200), "ready\n"));
     let json = eventually_blocking("all to be ready", || {
         let status = cluster.call(&["status", "--ready", "--json"]);
         if status.code == Some(0) { Ok(status.json()) } else { Err(status) }
     });
     assert_eq!((&json["ready"], &json["nodes"][2]["ready"]), (&true.into(), &true.into()), "{json}");
-    cluster.call(&["put", "secret-key", "secret-value"]).code(0);
-    let own: Value = serde_json::from_str(&once(first, "/status", 200)).unwrap();
+    cluster.call(&["put", "secret-key", "secret-value"]).expect_code(0);
+    let own: Value = serde_json::from_str(&wait_for_http_status(first, "/status", 200)).unwrap();
     let fields = |node: &Value| Vec::from_iter(node.as_object().unwrap().keys().cloned());
     assert_eq!(
         (fields(&own), &own["version"]),
         (fields(&json["nodes"][0]), &env!("CARGO_PKG_VERSION").into())
     );
     for path in ["/", "/metrics", "/status", "/status/cluster"] {
-        assert!(all.iter().all(|address| !once(*address, path, 200).contains("secret-")), "{path}");
+        assert!(
+            all.iter().all(|address| !wait_for_http_status(*address, path, 200).contains("secret-")),
+            "{path}"
+        );
     }
-    assert_eq!([send(first, "POST /status").unwrap().0, send(first, "GET /keys").unwrap().0], [405, 404]);
+    assert_eq!(
+        [
+            send_http_request(first, "POST /status").unwrap().0,
+            send_http_request(first, "GET /keys").unwrap().0
+        ],
+        [405, 404]
+    );
 
     cluster.kill(2);
     cluster.kill(3);
-    once(first, "/readyz", 503);
-    once(first, "/livez", 200);
+    wait_for_http_status(first, "/readyz", 503);
+    wait_for_http_status(first, "/livez", 200);
     // A response is reused for a moment.
     eventually_blocking("the others to be unreachable", || {
-        let seen: Value = serde_json::from_str(&once(first, "/status/cluster", 200)).unwrap();
+        let seen: Value = serde_json::from_str(&wait_for_http_status(first, "/status/cluster", 200)).unwrap();
         let reachable = [0, 1, 2].map(|at| seen["nodes"][at]["reachable"] == true);
         if reachable == [true, false, false] && seen["ready"] == false { Ok(()) } else { Err(seen) }
     });
-    cluster.call_at(&[1], TIMEOUT, &["status"]).code(0);
+    cluster.call_at(&[1], TIMEOUT, &["status"]).expect_code(0);
     // The command waits out its timeout for a quorum.
     let unready = eventually_blocking("the survivor to miss its leader", || {
         let unready = cluster.call_at(&[1], "4s", &["status", "--ready"]);
         if unready.stderr.contains("is not ready: no leader") { Ok(unready) } else { Err(unready) }
     });
-    unready.code(1);
+    unready.expect_code(1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_member_without_a_leader_reports_its_disk_and_flags() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.spawn_all().await;
-    cluster.call(&["put", "k", "v"]).code(0);
+    cluster.call(&["put", "k", "v"]).expect_code(0);
     let node = |cluster: &Cluster| {
         eventually_blocking("node 1 to report", || {
             let node = cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).json()["nodes"][0].take();
@@ -113,7 +122,10 @@ async fn a_readiness_check_is_not_timed_as_a_read() {
     let nodes = Nodes::start(1).await;
     let monitor = nodes[1].node.monitor();
     let reads = async || {
-        metric(&monitor.metrics_text().await.unwrap(), r#"raftmap_request_duration_seconds_count{op="read"}"#)
+        metric_value(
+            &monitor.metrics_text().await.unwrap(),
+            r#"raftmap_request_duration_seconds_count{op="read"}"#,
+        )
     };
     let before = reads().await;
     eventually("readiness", async || monitor.readiness().await.unwrap() == Readiness::Ready).await;
@@ -123,45 +135,48 @@ async fn a_readiness_check_is_not_timed_as_a_read() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_metric_that_an_alert_rule_names_is_exported() {
     let mut cluster = Cluster::prepare(2, &[]);
-    let all = [spawn(&mut cluster, 1), spawn_with(&mut cluster, 2, &["--memory", "16MiB"])];
+    let all = [
+        spawn_with_http(&mut cluster, 1),
+        spawn_with_http_and_flags(&mut cluster, 2, &["--memory", "16MiB"]),
+    ];
     // Only node 2 moves to tables.
-    (0..40).for_each(|key| _ = cluster.call(&["put", &key.to_string(), &"v".repeat(100_000)]).code(0));
+    (0..40).for_each(|key| _ = cluster.call(&["put", &key.to_string(), &"v".repeat(100_000)]).expect_code(0));
     let rules = include_str!("../../examples/deploy/monitoring/alerts.yml");
-    let words = rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
-    let named = Vec::from_iter(words.filter(|word| word.starts_with("raftmap_")));
+    let message = rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+    let named = Vec::from_iter(message.filter(|word| word.starts_with("raftmap_")));
     assert!(named.len() > 20);
     eventually_blocking("the leader to export them", || {
-        let text = all.map(|address| once(address, "/metrics", 200)).concat();
+        let text = all.map(|address| wait_for_http_status(address, "/metrics", 200)).concat();
         let has = |name| text.lines().any(|line| line.split([' ', '{']).next() == Some(name));
         let missing = Vec::from_iter(named.iter().copied().filter(|name| !has(name)));
         if missing.is_empty() { Ok(()) } else { Err(missing) }
     });
-    let text = once(all[0], "/metrics", 200);
+    let text = wait_for_http_status(all[0], "/metrics", 200);
     assert!(!text.contains("raftmap_table") && text.contains(r#"sent_total{content="changes"}"#), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_http_clients_do_not_lock_out_a_health_probe() {
     let mut cluster = Cluster::prepare(1, &[]);
-    let address = spawn(&mut cluster, 1);
-    once(address, "/readyz", 200);
+    let address = spawn_with_http(&mut cluster, 1);
+    wait_for_http_status(address, "/readyz", 200);
     let descriptors = || std::fs::read_dir(format!("/proc/{}/fd", cluster.pid(1))).unwrap().count();
     let before = descriptors();
     let idle = Vec::from_iter((0..250).map(|_| TcpStream::connect(address).unwrap()));
-    assert_eq!(send(address, "GET /livez").unwrap().0, 200);
+    assert_eq!(send_http_request(address, "GET /livez").unwrap().0, 200);
     assert!(descriptors() < before + 150, "{} after {before}", descriptors());
-    cluster.call(&["put", "k", "v"]).code(0);
+    cluster.call(&["put", "k", "v"]).expect_code(0);
     drop(idle);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_http_listener_is_live_before_its_node_starts_and_not_after_it_stops() {
     let listener = raftmap::http::listen(([127, 0, 0, 1], 0).into()).await.unwrap();
-    let code = |path| send(listener.address(), path).unwrap().0;
+    let code = |path| send_http_request(listener.address(), path).unwrap().0;
     assert_eq!([code("GET /livez"), code("GET /readyz"), code("GET /")], [200, 503, 200]);
     let mut nodes = Nodes::start(1).await;
     listener.show(Some(nodes[1].node.monitor()));
-    once(listener.address(), "/readyz", 200);
+    wait_for_http_status(listener.address(), "/readyz", 200);
     nodes.shutdown(1).await;
     assert_eq!(code("GET /livez"), 503);
 }
@@ -176,7 +191,7 @@ async fn an_application_gets_metrics_and_leader_changes_without_an_http_listener
     }
     clerk.get("a").await.unwrap();
     let after = monitor.metrics_text().await.unwrap();
-    let growth = |name| metric(&after, name).unwrap() - metric(&before, name).unwrap();
+    let growth = |name| metric_value(&after, name).unwrap() - metric_value(&before, name).unwrap();
     assert_eq!(growth("raftmap_map_pairs"), 3.0, "{after}");
     // A write that takes long is sent again.
     let sent = growth(r#"raftmap_requests_total{op="write"}"#);
@@ -189,7 +204,7 @@ async fn an_application_gets_metrics_and_leader_changes_without_an_http_listener
         growth("raftmap_fsync_duration_seconds_count") >= 3.0
             && growth("raftmap_fsync_duration_seconds_sum") > 0.0
     );
-    assert_eq!(metric(&after, "raftmap_is_leader"), Some(1.0));
+    assert_eq!(metric_value(&after, "raftmap_is_leader"), Some(1.0));
     nodes.shutdown(1).await;
 
     let mut nodes = Nodes::start(3).await;
@@ -198,13 +213,13 @@ async fn an_application_gets_metrics_and_leader_changes_without_an_http_listener
     let old = nodes.leader().await;
     let other = old % 3 + 1;
     let [mut changes, mut ending] = [other, old].map(|id| nodes[id].node.monitor().changes());
-    let mut view = finishes(changes.next()).await.unwrap();
+    let mut view = within_deadline(changes.next()).await.unwrap();
     assert_eq!(view.members.len(), 3);
     nodes.crash(old);
-    while finishes(ending.next()).await.is_some() {}
+    while within_deadline(ending.next()).await.is_some() {}
     while view.leader.is_none_or(|leader| leader == old) {
-        view = finishes(changes.next()).await.unwrap();
+        view = within_deadline(changes.next()).await.unwrap();
     }
     nodes[other].remove_member(old).await.unwrap();
-    while finishes(changes.next()).await.unwrap().members.len() != 2 {}
+    while within_deadline(changes.next()).await.unwrap().members.len() != 2 {}
 }

@@ -18,6 +18,6 @@ async fn a_no_lead_voter_preserves_the_latest_write_and_hands_leadership_over() 
     cluster.spawn(2);
     eventually("node 2 to lead", async || cluster.status(2).await.role == "leader").await;
     assert!(cluster.clerk().get("late").await.unwrap().is_some());
-    let asked = cluster.operate(&["member", "lead", "3"]).code(1);
+    let asked = cluster.call_as_operator(&["member", "lead", "3"]).expect_code(1);
     assert!(asked.stderr.contains("runs with --no-lead"), "{asked:?}");
 }

@@ -6,18 +6,18 @@ use support::eventually_blocking;
 
 /// `wrapper`, followed by the words of `command`, with the variables and the directory of `command`.
 pub(crate) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
-    let mut outer = like(wrapper[0], command);
+    let mut outer = with_environment_of(wrapper[0], command);
     outer.args(&wrapper[1..]).arg(command.get_program()).args(command.get_args());
     outer
 }
 
 /// `command`, after a shell has run `first`.
-pub(crate) fn after(first: &str, command: &Command) -> Command {
+pub(crate) fn after_shell_command(first: &str, command: &Command) -> Command {
     wrapped(&["sh", "-c", &format!("{first}; exec \"$@\""), "sh"], command)
 }
 
 /// Another program with the variables and the directory of `command`.
-pub(crate) fn like(program: &str, command: &Command) -> Command {
+pub(crate) fn with_environment_of(program: &str, command: &Command) -> Command {
     let mut other = Command::new(program);
     for (name, value) in command.get_envs() {
         match value {
@@ -34,12 +34,12 @@ pub(crate) fn signal(pid: u32, name: &str) {
 }
 
 /// The state as `ps` shows it. `None`: the process is gone.
-pub(crate) fn state(pid: u32) -> Option<char> {
+pub(crate) fn process_state(pid: u32) -> Option<char> {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
 }
 
 /// Sends SIGSTOP, and waits until it has taken effect.
 pub(crate) fn suspend(pid: u32) {
     signal(pid, "STOP");
-    eventually_blocking("the process to stop", || matches!(state(pid), Some('T' | 'Z')));
+    eventually_blocking("the process to stop", || matches!(process_state(pid), Some('T' | 'Z')));
 }

@@ -3,14 +3,14 @@
 use raftmap::{Error, Keys};
 use tokio::task::JoinSet;
 
-use support::{Cluster, Ended, SHORT_WAITS, TIMEOUT, eventually, raftmap};
+use support::{Cluster, CommandOutput, SHORT_WAITS, TIMEOUT, eventually, raftmap_command};
 
-use crate::process::after;
+use crate::process::after_shell_command;
 
 const MEMORY: u64 = 300 << 20;
 
 /// The most memory that a member has held so far.
-fn peak(cluster: &Cluster, id: u64) -> u64 {
+fn peak_memory(cluster: &Cluster, id: u64) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(id))).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
@@ -38,13 +38,14 @@ async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
     map.put("fill/0/0", vec![8; 100_000]).await.unwrap();
 
     let operator = cluster.dir.path().join("identity-1").display().to_string();
-    let servers = cluster.reach()[1].clone();
+    let servers = cluster.connection_args()[1].clone();
     let operate = |args: &[&str]| {
         let reach = ["--servers", &servers, "--identity", &operator, "--timeout", TIMEOUT];
-        Ended::of(raftmap(args).args(reach).output().unwrap())
+        CommandOutput::from_output(raftmap_command(args).args(reach).output().unwrap())
     };
-    let check =
-        |cluster: &Cluster, id| assert!(peak(cluster, id) < MEMORY, "node {id}: {}", peak(cluster, id));
+    let check = |cluster: &Cluster, id| {
+        assert!(peak_memory(cluster, id) < MEMORY, "node {id}: {}", peak_memory(cluster, id))
+    };
     for (id, is_rebuilt) in [(1, false), (2, false), (3, false), (3, true)] {
         check(&cluster, id);
         cluster.kill(id);
@@ -54,31 +55,38 @@ async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
         cluster.spawn_with(id, &SHORT_WAITS);
         cluster.wait_all_applied().await;
     }
-    operate(&["backup", "--out", &cluster.dir.path().join("map.backup").display().to_string()]).code(0);
+    operate(&["backup", "--out", &cluster.dir.path().join("map.backup").display().to_string()])
+        .expect_code(0);
     (1..=3).for_each(|id| check(&cluster, id));
 
     let refused = map.put("more", vec![0; 1_000_000]).await;
     assert!(matches!(refused, Err(Error::QuotaExceeded { .. })), "{refused:?}");
     assert!(refused.unwrap_err().to_string().contains("set by the memory of node 1 (300 MiB)"));
     for command in ["quota", "status"] {
-        assert!(operate(&[command]).code(0).text().contains("set by the memory of node 1"), "{command}");
+        assert!(
+            operate(&[command]).expect_code(0).stdout_text().contains("set by the memory of node 1"),
+            "{command}"
+        );
     }
     assert_eq!(map.delete_all(Keys::prefix("fill/")).await.unwrap(), written);
     map.put("more", vec![0; 1_000_000]).await.unwrap();
 
-    assert!(cluster.call(&["quota", "1KiB"]).code(4).stderr.contains("operator"));
-    assert!(operate(&["quota", "2"]).code(2).stderr.contains("2GiB"));
-    assert!(operate(&["quota", "1KiB"]).code(0).stderr.contains("leaves no room"));
-    assert!(cluster.call(&["put", "a", "b"]).code(4).stderr.contains("raftmap quota"));
-    assert_eq!(operate(&["quota", "auto", "--json"]).code(0).json()["set_bytes"], serde_json::Value::Null);
-    cluster.call(&["put", "a", "b"]).code(0);
+    assert!(cluster.call(&["quota", "1KiB"]).expect_code(4).stderr.contains("operator"));
+    assert!(operate(&["quota", "2"]).expect_code(2).stderr.contains("2GiB"));
+    assert!(operate(&["quota", "1KiB"]).expect_code(0).stderr.contains("leaves no room"));
+    assert!(cluster.call(&["put", "a", "b"]).expect_code(4).stderr.contains("raftmap quota"));
+    assert_eq!(
+        operate(&["quota", "auto", "--json"]).expect_code(0).json()["set_bytes"],
+        serde_json::Value::Null
+    );
+    cluster.call(&["put", "a", "b"]).expect_code(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_outgrows_its_memory_and_restarts_under_a_limit_on_address_space() {
     let mut cluster = Cluster::prepare(1, &[]);
     let start = |cluster: &mut Cluster| {
-        let mut serve = after("ulimit -v 524288", &cluster.serve(1));
+        let mut serve = after_shell_command("ulimit -v 524288", &cluster.serve_command(1));
         cluster.spawn_command(1, serve.stdin(std::process::Stdio::piped()));
     };
     start(&mut cluster);
@@ -99,14 +107,16 @@ async fn removing_the_last_member_that_allows_a_downgrade_prints_a_warning() {
     let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
     cluster.spawn_with(3, &["--max-protocol", "2"]);
     cluster.spawn_each(&[1, 2]);
-    cluster.wait_whole(3).await;
+    cluster.wait_all_voting(3).await;
     assert!(
         cluster
-            .operate(&["quota", "64MiB"])
-            .code(1)
+            .call_as_operator(&["quota", "64MiB"])
+            .expect_code(1)
             .stderr
             .contains("node 3 keeps it open with --max-protocol 2")
     );
-    assert!(cluster.operate(&["member", "remove", "3"]).code(0).stderr.contains("downgraded"));
+    assert!(
+        cluster.call_as_operator(&["member", "remove", "3"]).expect_code(0).stderr.contains("downgraded")
+    );
     cluster.wait_logged("ends the way back").await;
 }

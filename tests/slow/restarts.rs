@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use support::{ALL, Nodes};
+use support::{Nodes, THREE_IDS};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_fails_no_write() {
@@ -17,10 +17,10 @@ async fn a_rolling_restart_fails_no_write() {
         writes
     };
     let restart = async {
-        for id in ALL {
+        for id in THREE_IDS {
             nodes.shutdown(id).await;
             nodes.spawn(id).await;
-            nodes[id].ready().await;
+            nodes[id].wait_ready().await;
         }
         is_done.set(true);
     };

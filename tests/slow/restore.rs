@@ -8,10 +8,10 @@ use std::time::Duration;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::{DumpLine, dump};
 use raftmap::{Clerk, MemberRole};
-use support::{Cluster, TIMEOUT, eventually, files, run};
+use support::{Cluster, TIMEOUT, eventually, read_data_files, run};
 
 /// A byte of one entry's payload turns over.
-fn damage(dir: &Path, index: u64) {
+fn corrupt_entry(dir: &Path, index: u64) {
     let (mut path, mut found) = (None, None);
     dump(OsFs, dir, |line| match line {
         DumpLine::Segment { path: segment, .. } => path = Some(segment),
@@ -27,7 +27,7 @@ fn damage(dir: &Path, index: u64) {
     fs::write(&path, bytes).unwrap();
 }
 
-async fn until_node_2_votes(clerk: &Clerk) {
+async fn wait_until_node_2_votes(clerk: &Clerk) {
     let votes =
         async || clerk.members().await.unwrap().get(2).is_some_and(|member| member.role == MemberRole::Voter);
     eventually("node 2 to vote", votes).await;
@@ -43,17 +43,17 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
         let key = format!("key-{number}");
         versions.insert(key.clone(), clerk.put(&key, "value").await.unwrap());
     }
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
     for id in 1..=3 {
         cluster.terminate(id).await;
     }
     fs::remove_dir_all(cluster.node_dir(3)).unwrap();
     let path = |id: u64| cluster.node_dir(id).display().to_string();
     let place = |number: u64| versions[&format!("key-{number}")];
-    damage(&cluster.node_dir(1), place(10));
-    damage(&cluster.node_dir(2), place(20));
-    run(&["log", "verify", "--dir", &path(1)]).code(1);
-    let before = [1, 2].map(|id| files(&cluster.node_dir(id)));
+    corrupt_entry(&cluster.node_dir(1), place(10));
+    corrupt_entry(&cluster.node_dir(2), place(20));
+    run(&["log", "verify", "--dir", &path(1)]).expect_code(1);
+    let before = [1, 2].map(|id| read_data_files(&cluster.node_dir(id)));
 
     let (new, listen) = (cluster.dir.path().join("new"), cluster.addresses[&1].to_string());
     let new_dir = new.display().to_string();
@@ -62,10 +62,13 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
         let args = ["restore", "--from", &one, &two, "--dir", &new_dir, "--id", "1", "--listen", &listen];
         run(&[&args, more].concat())
     };
-    let asked = restore(&[]).code(2);
+    let asked = restore(&[]).expect_code(2);
     assert!(asked.stderr.contains("writes acknowledged later") && !new.exists(), "{asked:?}");
-    assert!(asked.text().contains("damaged: ") && asked.text().contains(", 40 pairs"), "{asked:?}");
-    let json = restore(&["--json"]).code(2).json();
+    assert!(
+        asked.stdout_text().contains("damaged: ") && asked.stdout_text().contains(", 40 pairs"),
+        "{asked:?}"
+    );
+    let json = restore(&["--json"]).expect_code(2).json();
     assert!(
         json["missing"].is_null() && json["pairs"] == 40 && json["sources"][1]["damage"].is_string(),
         "{json}"
@@ -73,7 +76,7 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
     // A restore from one of them alone ends at its damage, and reports that even without a dry run.
     let short = cluster.dir.path().join("short").display().to_string();
     let args = ["restore", "--from", &path(1), "--dir", &short, "--id", "1", "--listen", &listen];
-    let cut = run(&[&args[..], &["--accept-lost-writes", "--json"]].concat()).code(0);
+    let cut = run(&[&args[..], &["--accept-lost-writes", "--json"]].concat()).expect_code(0);
     assert!(cut.stderr.contains(&format!("entry {} is not intact in any source", place(10))), "{cut:?}");
     assert!(
         cut.json()["missing"] == place(10) && cut.json()["pairs"] == 10 && cut.json()["era"] == 1,
@@ -83,22 +86,30 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
     let (old_id, new_id) = (&cut.json()["source_cluster_id"], &cut.json()["cluster_id"]);
     assert!(old_id.is_string() && new_id.is_string() && old_id != new_id, "{cut:?}");
     assert_eq!(cut.json()["ends_below"][0], path(1));
-    let mixed = run(&[&args[..3], &[&short], &["--dir", &new_dir], &args[5..]].concat()).code(5);
+    let mixed = run(&[&args[..3], &[&short], &["--dir", &new_dir], &args[5..]].concat()).expect_code(5);
     assert!(mixed.stderr.contains("different clusters"), "{mixed:?}");
-    let done = restore(&["--accept-lost-writes"]).code(0);
+    let done = restore(&["--accept-lost-writes"]).expect_code(0);
     assert!(
-        done.text().contains(old_id.as_str().unwrap()) && done.text().contains("new cluster id"),
+        done.stdout_text().contains(old_id.as_str().unwrap())
+            && done.stdout_text().contains("new cluster id"),
         "{done:?}"
     );
-    assert!(done.text().starts_with("node 1 begins restore epoch 1 at entry 42949"), "{done:?}");
-    assert!(["stop all old members", "--join"].iter().all(|step| done.text().contains(step)), "{done:?}");
-    assert_eq!([1, 2].map(|id| files(&cluster.node_dir(id))), before, "the sources are as they were");
-    let again = restore(&["--accept-lost-writes"]).code(5);
+    assert!(done.stdout_text().starts_with("node 1 begins restore epoch 1 at entry 42949"), "{done:?}");
+    assert!(
+        ["stop all old members", "--join"].iter().all(|step| done.stdout_text().contains(step)),
+        "{done:?}"
+    );
+    assert_eq!(
+        [1, 2].map(|id| read_data_files(&cluster.node_dir(id))),
+        before,
+        "the sources are as they were"
+    );
+    let again = restore(&["--accept-lost-writes"]).expect_code(5);
     assert!(again.stderr.contains("has a log already"), "{again:?}");
     // Its own source, another member's, and its own damaged one.
     for (from, dir) in [(1, 1), (1, 2), (2, 1)] {
         let args = ["restore", "--from", &path(from), "--dir", &path(dir), "--id", "1", "--listen", &listen];
-        let used = run(&[&args[..], &["--accept-lost-writes"]].concat()).code(5);
+        let used = run(&[&args[..], &["--accept-lost-writes"]].concat()).expect_code(5);
         assert!(used.stderr.contains("has a log already"), "{used:?}");
     }
 
@@ -113,7 +124,7 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
     }
     // The others return with empty directories, regardless of their configured limits.
     cluster.spawn_with(2, &["--limit-value", "1KiB"]);
-    until_node_2_votes(&clerk).await;
+    wait_until_node_2_votes(&clerk).await;
     assert!(clerk.put("new", vec![b'v'; 900_000]).await.unwrap() > 1 << 32, "both have to write it");
 }
 
@@ -126,16 +137,16 @@ fn an_impossible_restore_is_refused_with_its_reason() {
         run(&["restore", "--from", from, "--dir", &dir, "--id", "1", "--listen", "127.0.0.1:7001"])
     };
     fs::create_dir(path("empty")).unwrap();
-    let empty = restore(&path("empty")).code(5);
+    let empty = restore(&path("empty")).expect_code(5);
     assert!(empty.stderr.contains("holds no log"), "{empty:?}");
     fs::create_dir(path("empty/damaged")).unwrap();
     fs::write(path("empty/damaged/NODE"), "").unwrap();
-    let quarantined = restore(&path("empty")).code(5);
+    let quarantined = restore(&path("empty")).expect_code(5);
     assert!(quarantined.stderr.contains("damaged holds a quarantined log"), "{quarantined:?}");
-    let missing = restore(&path("missing")).code(5);
+    let missing = restore(&path("missing")).expect_code(5);
     assert!(missing.stderr.contains("missing"), "{missing:?}");
     fs::write(path("file"), "no backup").unwrap();
-    let other = restore(&path("file")).code(5);
+    let other = restore(&path("file")).expect_code(5);
     assert!(other.stderr.contains("is text"), "{other:?}");
 }
 
@@ -145,7 +156,7 @@ fn an_impossible_restore_is_refused_with_its_reason() {
 async fn a_client_that_has_seen_the_restored_cluster_refuses_the_old_cluster() {
     let mut cluster = Cluster::start(&["--max-protocol", "2"]).await;
     cluster.clerk().put("color", "green").await.unwrap();
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
     cluster.terminate(1).await;
     let (dir, left) = (cluster.node_dir(1), cluster.dir.path().join("left"));
     fs::rename(&dir, &left).unwrap();
@@ -160,7 +171,7 @@ async fn a_client_that_has_seen_the_restored_cluster_refuses_the_old_cluster() {
     cluster.kill(1);
     cluster.spawn_each(&[2, 3]);
     // From another process: a clerk of this one would share the connection to node 1, and so meet the restored cluster too.
-    assert_eq!(cluster.call_at(&[2], TIMEOUT, &["get", "color"]).code(0).text(), "brown");
+    assert_eq!(cluster.call_at(&[2], TIMEOUT, &["get", "color"]).expect_code(0).stdout_text(), "brown");
     eventually("the clerk to say why it has no server", async || {
         let error = clerk.with_deadline(Duration::from_secs(1)).get("color").await.unwrap_err();
         if error.to_string().contains("seen a cluster with epoch 1") { Ok(()) } else { Err(error) }
@@ -172,12 +183,12 @@ async fn a_client_that_has_seen_the_restored_cluster_refuses_the_old_cluster() {
     cluster.kill(2);
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     cluster.spawn(2);
-    cluster.info(2).await;
+    cluster.cluster_info(2).await;
     let early = cluster.clerk_of(&[2]);
     early.with_deadline(Duration::from_secs(2)).get("color").await.unwrap_err();
     cluster.spawn(1);
-    until_node_2_votes(&clerk).await;
-    cluster.wait_equal().await;
+    wait_until_node_2_votes(&clerk).await;
+    cluster.wait_equal_digests().await;
     cluster.kill(1);
     assert_eq!(clerk.get_stale("color").await.unwrap().unwrap().value, "blue");
 }

@@ -7,29 +7,34 @@ use raftmap::{
     Clerk, Condition, ConnectOptions, Error, Keys, MemberError, Reads, Scan, Transaction, admin, backup,
 };
 
-use support::{Cluster, DEADLINE, Ended, TIMEOUT, finishes, raftmap, run};
+use support::{Cluster, CommandOutput, DEADLINE, TIMEOUT, raftmap_command, run, within_deadline};
 
 /// The right that a call requires. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
-enum Needs {
+enum RequiredRight {
     Nothing,
     Read,
     Write,
     Operator,
 }
 
-type Running<'a> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>>;
+type CallFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>>;
 
 /// The identities: their flags of `cert client`, their rights under `app/`, and their rights in the whole map.
-const IDENTITIES: [(&str, &[&str], Needs, Needs); 8] = [
-    ("identity-1", &[], Needs::Operator, Needs::Operator),
-    ("operator", &[], Needs::Operator, Needs::Operator),
-    ("plain", &[], Needs::Write, Needs::Write),
-    ("writes-all", &["--write", ""], Needs::Write, Needs::Write),
-    ("reads-all", &["--read", ""], Needs::Read, Needs::Read),
-    ("writes-app", &["--read", "other/", "--write", "app/"], Needs::Write, Needs::Nothing),
-    ("reads-app", &["--read", "app/", "--write", "other/"], Needs::Read, Needs::Nothing),
-    ("neighbour", &["--write", "app/x", "--write", "app0", "--read", "ap/"], Needs::Nothing, Needs::Nothing),
+const IDENTITIES: [(&str, &[&str], RequiredRight, RequiredRight); 8] = [
+    ("identity-1", &[], RequiredRight::Operator, RequiredRight::Operator),
+    ("operator", &[], RequiredRight::Operator, RequiredRight::Operator),
+    ("plain", &[], RequiredRight::Write, RequiredRight::Write),
+    ("writes-all", &["--write", ""], RequiredRight::Write, RequiredRight::Write),
+    ("reads-all", &["--read", ""], RequiredRight::Read, RequiredRight::Read),
+    ("writes-app", &["--read", "other/", "--write", "app/"], RequiredRight::Write, RequiredRight::Nothing),
+    ("reads-app", &["--read", "app/", "--write", "other/"], RequiredRight::Read, RequiredRight::Nothing),
+    (
+        "neighbour",
+        &["--write", "app/x", "--write", "app0", "--read", "ap/"],
+        RequiredRight::Nothing,
+        RequiredRight::Nothing,
+    ),
 ];
 
 const TTL: Duration = Duration::from_secs(3_600);
@@ -37,7 +42,7 @@ const TTL: Duration = Duration::from_secs(3_600);
 /// A table of calls: the name, the required right, and the call.
 macro_rules! calls {
     ($($needs:ident: $call:expr;)*) => {
-        Vec::<(&str, Needs, Running<'_>)>::from([$((stringify!($call), Needs::$needs, Box::pin(async move { $call.await.map(drop) }) as _)),*])
+        Vec::<(&str, RequiredRight, CallFuture<'_>)>::from([$((stringify!($call), RequiredRight::$needs, Box::pin(async move { $call.await.map(drop) }) as _)),*])
     };
 }
 
@@ -46,7 +51,7 @@ async fn first_event(clerk: &Clerk, keys: Keys) -> Result<(), Error> {
     clerk.watch(keys, Some(0)).await?.next().await.map(drop)
 }
 
-fn calls_under_app(clerk: &Clerk) -> Vec<(&str, Needs, Running<'_>)> {
+fn calls_under_app(clerk: &Clerk) -> Vec<(&str, RequiredRight, CallFuture<'_>)> {
     fn range() -> Keys {
         Keys::Range { start: "app/k".into(), end: Some("app0".into()) }
     }
@@ -99,7 +104,7 @@ fn calls_beyond_app<'a>(
     clerk: &'a Clerk,
     cluster: &'a Cluster,
     options: &'a ConnectOptions,
-) -> Vec<(&'a str, Needs, Running<'a>)> {
+) -> Vec<(&'a str, RequiredRight, CallFuture<'a>)> {
     async fn backup(cluster: &Cluster, options: &ConnectOptions) -> Result<backup::Backup, Error> {
         let file = cluster.dir.path().join("map.backup");
         match backup::create(&[cluster.addresses[&1]], options, DEADLINE, &file, drop).await {
@@ -107,7 +112,7 @@ fn calls_beyond_app<'a>(
             other => Ok(other.unwrap()),
         }
     }
-    fn admin<T>(result: Result<T, MemberError>) -> Result<(), Error> {
+    fn call_error_only<T>(result: Result<T, MemberError>) -> Result<(), Error> {
         if let Err(MemberError::Call(error)) = result { Err(error) } else { Ok(()) }
     }
     calls! {
@@ -121,32 +126,34 @@ fn calls_beyond_app<'a>(
         Write: clerk.commit(Transaction::new().push("app", "v"));
         Write: clerk.commit(Transaction::new().clear(Keys::prefix("")));
         Operator: backup(cluster, options);
-        Operator: async { admin(clerk.allow_member(9).await) };
-        Operator: async { admin(clerk.remove_member(9).await) };
-        Operator: async { admin(clerk.transfer_leadership(Some(1)).await) };
-        Operator: async { admin(clerk.revoke_key([7; 32]).await) };
-        Operator: async { admin(clerk.set_quota(None).await) };
+        Operator: async { call_error_only(clerk.allow_member(9).await) };
+        Operator: async { call_error_only(clerk.remove_member(9).await) };
+        Operator: async { call_error_only(clerk.transfer_leadership(Some(1)).await) };
+        Operator: async { call_error_only(clerk.revoke_key([7; 32]).await) };
+        Operator: async { call_error_only(clerk.set_quota(None).await) };
     }
 }
 
-fn prepared() -> Cluster {
+fn prepare_cluster_with_identities() -> Cluster {
     let cluster = Cluster::prepare(1, &[]);
     for (name, flags, ..) in &IDENTITIES[1..] {
-        let mut issue = raftmap(&["cert", "client", "--cluster", "authority", "--name", name, "--out", name]);
-        Ended::of(issue.args(*flags).current_dir(cluster.dir.path()).output().unwrap()).code(0);
+        let mut issue =
+            raftmap_command(&["cert", "client", "--cluster", "authority", "--name", name, "--out", name]);
+        CommandOutput::from_output(issue.args(*flags).current_dir(cluster.dir.path()).output().unwrap())
+            .expect_code(0);
     }
     cluster
 }
 
-async fn cluster() -> Cluster {
-    let mut cluster = prepared();
+async fn start_cluster_with_identities() -> Cluster {
+    let mut cluster = prepare_cluster_with_identities();
     cluster.spawn_all().await;
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_is_allowed_or_refused_according_to_the_certificate() {
-    let cluster = cluster().await;
+    let cluster = start_cluster_with_identities().await;
     for (identity, _, under_app, beyond) in IDENTITIES {
         cluster.clerk().put("app/first", "v").await.unwrap();
         let options = ConnectOptions { identity: Some(cluster.dir.path().join(identity)) };
@@ -156,9 +163,9 @@ async fn every_call_is_allowed_or_refused_according_to_the_certificate() {
         {
             for (call, needs, running) in calls {
                 // Far below the deadline: a refusal is not retried.
-                match finishes(running).await {
+                match within_deadline(running).await {
                     Ok(()) if needs <= may => {}
-                    Err(Error::NotAllowed) if needs > may && needs == Needs::Operator => {}
+                    Err(Error::NotAllowed) if needs > may && needs == RequiredRight::Operator => {}
                     Err(Error::PermissionDenied { .. }) if needs > may => {}
                     other => panic!("{identity} may {may:?}, and {call} needs {needs:?}: {other:?}"),
                 }
@@ -168,45 +175,48 @@ async fn every_call_is_allowed_or_refused_according_to_the_certificate() {
 }
 
 /// Commands that stay under `app/`. Each ends with 0 or 1 if it is allowed.
-const COMMANDS_UNDER_APP: &[(Needs, &str)] = &[
-    (Needs::Nothing, "status"),
-    (Needs::Nothing, "status --ready"),
-    (Needs::Nothing, "member list"),
-    (Needs::Nothing, "quota"),
-    (Needs::Read, "get app/first"),
-    (Needs::Read, "get app/first --stale"),
-    (Needs::Read, "scan app/"),
-    (Needs::Read, "scan app/ --json-lines"),
-    (Needs::Read, "watch app/ --after 0 --limit 1"),
-    (Needs::Read, "export --prefix app/"),
-    (Needs::Write, "put app/k v"),
-    (Needs::Write, "put app/k v --for 1h"),
-    (Needs::Write, "append app/k v"),
-    (Needs::Write, "add app/n"),
-    (Needs::Write, "cas app/k 1 v"),
-    (Needs::Write, "touch app/k --for 1h"),
-    (Needs::Write, "transact steps.jsonl"),
-    (Needs::Write, "lock app/job --ttl 1h -- true"),
-    (Needs::Write, "lock app/job --ttl 1h --try -- true"),
-    (Needs::Write, "import ahead.jsonl"),
-    (Needs::Write, "import ahead.jsonl --if-absent"),
-    (Needs::Write, "bench --prefix app/ --op follow --clients 1 --seconds 1"),
-    (Needs::Write, "delete app/k"),
-    (Needs::Write, "delete --prefix app/"),
+const COMMANDS_UNDER_APP: &[(RequiredRight, &str)] = &[
+    (RequiredRight::Nothing, "status"),
+    (RequiredRight::Nothing, "status --ready"),
+    (RequiredRight::Nothing, "member list"),
+    (RequiredRight::Nothing, "quota"),
+    (RequiredRight::Read, "get app/first"),
+    (RequiredRight::Read, "get app/first --stale"),
+    (RequiredRight::Read, "scan app/"),
+    (RequiredRight::Read, "scan app/ --json-lines"),
+    (RequiredRight::Read, "watch app/ --after 0 --limit 1"),
+    (RequiredRight::Read, "export --prefix app/"),
+    (RequiredRight::Write, "put app/k v"),
+    (RequiredRight::Write, "put app/k v --for 1h"),
+    (RequiredRight::Write, "append app/k v"),
+    (RequiredRight::Write, "add app/n"),
+    (RequiredRight::Write, "cas app/k 1 v"),
+    (RequiredRight::Write, "touch app/k --for 1h"),
+    (RequiredRight::Write, "transact steps.jsonl"),
+    (RequiredRight::Write, "lock app/job --ttl 1h -- true"),
+    (RequiredRight::Write, "lock app/job --ttl 1h --try -- true"),
+    (RequiredRight::Write, "import ahead.jsonl"),
+    (RequiredRight::Write, "import ahead.jsonl --if-absent"),
+    (RequiredRight::Write, "bench --prefix app/ --op follow --clients 1 --seconds 1"),
+    (RequiredRight::Write, "delete app/k"),
+    (RequiredRight::Write, "delete --prefix app/"),
 ];
 
-const COMMANDS_BEYOND_APP: &[(Needs, &str)] = &[
-    (Needs::Read, "export"),
-    (Needs::Read, "mapreduce status"),
-    (Needs::Write, "mapreduce run --map cat --reduce cat --out JOB --job JOB --servers SERVERS steps.jsonl"),
+const COMMANDS_BEYOND_APP: &[(RequiredRight, &str)] = &[
+    (RequiredRight::Read, "export"),
+    (RequiredRight::Read, "mapreduce status"),
+    (
+        RequiredRight::Write,
+        "mapreduce run --map cat --reduce cat --out JOB --job JOB --servers SERVERS steps.jsonl",
+    ),
     // The job is done, so a worker only reads.
-    (Needs::Read, "mapreduce work --job job-identity-1"),
-    (Needs::Operator, "backup --out map.backup"),
-    (Needs::Operator, "member remove 9"),
-    (Needs::Operator, "member allow 9"),
-    (Needs::Operator, "member lead 1"),
-    (Needs::Operator, "quota auto"),
-    (Needs::Operator, "cert revoke 0707070707070707070707070707070707070707070707070707070707070707"),
+    (RequiredRight::Read, "mapreduce work --job job-identity-1"),
+    (RequiredRight::Operator, "backup --out map.backup"),
+    (RequiredRight::Operator, "member remove 9"),
+    (RequiredRight::Operator, "member allow 9"),
+    (RequiredRight::Operator, "member lead 1"),
+    (RequiredRight::Operator, "quota auto"),
+    (RequiredRight::Operator, "cert revoke 0707070707070707070707070707070707070707070707070707070707070707"),
 ];
 
 /// Commands that work on files or on nodes of their own, and `init`, which has its own test.
@@ -230,12 +240,14 @@ const WITHOUT_A_CLUSTER: &[&str] = &[
 ];
 
 /// The subcommands at and below `args`, as `--help` lists them.
-fn subcommands(words: &[&str]) -> Vec<String> {
-    let help = run(&[words, &["--help"]].concat()).code(0);
-    let Some((_, listed)) = help.text().split_once("\nCommands:\n") else { return vec![words.join(" ")] };
+fn subcommands(args: &[&str]) -> Vec<String> {
+    let help = run(&[args, &["--help"]].concat()).expect_code(0);
+    let Some((_, listed)) = help.stdout_text().split_once("\nCommands:\n") else {
+        return vec![args.join(" ")];
+    };
     let names = listed.lines().map_while(|line| line.strip_prefix("  ")?.split(' ').next());
     let names = names.filter(|name| !["", "help"].contains(name));
-    names.flat_map(|name| subcommands(&[words, &[name]].concat())).collect()
+    names.flat_map(|name| subcommands(&[args, &[name]].concat())).collect()
 }
 
 #[test]
@@ -249,11 +261,11 @@ fn every_subcommand_has_a_row_in_the_permission_table() {
 }
 
 /// Runs a command beside the identities.
-fn run_as(cluster: &Cluster, identity: &str, line: &str) -> Ended {
+fn run_as(cluster: &Cluster, identity: &str, line: &str) -> CommandOutput {
     let line = line.replace("SERVERS", &cluster.servers()).replace("JOB", &format!("job-{identity}"));
     let (line, program) =
         line.split_once(" -- ").map_or((&*line, None), |(line, program)| (line, Some(program)));
-    let mut command = raftmap(&Vec::from_iter(line.split(' ')));
+    let mut command = raftmap_command(&Vec::from_iter(line.split(' ')));
     if !line.starts_with("mapreduce")
         && !WITHOUT_A_CLUSTER.iter().any(|name| *name != "init" && line.starts_with(name))
     {
@@ -261,12 +273,12 @@ fn run_as(cluster: &Cluster, identity: &str, line: &str) -> Ended {
     }
     command.args(program.into_iter().flat_map(|program| ["--", program]));
     command.current_dir(cluster.dir.path()).env("RAFTMAP_SERVERS", cluster.servers());
-    Ended::run(command.env("RAFTMAP_IDENTITY", identity))
+    CommandOutput::run(command.env("RAFTMAP_IDENTITY", identity))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_subcommand_is_allowed_or_refused_according_to_the_certificate() {
-    let cluster = cluster().await;
+    let cluster = start_cluster_with_identities().await;
     let write = |name, text: &str| std::fs::write(cluster.dir.path().join(name), text).unwrap();
     write("steps.jsonl", "{\"do\":\"put\",\"key\":\"app/k\",\"value\":\"v\"}\n");
     for (identity, _, under_app, beyond) in IDENTITIES {
@@ -298,30 +310,30 @@ async fn every_subcommand_is_allowed_or_refused_according_to_the_certificate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_operator_certificate_can_bootstrap_a_cluster() {
-    let mut cluster = prepared();
+    let mut cluster = prepare_cluster_with_identities();
     cluster.founders.clear();
     cluster.spawn(1);
     for (identity, _, _, may) in IDENTITIES.into_iter().rev() {
         let ended = run_as(&cluster, identity, "init --peers 1=SERVERS");
-        assert_eq!(ended.code == Some(0), may == Needs::Operator, "{identity}: {ended:?}");
+        assert_eq!(ended.code == Some(0), may == RequiredRight::Operator, "{identity}: {ended:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_member_has_no_operator_rights_until_it_is_allowed_again() {
-    let cluster = cluster().await;
-    run_as(&cluster, "", "cert node --cluster authority --id 9 --out removed").code(0);
-    run_as(&cluster, "removed", "member remove 9").code(0);
+    let cluster = start_cluster_with_identities().await;
+    run_as(&cluster, "", "cert node --cluster authority --id 9 --out removed").expect_code(0);
+    run_as(&cluster, "removed", "member remove 9").expect_code(0);
     for line in ["member allow 9", "backup --out map.backup", "member remove 8"] {
-        assert!(run_as(&cluster, "removed", line).code(4).stderr.contains("not allowed"));
+        assert!(run_as(&cluster, "removed", line).expect_code(4).stderr.contains("not allowed"));
     }
-    run_as(&cluster, "operator", "member allow 9").code(0);
-    run_as(&cluster, "removed", "backup --out map.backup").code(0);
+    run_as(&cluster, "operator", "member allow 9").expect_code(0);
+    run_as(&cluster, "removed", "backup --out map.backup").expect_code(0);
 }
 
 #[tokio::test]
 async fn each_write_of_a_batch_is_allowed_or_refused_by_itself() {
-    let cluster = cluster().await;
+    let cluster = start_cluster_with_identities().await;
     let options = ConnectOptions { identity: Some(cluster.dir.path().join("writes-app")) };
     let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(DEADLINE);
     clerk.put("app/first", "opens the session").await.unwrap();
@@ -333,7 +345,7 @@ async fn each_write_of_a_batch_is_allowed_or_refused_by_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_name_the_key_that_was_refused_and_change_nothing() {
-    let cluster = cluster().await;
+    let cluster = start_cluster_with_identities().await;
     let dir = cluster.dir.path();
     std::fs::write(dir.join("pairs.env"), "z=1\n").unwrap();
     std::fs::write(dir.join("pairs.csv"), "key,value\napp/a,1\nz,1\n").unwrap();
@@ -355,15 +367,17 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
         assert!(is_named && refused.code != Some(0), "{line}: {refused:?}");
     }
     assert_eq!(cluster.clerk().len().await.unwrap(), 0);
-    as_client("writes-app", "lock app/job --ttl 1h -- true").code(0);
-    as_client("reads-app", "export --prefix app/").code(0);
-    as_client("", "cert client --cluster authority --name jobs --write mapreduce/ --out jobs").code(0);
-    as_client("jobs", &mapreduce.replace("--out out", "--out done")).code(0);
-    as_client("", "cert client --cluster authority --name jobs?v=1 --out never").code(2);
-    as_client("reads-all", "export").code(0);
-    as_client("reads-app", "status").code(0);
-    assert!(as_client("", "cert show writes-app").code(0).text().contains("read=other/&write=app/"));
+    as_client("writes-app", "lock app/job --ttl 1h -- true").expect_code(0);
+    as_client("reads-app", "export --prefix app/").expect_code(0);
+    as_client("", "cert client --cluster authority --name jobs --write mapreduce/ --out jobs").expect_code(0);
+    as_client("jobs", &mapreduce.replace("--out out", "--out done")).expect_code(0);
+    as_client("", "cert client --cluster authority --name jobs?v=1 --out never").expect_code(2);
+    as_client("reads-all", "export").expect_code(0);
+    as_client("reads-app", "status").expect_code(0);
+    assert!(
+        as_client("", "cert show writes-app").expect_code(0).stdout_text().contains("read=other/&write=app/")
+    );
     let out = dir.join("never").display().to_string();
     run(&["cert", "client", "--cluster", "authority", "--name", "operator-2", "--read", "a", "--out", &out])
-        .code(2);
+        .expect_code(2);
 }

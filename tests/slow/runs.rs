@@ -6,20 +6,20 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use support::{Ended, raftmap};
+use support::{CommandOutput, raftmap_command};
 
 /// A unit test of the plan pins these seeds. With this one the leader is stopped, and later killed.
 pub(crate) const SEED_OF_LEADERS: &str = "9623";
 
 /// The command with `--json` and the arguments in `line`. Its temporary directories are in `temp`.
 pub(crate) fn command(temp: &TempDir, line: &str) -> Command {
-    let mut command = raftmap(&Vec::from_iter(line.split(' ')));
+    let mut command = raftmap_command(&Vec::from_iter(line.split(' ')));
     command.arg("--json").env("TMPDIR", temp.path()).current_dir(temp);
     command
 }
 
 /// The processes that serve from a directory below `temp`.
-pub(crate) fn nodes_in(temp: &TempDir) -> Vec<u32> {
+pub(crate) fn node_pids_in(temp: &TempDir) -> Vec<u32> {
     let processes = fs::read_dir("/proc").unwrap().filter_map(|process| {
         let process = process.ok()?;
         let line = String::from_utf8_lossy(&fs::read(process.path().join("cmdline")).ok()?).into_owned();
@@ -31,7 +31,7 @@ pub(crate) fn nodes_in(temp: &TempDir) -> Vec<u32> {
 
 /// The checks of `demo` have run, and found nothing.
 #[track_caller]
-pub(crate) fn demo_is_clean(ended: &Ended) {
+pub(crate) fn assert_demo_is_clean(ended: &CommandOutput) {
     let json = ended.json();
     assert!(json["problems"] == json!([]) && json["digests_equal"] == true, "{ended:?}");
     let is_idle = json["acked"] == 0 && json["reads"] == 0;
@@ -42,7 +42,7 @@ pub(crate) fn demo_is_clean(ended: &Ended) {
 
 /// The checks of `torture` have found nothing, and each node stayed within bounds that fit its settings.
 #[track_caller]
-pub(crate) fn torture_is_clean(ended: &Ended, nodes: u64) {
+pub(crate) fn assert_torture_is_clean(ended: &CommandOutput, nodes: u64) {
     let json = ended.json();
     for name in ["lost", "doubled", "stale", "changed_later", "unresolved"] {
         assert_eq!(json[name], 0, "{name}: {ended:?}");
@@ -57,11 +57,11 @@ pub(crate) fn torture_is_clean(ended: &Ended, nodes: u64) {
 
 /// Runs `torture` to its end. It must pass, and leave no file or process.
 #[track_caller]
-pub(crate) fn torture_passes(nodes: u64, flags: &str) -> Value {
+pub(crate) fn run_passing_torture(nodes: u64, flags: &str) -> Value {
     let temp = tempfile::tempdir().unwrap();
     let line = format!("torture --minutes 0.2 --nodes {nodes} {flags}");
-    let ended = Ended::of(command(&temp, &line).output().unwrap()).code(0);
-    torture_is_clean(&ended, nodes);
+    let ended = CommandOutput::from_output(command(&temp, &line).output().unwrap()).expect_code(0);
+    assert_torture_is_clean(&ended, nodes);
     let json = ended.json();
     assert!(json["passed"] == true && json["complete"] == true && json["problems"] == json!([]), "{json}");
     assert!(json["dir"].is_null() && json["history"].is_null(), "{json}");

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use support::{DEADLINE, Ended, TIMEOUT, free_address, raftmap, run};
+use support::{CommandOutput, DEADLINE, TIMEOUT, free_address, raftmap_command, run};
 
 fn json_lines(text: &str) -> Vec<Value> {
     text.lines()
@@ -26,7 +26,7 @@ fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() 
         }
     };
     let serve = || {
-        let mut command = raftmap(&["serve", "--exit-with-stdin"]);
+        let mut command = raftmap_command(&["serve", "--exit-with-stdin"]);
         command.envs([("RAFTMAP_ID", "7"), ("RAFTMAP_LISTEN", &listen), ("RAFTMAP_LOG_FORMAT", "json")]);
         command.envs([("RAFTMAP_LEARNER", "false"), ("RAFTMAP_NO_REPAIR", "1"), ("RAFTMAP_JOIN", "")]);
         command.env("RAFTMAP_DIR", dir.path().join("data"));
@@ -38,21 +38,23 @@ fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() 
     until("READY=1");
     until("STATUS=ready");
     assert_eq!(
-        run(&["status", "--json", "--servers", &listen, "--timeout", TIMEOUT]).code(0).json()["leader"],
+        run(&["status", "--json", "--servers", &listen, "--timeout", TIMEOUT]).expect_code(0).json()["leader"],
         7
     );
     drop(node.stdin.take());
     until("STOPPING=1");
-    let lines = json_lines(&Ended::of(node.wait_with_output().unwrap()).code(0).stderr);
+    let lines =
+        json_lines(&CommandOutput::from_output(node.wait_with_output().unwrap()).expect_code(0).stderr);
     let says = |line: &Value| {
         line["message"] == format!("node 7 listens on {listen}") && line["timestamp"].is_string()
     };
     assert!(lines.iter().any(says) && lines.iter().any(|line| line["message"] == "role"), "{lines:?}");
 
-    let refused =
-        Ended::of(serve().env("RAFTMAP_MAX_RAFT_STATE", "1").env("RAFTMAP_LOG", "off").output().unwrap());
-    assert_eq!(json_lines(&refused.code(2).stderr)[0]["level"], "ERROR");
-    Ended::of(serve().env("RAFTMAP_NO_REPAIR", "perhaps").output().unwrap()).code(2);
+    let refused = CommandOutput::from_output(
+        serve().env("RAFTMAP_MAX_RAFT_STATE", "1").env("RAFTMAP_LOG", "off").output().unwrap(),
+    );
+    assert_eq!(json_lines(&refused.expect_code(2).stderr)[0]["level"], "ERROR");
+    CommandOutput::from_output(serve().env("RAFTMAP_NO_REPAIR", "perhaps").output().unwrap()).expect_code(2);
 }
 
 #[cfg(target_os = "linux")]
@@ -72,20 +74,21 @@ fn a_service_manager_at_an_abstract_socket_gets_every_notification() {
         };
         assert!((0..1_000).any(is_wanted), "{wanted}");
     };
-    let mut serve = raftmap(&["serve", "--exit-with-stdin", "--id", "1", "--listen", &listen, "--dir"]);
+    let mut serve =
+        raftmap_command(&["serve", "--exit-with-stdin", "--id", "1", "--listen", &listen, "--dir"]);
     serve.arg(dir.path()).env("NOTIFY_SOCKET", format!("@{name}")).env("WATCHDOG_USEC", "1000000");
     let mut node =
         serve.env_remove("WATCHDOG_PID").stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     ["READY=1", "WATCHDOG=1", "WATCHDOG=1"].into_iter().for_each(until);
     drop(node.stdin.take());
     until("STOPPING=1");
-    Ended::of(node.wait_with_output().unwrap()).code(0);
+    CommandOutput::from_output(node.wait_with_output().unwrap()).expect_code(0);
 }
 
 #[test]
 fn each_subcommand_has_a_man_page() {
     let dir = tempfile::tempdir().unwrap();
-    run(&["man", "--out", dir.path().join("man1").to_str().unwrap()]).code(0);
+    run(&["man", "--out", dir.path().join("man1").to_str().unwrap()]).expect_code(0);
     let page = |name: &str| std::fs::read_to_string(dir.path().join("man1").join(name)).unwrap();
     assert!(page("raftmap.1").contains("serve") && page("raftmap-cert-client.1").contains("name"));
     assert!(page("raftmap-serve.1").contains("RAFTMAP_HTTP"));

@@ -16,7 +16,7 @@ fn apply(map: &mut StateMachine, at: u64, request: Request) -> Outcome {
     map.apply(position, Proposal { at: LogTime(at), request }).unwrap()
 }
 
-fn run(map: &mut StateMachine, at: u64, session: u64, numbers: (u64, u64)) {
+fn write_in_session(map: &mut StateMachine, at: u64, session: u64, numbers: (u64, u64)) {
     let (sequence, acked_below) = numbers;
     let (owner, session) = (Owner([3; 16]), SessionId(session));
     let command = Command::Delete { key: Bytes::from_static(b"k") };
@@ -47,11 +47,11 @@ fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
     let opened = each();
 
     // Each has done something and keeps its last reply; then each has had a burst that is over.
-    (1..=SESSIONS).for_each(|session| run(&mut map, 1_000, session, (1, 1)));
+    (1..=SESSIONS).for_each(|session| write_in_session(&mut map, 1_000, session, (1, 1)));
     let used = each();
     for session in 1..=SESSIONS {
-        (2..=9).for_each(|sequence| run(&mut map, 2_000, session, (sequence, 1)));
-        run(&mut map, 2_000, session, (10, 10));
+        (2..=9).for_each(|sequence| write_in_session(&mut map, 2_000, session, (sequence, 1)));
+        write_in_session(&mut map, 2_000, session, (10, 10));
     }
     let rested = each();
 
@@ -69,7 +69,7 @@ fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
     let before = HEAP.current_usage();
     let image = map.image();
     assert_eq!(HEAP.current_usage(), before, "an image allocates");
-    run(&mut map, 3_601_999, 1, (11, 11));
+    write_in_session(&mut map, 3_601_999, 1, (11, 11));
     let copied = HEAP.current_usage() - before;
     assert!(copied < 16 * 1024, "one change beside an image copied {copied} bytes");
 

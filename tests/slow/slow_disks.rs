@@ -7,32 +7,32 @@ use std::time::Duration;
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::quota::Quota;
-use support::{Nodes, TIMING, eventually, pause, stays_pending};
+use support::{Nodes, TIMING, assert_stays_pending, eventually, pause};
 
-use crate::slow_fs::{Slow, nodes_on, put_all};
+use crate::slow_fs::{SlowFs, put_all, start_nodes_on};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_survives_a_brief_lack_of_file_descriptors() {
-    let fs = Slow::default();
-    let nodes = nodes_on(&fs, 1, 8 << 20, TIMING).await;
+    let fs = SlowFs::default();
+    let nodes = start_nodes_on(&fs, 1, 8 << 20, TIMING).await;
     for first in 0..12 {
         // One call is the first that fails: a look at the directory, the making of a file there, or a sync of
         // its name.
         fs.opens_left.store(first, Ordering::SeqCst);
-        fs.no_descriptor.store(2, Ordering::SeqCst);
+        fs.opens_to_fail.store(2, Ordering::SeqCst);
         eventually("both failures to strike", async || {
             assert_eq!(put_all(&nodes[1], 12, 100_000).await, 12, "after {first} calls");
-            stays_pending(Duration::from_millis(100), nodes[1].node.stopped()).await;
-            fs.no_descriptor.load(Ordering::SeqCst) == 0
+            assert_stays_pending(Duration::from_millis(100), nodes[1].node.stopped()).await;
+            fs.opens_to_fail.load(Ordering::SeqCst) == 0
         })
         .await;
     }
 }
 
 /// Nodes of which more was asked at once than their disks take. Their leader holds no entry that has no place on its disk.
-async fn filled(fs: impl Fs, count: u64) -> Nodes {
+async fn start_nodes_with_full_disks(fs: impl Fs, count: u64) -> Nodes {
     // Every file of a segment is a little more than a value may have.
-    let nodes = nodes_on(&Quota::new(fs, 6 << 20), count, 4 << 20, TIMING).await;
+    let nodes = start_nodes_on(&Quota::new(fs, 6 << 20), count, 4 << 20, TIMING).await;
     nodes[1].put("key", "value").await.unwrap();
     let leader = async || &nodes[nodes.leader().await];
     eventually("a full disk", async || {
@@ -52,7 +52,7 @@ async fn filled(fs: impl Fs, count: u64) -> Nodes {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_continue_when_all_disks_are_full() {
-    let mut nodes = filled(OsFs, 3).await;
+    let mut nodes = start_nodes_with_full_disks(OsFs, 3).await;
     let leader = nodes.leader().await;
     for _ in 0..5 {
         assert_eq!(nodes[leader].get("key").await.unwrap().unwrap().value, "value");
@@ -68,6 +68,10 @@ async fn reads_continue_when_all_disks_are_full() {
 /// Each segment is full before the attempt to create the next one has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_entry_waits_for_a_spare_segment_that_the_disk_has_no_space_for() {
-    let nodes = filled(Slow { space: Duration::from_millis(200), ..Slow::default() }, 1).await;
+    let nodes = start_nodes_with_full_disks(
+        SlowFs { free_space_delay: Duration::from_millis(200), ..SlowFs::default() },
+        1,
+    )
+    .await;
     assert_eq!(nodes[1].get("key").await.unwrap().unwrap().value, "value");
 }

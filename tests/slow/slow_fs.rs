@@ -18,26 +18,26 @@ const EMFILE: i32 = 24;
 
 /// The operating system's disk with a delay in each sync, and with calls that find no file descriptor.
 #[derive(Clone, Default)]
-pub(crate) struct Slow {
+pub(crate) struct SlowFs {
     /// Of files that bear their names: the log's own.
-    pub(crate) log: Duration,
+    pub(crate) log_sync_delay: Duration,
     /// Of files in the making.
-    pub(crate) temp: Duration,
+    pub(crate) temp_sync_delay: Duration,
     /// Of the check for free space, with which the creation of a segment begins.
-    pub(crate) space: Duration,
+    pub(crate) free_space_delay: Duration,
     /// So many calls still open something,
     pub(crate) opens_left: Arc<AtomicU32>,
     /// and so many fail then.
-    pub(crate) no_descriptor: Arc<AtomicU32>,
+    pub(crate) opens_to_fail: Arc<AtomicU32>,
 }
 
-impl Slow {
-    fn opens(&self) -> io::Result<()> {
+impl SlowFs {
+    fn check_descriptor_available(&self) -> io::Result<()> {
         let less = |left: u32| left.checked_sub(1);
         if self.opens_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
             return Ok(());
         }
-        match self.no_descriptor.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
+        match self.opens_to_fail.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
             Ok(_) => Err(io::Error::from_raw_os_error(EMFILE)),
             Err(_) => Ok(()),
         }
@@ -66,7 +66,7 @@ impl<T: File> File for SlowFile<T> {
     }
 }
 
-impl Fs for Slow {
+impl Fs for SlowFs {
     type File = SlowFile<OsFile>;
     type Temp = SlowFile<OsTemp>;
     type Lock = OsLock;
@@ -74,31 +74,31 @@ impl Fs for Slow {
         OsFs.create_dir_all(dir)
     }
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.opens()?;
+        self.check_descriptor_available()?;
         OsFs.list(dir)
     }
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
-        self.opens()?;
-        Ok(SlowFile(OsFs.open(path, writable)?, self.log))
+        self.check_descriptor_available()?;
+        Ok(SlowFile(OsFs.open(path, writable)?, self.log_sync_delay))
     }
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
-        self.opens()?;
-        Ok(SlowFile(OsFs.temp(dir)?, self.temp))
+        self.check_descriptor_available()?;
+        Ok(SlowFile(OsFs.temp(dir)?, self.temp_sync_delay))
     }
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
-        Ok(SlowFile(OsFs.persist(temp.0, to)?, self.log))
+        Ok(SlowFile(OsFs.persist(temp.0, to)?, self.log_sync_delay))
     }
     fn remove(&self, path: &Path) -> io::Result<()> {
         OsFs.remove(path)
     }
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
-        self.opens()
+        self.check_descriptor_available()
     }
     fn lock(&self, path: &Path) -> Result<Self::Lock, LockError> {
         OsFs.lock(path)
     }
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
-        pause_blocking(self.space);
+        pause_blocking(self.free_space_delay);
         OsFs.available_space(dir)
     }
     fn entropy(&self) -> io::Result<[u8; 16]> {
@@ -107,7 +107,7 @@ impl Fs for Slow {
 }
 
 /// So many nodes on this file system, which all serve. The bound is the log's: a quarter of it is a segment.
-pub(crate) async fn nodes_on(fs: &impl Fs, count: u64, bound: u64, timing: Timing) -> Nodes {
+pub(crate) async fn start_nodes_on(fs: &impl Fs, count: u64, bound: u64, timing: Timing) -> Nodes {
     let mut nodes = Nodes::prepare(count);
     for id in 1..=count {
         let config = nodes.configs.get_mut(&id).unwrap();

@@ -4,66 +4,79 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::process::like;
-use support::{Alone, Ended, Running, raftmap};
+use super::process::with_environment_of;
+use support::{CommandOutput, RunningProcess, SingleNode, raftmap_command};
 
 /// A control sequence in its two forms, and an override of the direction.
-const TEXT: &str = "a\u{1b}[1m\u{9b}1m\u{202e}z";
+const ESCAPE_SEQUENCES: &str = "a\u{1b}[1m\u{9b}1m\u{202e}z";
 
 /// All that the command writes to a terminal, which `script` gives it.
 #[track_caller]
-fn shown(command: &Command) -> String {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    let line = Vec::from_iter(words.map(|word| format!("'{}'", word.display()))).join(" ");
-    let mut terminal = like("script", command);
+fn terminal_output(command: &Command) -> String {
+    let message = std::iter::once(command.get_program()).chain(command.get_args());
+    let line = Vec::from_iter(message.map(|word| format!("'{}'", word.display()))).join(" ");
+    let mut terminal = with_environment_of("script", command);
     terminal.args(["-qc", &line, "/dev/null"]).env("NO_COLOR", "1").stdin(Stdio::piped());
     // The progress line is erased with an escape code of the command's own.
-    let text = Ended::run(&mut terminal).text().replace("\r\u{1b}[K", "");
+    let text = CommandOutput::run(&mut terminal).stdout_text().replace("\r\u{1b}[K", "");
     assert!(!text.contains(['\u{1b}', '\u{9b}', '\u{202e}']), "{line:?}: {text:?}");
     text
 }
 
 #[test]
 fn keys_and_values_are_escaped_on_a_terminal_and_exact_in_a_pipe() {
-    let node = Alone::start(&[]);
-    let version = node.call(&["put", TEXT, TEXT, "--json"]).code(0).json()["version"].as_u64().unwrap();
-    let (before, on_terminal) =
-        ((version - 1).to_string(), |args: &[&str]| shown(&raftmap(&[args, &node.reach()].concat())));
+    let node = SingleNode::start(&[]);
+    let version =
+        node.call(&["put", ESCAPE_SEQUENCES, ESCAPE_SEQUENCES, "--json"]).expect_code(0).json()["version"]
+            .as_u64()
+            .unwrap();
+    let (before, on_terminal) = ((version - 1).to_string(), |args: &[&str]| {
+        terminal_output(&raftmap_command(&[args, &node.connection_args()].concat()))
+    });
     let watch = ["watch", "", "--after", &before, "--limit", "1"];
-    for args in [&["get", TEXT][..], &["scan", ""], &watch] {
+    for args in [&["get", ESCAPE_SEQUENCES][..], &["scan", ""], &watch] {
         assert!(on_terminal(args).contains("\\u202ez"), "{args:?}");
-        assert!(node.call(args).code(0).text().contains("\u{202e}z"), "{args:?}");
+        assert!(node.call(args).expect_code(0).stdout_text().contains("\u{202e}z"), "{args:?}");
     }
-    assert_eq!(node.call(&["get", TEXT]).text(), TEXT);
+    assert_eq!(node.call(&["get", ESCAPE_SEQUENCES]).stdout_text(), ESCAPE_SEQUENCES);
     let json_watch = [&watch[..], &["--json"]].concat();
-    for args in [&["get", TEXT, "--json"][..], &["scan", "", "--json-lines"], &["export"], &json_watch] {
+    for args in
+        [&["get", ESCAPE_SEQUENCES, "--json"][..], &["scan", "", "--json-lines"], &["export"], &json_watch]
+    {
         let text = on_terminal(args);
         let pair: Value =
             serde_json::from_str(text.lines().find(|line| line.starts_with('{')).unwrap()).unwrap();
-        assert_eq!([&pair["key"], &pair["value"]], [TEXT; 2], "{args:?}");
+        assert_eq!([&pair["key"], &pair["value"]], [ESCAPE_SEQUENCES; 2], "{args:?}");
     }
-    assert!(node.call(&["export"]).code(0).text().contains("\u{9b}1m\u{202e}z"));
+    assert!(node.call(&["export"]).expect_code(0).stdout_text().contains("\u{9b}1m\u{202e}z"));
 }
 
 #[test]
 fn paths_arguments_and_variables_are_escaped_in_messages() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join(TEXT).display().to_string();
-    for args in [&["log", "dump", "--dir", &path][..], &["log", "verify", "--json", "--dir", &path], &[TEXT]]
-    {
-        assert!(shown(&raftmap(args)).contains("\\u202ez"), "{args:?}");
+    let path = dir.path().join(ESCAPE_SEQUENCES).display().to_string();
+    for args in [
+        &["log", "dump", "--dir", &path][..],
+        &["log", "verify", "--json", "--dir", &path],
+        &[ESCAPE_SEQUENCES],
+    ] {
+        assert!(terminal_output(&raftmap_command(args)).contains("\\u202ez"), "{args:?}");
     }
-    assert!(shown(raftmap(&["serve", "--help"]).env("RAFTMAP_DIR", TEXT)).contains("RAFTMAP_DIR"));
+    assert!(
+        terminal_output(raftmap_command(&["serve", "--help"]).env("RAFTMAP_DIR", ESCAPE_SEQUENCES))
+            .contains("RAFTMAP_DIR")
+    );
 }
 
 #[test]
 fn a_log_line_is_escaped_in_both_formats() {
     for format in ["text", "json"] {
         let dir = tempfile::tempdir().unwrap();
-        let mut serve = raftmap(&["serve", "--id", "1", "--listen", &support::free_address().to_string()]);
-        serve.args(["--log-format", format, "--dir"]).arg(dir.path()).env("RAFTMAP_LOG", TEXT);
-        let node = Running::start(&mut serve);
-        node.says("listens on");
+        let mut serve =
+            raftmap_command(&["serve", "--id", "1", "--listen", &support::free_address().to_string()]);
+        serve.args(["--log-format", format, "--dir"]).arg(dir.path()).env("RAFTMAP_LOG", ESCAPE_SEQUENCES);
+        let node = RunningProcess::start(&mut serve);
+        node.wait_for_line("listens on");
         let log = node.stderr();
         assert!(log.contains("\\u202ez") && !log.contains(['\u{1b}', '\u{9b}', '\u{202e}']), "{log:?}");
     }

@@ -3,12 +3,14 @@
 use std::fs;
 use std::process::Stdio;
 
-use support::{Cluster, Running, eventually_blocking, raftmap, run};
+use support::{Cluster, RunningProcess, eventually_blocking, raftmap_command, run};
 
-/// Waits for the line of a node's log that contains `text`.
+/// Waits for the line of a node's log that contains `expected`.
 #[track_caller]
-fn line(cluster: &Cluster, words: &str) -> String {
-    eventually_blocking(words, || cluster.logs().lines().find(|line| line.contains(words)).map(str::to_owned))
+fn wait_for_log_line(cluster: &Cluster, expected: &str) -> String {
+    eventually_blocking(expected, || {
+        cluster.logs().lines().find(|line| line.contains(expected)).map(str::to_owned)
+    })
 }
 
 /// A relative path leads elsewhere when a service is started from elsewhere: the whole one shows it.
@@ -16,14 +18,14 @@ fn line(cluster: &Cluster, words: &str) -> String {
 fn a_member_that_bootstraps_logs_the_absolute_path_of_its_directory() {
     let cluster = Cluster::prepare(3, &[]);
     let (root, dir) = (cluster.dir.path(), cluster.node_dir(1));
-    let serve = cluster.serve(1);
-    let words = serve.get_args().map(|word| if word == dir { "node-1".as_ref() } else { word });
-    let node = Running::start(raftmap(&[]).args(words).current_dir(root).stdin(Stdio::piped()));
-    node.says("this directory is empty");
+    let serve = cluster.serve_command(1);
+    let args = serve.get_args().map(|word| if word == dir { "node-1".as_ref() } else { word });
+    let node = RunningProcess::start(raftmap_command(&[]).args(args).current_dir(root).stdin(Stdio::piped()));
+    node.wait_for_line("this directory is empty");
     let log = node.stderr();
-    let said = log.lines().find(|line| line.contains("this directory is empty")).unwrap();
-    assert!(said.contains(" WARN ") && said.contains("volume is not where it was"), "{said}");
-    assert!(said.contains(&format!("dir={}", dir.canonicalize().unwrap().display())), "{said}");
+    let output = log.lines().find(|line| line.contains("this directory is empty")).unwrap();
+    assert!(output.contains(" WARN ") && output.contains("volume is not where it was"), "{output}");
+    assert!(output.contains(&format!("dir={}", dir.canonicalize().unwrap().display())), "{output}");
 }
 
 /// A node that runs takes another certificate by itself, and says what is wrong with one that it does not
@@ -34,18 +36,18 @@ fn a_certificate_is_renewed_under_a_running_node() {
     let path = |name: &str| cluster.dir.path().join(name);
     let issue = |out: &str| {
         let (authority, out) = (path("authority").display().to_string(), path(out).display().to_string());
-        run(&["cert", "node", "--cluster", &authority, "--id", "1", "--out", &out]).code(0);
+        run(&["cert", "node", "--cluster", &authority, "--id", "1", "--out", &out]).expect_code(0);
     };
     issue("renewed");
     let (used, renewed) = (path("identity-1"), path("renewed"));
     cluster.spawn(1);
-    line(&cluster, "is ready");
+    wait_for_log_line(&cluster, "is ready");
     fs::copy(renewed.join("cert.pem"), used.join("cert.pem")).unwrap();
-    let said = line(&cluster, "keeps its current certificate");
-    assert!(said.contains("cert.pem") && said.contains("fit together"), "{said}");
+    let output = wait_for_log_line(&cluster, "keeps its current certificate");
+    assert!(output.contains("cert.pem") && output.contains("fit together"), "{output}");
     fs::copy(renewed.join("key.pem"), used.join("key.pem")).unwrap();
-    line(&cluster, "has loaded a new certificate");
-    cluster.call(&["put", "color", "green"]).code(0);
+    wait_for_log_line(&cluster, "has loaded a new certificate");
+    cluster.call(&["put", "color", "green"]).expect_code(0);
 }
 
 /// The member that dials learns why it is not taken in. So must the other one, which may have the wrong certificate.
@@ -54,12 +56,13 @@ fn a_dialled_member_logs_that_the_certificates_do_not_match() {
     let mut cluster = Cluster::prepare(2, &[]);
     let path = |name: &str| cluster.dir.path().join(name).display().to_string();
     fs::remove_dir_all(path("identity-2")).unwrap();
-    run(&["cert", "new-cluster", "--out", &path("another")]).code(0);
-    run(&["cert", "node", "--cluster", &path("another"), "--id", "2", "--out", &path("identity-2")]).code(0);
+    run(&["cert", "new-cluster", "--out", &path("another")]).expect_code(0);
+    run(&["cert", "node", "--cluster", &path("another"), "--id", "2", "--out", &path("identity-2")])
+        .expect_code(0);
     let one = cluster.addresses[&1];
     cluster.spawn(1);
     cluster.spawn(2);
-    line(
+    wait_for_log_line(
         &cluster,
         &format!("addr={one} trouble=\"it dials in, but one side rejects the other's certificate"),
     );

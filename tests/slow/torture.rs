@@ -9,8 +9,8 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::process::{signal, suspend};
-use super::runs::{SEED_OF_LEADERS, command, nodes_in, torture_is_clean};
-use support::{Running, eventually_blocking, run};
+use super::runs::{SEED_OF_LEADERS, assert_torture_is_clean, command, node_pids_in};
+use support::{RunningProcess, eventually_blocking, run};
 
 /// A unit test of the plan pins this seed: its second fault kills all nodes. It is odd, so the nodes have `--peers` and
 /// bootstrap a second cluster.
@@ -45,9 +45,9 @@ fn a_short_torture_run_with_every_fault_passes() {
     let temp = tempfile::tempdir().unwrap();
     let history = temp.path().join("history.jsonl");
     let line = "torture --minutes 60 --clients 4 --faults kill,stop,partition,disk --history history.jsonl";
-    let torture = Running::start(command(&temp, line).args(["--seed", SEED_OF_LEADERS]));
+    let torture = RunningProcess::start(command(&temp, line).args(["--seed", SEED_OF_LEADERS]));
     let begun = |kind: &str| torture.stderr().matches(&format!(" s  {kind} ")).count();
-    torture.says(" leads; ");
+    torture.wait_for_line(" leads; ");
     wait_for_appends(&history);
     for (kind, before) in [("disk", 0), ("partition", 0), ("stop", 0), ("kill", begun("kill"))] {
         eventually_blocking(kind, || begun(kind) > before);
@@ -55,52 +55,56 @@ fn a_short_torture_run_with_every_fault_passes() {
     wait_for_appends(&history);
     torture.signal("INT");
 
-    let ended = torture.ended().code(1);
-    torture_is_clean(&ended, 3);
+    let ended = torture.wait_output().expect_code(1);
+    assert_torture_is_clean(&ended, 3);
     let json = ended.json();
     was_only_interrupted(&json);
     assert!(json["processes_killed"] != 0 && json["bootstrap"] == "peers", "{json}");
     assert_eq!(json["history"], "history.jsonl", "{json}");
-    ledger_is_whole(&history, &json);
-    assert_eq!(run(&["check", history.to_str().unwrap(), "--json"]).code(0).json()["passed"], true);
-    a_doctored_ledger_is_noticed(&history);
+    assert_ledger_is_complete(&history, &json);
+    assert_eq!(run(&["check", history.to_str().unwrap(), "--json"]).expect_code(0).json()["passed"], true);
+    assert_falsified_ledger_is_detected(&history);
 }
 
 /// An impossible ledger is detected.
-fn a_doctored_ledger_is_noticed(path: &Path) {
-    let lines = lines_of(path);
+fn assert_falsified_ledger_is_detected(path: &Path) {
+    let lines = read_json_lines(path);
     let write = lines.iter().rfind(|line| is_acknowledged_append(line)).unwrap();
     let mut more = write.clone();
     (more["client"], more["value"]) = (json!(99), json!("c99-000001;"));
-    doctored(path, lines.iter().chain([&more]), "lost: c99");
+    assert_falsified_history_fails(path, lines.iter().chain([&more]), "lost: c99");
     // Both of its lines.
-    doctored(path, lines.iter().filter(|line| line["value"] != write["value"]), "never sent: ");
+    assert_falsified_history_fails(
+        path,
+        lines.iter().filter(|line| line["value"] != write["value"]),
+        "never sent: ",
+    );
     for index in [&write["index"], &Value::Null] {
         let returned = write["returned_ns"].as_u64().unwrap();
         let read = json!({
             "client": 99, "operation": "get", "key": write["key"], "value": null, "index": index,
             "invoked_ns": returned + 1, "returned_ns": returned + 2, "result": {"version": 0, "value": null},
         });
-        doctored(path, lines.iter().chain([&read]), "stale read: ");
+        assert_falsified_history_fails(path, lines.iter().chain([&read]), "stale read: ");
     }
 }
 
 #[track_caller]
-fn doctored<'a>(path: &Path, lines: impl Iterator<Item = &'a Value>, words: &str) {
+fn assert_falsified_history_fails<'a>(path: &Path, lines: impl Iterator<Item = &'a Value>, expected: &str) {
     let text: Vec<String> = lines.map(Value::to_string).collect();
     let path = path.with_extension("doctored");
     fs::write(&path, text.join("\n")).unwrap();
-    let ended = run(&["check", &path.display().to_string()]).code(1);
-    assert!(ended.text().contains(words), "{words}: {ended:?}");
+    let ended = run(&["check", &path.display().to_string()]).expect_code(1);
+    assert!(ended.stdout_text().contains(expected), "{expected}: {ended:?}");
 }
 
-fn lines_of(path: &Path) -> Vec<Value> {
+fn read_json_lines(path: &Path) -> Vec<Value> {
     fs::read_to_string(path).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Every operation has its line, a write one more from before it was sent.
-fn ledger_is_whole(path: &Path, json: &Value) {
-    let lines = lines_of(path);
+fn assert_ledger_is_complete(path: &Path, json: &Value) {
+    let lines = read_json_lines(path);
     let operation = |line: &Value| (line["client"].as_u64().unwrap(), line["invoked_ns"].as_u64().unwrap());
     let (mut begun, mut ended) = (BTreeSet::new(), 0);
     for line in &lines {
@@ -124,15 +128,15 @@ fn torture_detects_a_lost_write() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let mut torture = command(&temp, "torture --minutes 60 --clients 2 --faults kill");
-    let torture = Running::start(torture.args(["--seed", SEED_OF_ALL, "--dir"]).arg(&dir));
-    torture.says(" leads; ");
+    let torture = RunningProcess::start(torture.args(["--seed", SEED_OF_ALL, "--dir"]).arg(&dir));
+    torture.wait_for_line(" leads; ");
     wait_for_appends(&dir.join("history.jsonl"));
     eventually_blocking("the run to be suspended while all nodes are down", || {
-        if !nodes_in(&temp).is_empty() {
+        if !node_pids_in(&temp).is_empty() {
             return false;
         }
         suspend(torture.pid());
-        let are_down = nodes_in(&temp).is_empty();
+        let are_down = node_pids_in(&temp).is_empty();
         if are_down {
             (1..=3).for_each(|id| fs::remove_dir_all(dir.join(format!("node-{id}"))).unwrap());
             torture.signal("INT");
@@ -140,7 +144,7 @@ fn torture_detects_a_lost_write() {
         torture.signal("CONT");
         are_down
     });
-    let json = torture.ended().code(1).json();
+    let json = torture.wait_output().expect_code(1).json();
     assert!(dir.join("history.jsonl").exists() && dir.join("node-1.log").exists(), "kept");
     assert_eq!(json["history"], dir.join("history.jsonl").display().to_string(), "{json}");
     // The keys of earlier cycles are reported as changed.
@@ -154,16 +158,16 @@ fn torture_detects_a_lost_write() {
 fn an_interrupt_ends_torture_with_a_report_and_a_second_interrupt_ends_it_immediately() {
     let temp = tempfile::tempdir().unwrap();
     let torture = || command(&temp, "torture --minutes 60 --clients 1 --faults stop --tally tally.json");
-    let report = |torture: Running| {
-        let json = torture.ended().code(1).json();
+    let report = |torture: RunningProcess| {
+        let json = torture.wait_output().expect_code(1).json();
         let dir = json["dir"].as_str().unwrap();
         assert!(Path::new(dir).join("node-1").exists(), "kept: {json}");
         assert_eq!(json["history"], format!("{dir}/history.jsonl"), "{json}");
-        eventually_blocking("the nodes to end", || nodes_in(&temp).is_empty());
+        eventually_blocking("the nodes to end", || node_pids_in(&temp).is_empty());
         json
     };
-    let first = Running::start(torture().args(["--seed", "40"]));
-    first.says(" s  stop ");
+    let first = RunningProcess::start(torture().args(["--seed", "40"]));
+    first.wait_for_line(" s  stop ");
     first.signal("INT");
     let first = report(first);
     was_only_interrupted(&first);
@@ -173,11 +177,11 @@ fn an_interrupt_ends_torture_with_a_report_and_a_second_interrupt_ends_it_immedi
     );
 
     // Without nodes the checks wait for a minute, so the second signal comes before their end.
-    let second = Running::start(&mut torture());
-    second.says(" leads; ");
-    nodes_in(&temp).into_iter().for_each(|node| signal(node, "KILL"));
+    let second = RunningProcess::start(&mut torture());
+    second.wait_for_line(" leads; ");
+    node_pids_in(&temp).into_iter().for_each(|node| signal(node, "KILL"));
     second.signal("INT");
-    second.says("a second signal exits");
+    second.wait_for_line("a second signal exits");
     second.signal("INT");
     let second = report(second);
     assert!(second["seed"] == 41 && second["tally"]["runs"] == 2, "{second}");
@@ -196,7 +200,7 @@ fn torture_refuses_invalid_arguments_with_an_explanation() {
     let (used, ledger) = (dir.path().display().to_string(), dir.path().join("history.jsonl"));
     fs::write(&ledger, b"older\n").unwrap();
     let ledger = ledger.display().to_string();
-    for (args, words) in [
+    for (args, expected) in [
         (&["--nodes", "4"][..], "neither 3 nor 5"),
         (&["--minutes", "0"], "not a number from 0.2"),
         (&["--clients", "0"], "0 is not in 1..=64"),
@@ -209,8 +213,8 @@ fn torture_refuses_invalid_arguments_with_an_explanation() {
         (&["--dir", &used], "is not empty"),
         (&["--tally", &ledger], "is not a tally file"),
     ] {
-        let ended = run(&[&["torture"], args].concat()).code(2);
-        assert!(ended.stderr.contains(words), "{args:?}: {ended:?}");
+        let ended = run(&[&["torture"], args].concat()).expect_code(2);
+        assert!(ended.stderr.contains(expected), "{args:?}: {ended:?}");
     }
     assert_eq!(fs::read(&ledger).unwrap(), b"older\n");
 }

@@ -1,12 +1,12 @@
 //! The commands of `docs/tutorial.md`, run as one script with loopback addresses in place of its machines.
 
-use super::process::like;
-use support::{Program, Running, SHORT_WAITS, TIMEOUT, TIMING, free_address, raftmap};
+use super::process::with_environment_of;
+use support::{Program, RunningProcess, SHORT_WAITS, TIMEOUT, TIMING, free_address, raftmap_command};
 
 const PAGE: &str = include_str!("../../docs/tutorial.md");
 
 /// The script's `raftmap`: the command `$0` with the timeouts of all tests. A status may show an election, so it is polled.
-fn prelude() -> String {
+fn shell_prelude() -> String {
     let (min, max, waits) =
         (TIMING.election_min.as_millis(), TIMING.election_max.as_millis(), SHORT_WAITS.join(" "));
     format!(
@@ -24,7 +24,7 @@ fn prelude() -> String {
 }
 
 /// Servers run in the background, `# Stop node N` kills one, and a command's output must have the text after `# prints …:`.
-fn script() -> String {
+fn tutorial_script() -> String {
     let blocks = PAGE.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut text = blocks.collect::<String>().replace("\\\n", " ");
     for address in ["127.0.0.1:7001", "10.0.0.1:7001", "10.0.0.2:7001", "10.0.0.3:7001"] {
@@ -45,15 +45,15 @@ fn script() -> String {
             format!("{command}\n")
         }
     };
-    prelude() + &text.lines().map(line).collect::<String>()
+    shell_prelude() + &text.lines().map(line).collect::<String>()
 }
 
 #[test]
 fn the_commands_of_the_tutorial_give_the_documented_output() {
-    let (dir, script) = (tempfile::tempdir().unwrap(), script());
+    let (dir, script) = (tempfile::tempdir().unwrap(), tutorial_script());
     assert!(script.contains("kill -9 $node") && script.matches("grep -qF").count() >= 2, "{script}");
     // On a hang, `timeout` ends the script together with its servers.
-    let mut bash = like("timeout", &raftmap(&[]));
+    let mut bash = with_environment_of("timeout", &raftmap_command(&[]));
     bash.args(["240", "bash", "-exc", &script]).arg(Program::current().path()).current_dir(&dir);
-    Running::start(&mut bash).ended().code(0);
+    RunningProcess::start(&mut bash).wait_output().expect_code(0);
 }

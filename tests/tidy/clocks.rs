@@ -2,8 +2,8 @@
 
 use super::rules::Source;
 
-const WORDS: &[&str] = &["Instant", "elapsed", "sleep", "sleep_until", "timeout_at"];
-const PATHS: &[&str] = &["tokio::time::timeout", "tokio::time::interval"];
+const CLOCK_NAMES: &[&str] = &["Instant", "elapsed", "sleep", "sleep_until", "timeout_at"];
+const CLOCK_PATHS: &[&str] = &["tokio::time::timeout", "tokio::time::interval"];
 /// Default election timeouts and deadlines, and ports that another process may take. The releases' programs must name these.
 const PUBLIC_HELPERS: &[&str] = &["raftmap::local_cluster", "raftmap::free_addresses"];
 const RELEASES_PROGRAMS: &str = "tests/released/face/";
@@ -21,14 +21,17 @@ const EXEMPT: &[&str] = &[
     "tests/released/client/",
 ];
 
-pub(crate) fn in_suites(source: &Source) -> Vec<String> {
+pub(crate) fn find_clocks_in_suites(source: &Source) -> Vec<String> {
     if !source.path.starts_with("tests/") || EXEMPT.iter().any(|place| source.path.starts_with(place)) {
         return Vec::new();
     }
-    let words = source.tokens.iter().filter(|token| !token.literal && WORDS.contains(&token.text.as_str()));
+    let words =
+        source.tokens.iter().filter(|token| !token.literal && CLOCK_NAMES.contains(&token.text.as_str()));
     let helpers = if source.path.starts_with(RELEASES_PROGRAMS) { &[] } else { PUBLIC_HELPERS };
-    let paths =
-        source.paths.iter().filter(|path| PATHS.iter().chain(helpers).any(|banned| path.is_below(banned)));
+    let paths = source
+        .paths
+        .iter()
+        .filter(|path| CLOCK_PATHS.iter().chain(helpers).any(|banned| path.is_below(banned)));
     let found = words.map(|token| (token.line, &token.text)).chain(paths.map(|path| (path.line, &path.name)));
     let advice = "use tests/support, or move the test to tests/timed";
     found.map(|(line, what)| format!("{}:{line}: `{what}`: {advice}", source.path)).collect()
@@ -37,7 +40,7 @@ pub(crate) fn in_suites(source: &Source) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::tests::{green, red};
+    use crate::rules::tests::{assert_flagged, assert_not_flagged};
 
     #[test]
     fn the_clock_rule_detects_planted_clock_reads() {
@@ -47,10 +50,14 @@ mod tests {
             "begun.elapsed()",
             "use tokio::time::timeout;",
         ] {
-            red(in_suites, "tests/slow/members.rs", code);
-            green(in_suites, "tests/timed/members.rs", code);
+            assert_flagged(find_clocks_in_suites, "tests/slow/members.rs", code);
+            assert_not_flagged(find_clocks_in_suites, "tests/timed/members.rs", code);
         }
-        red(in_suites, "tests/cluster/init.rs", "use raftmap::local_cluster;");
-        green(in_suites, "tests/slow/members.rs", "fn f(timeout: &str) { run(\"sleep 1\") } // Instant");
+        assert_flagged(find_clocks_in_suites, "tests/cluster/init.rs", "use raftmap::local_cluster;");
+        assert_not_flagged(
+            find_clocks_in_suites,
+            "tests/slow/members.rs",
+            "fn f(timeout: &str) { run(\"sleep 1\") } // Instant",
+        );
     }
 }

@@ -14,16 +14,16 @@ pub(crate) struct Row<'a> {
 }
 
 /// One command runs it and can fail, but needs root.
-const BY_ROOT: &str = "automated (root)";
+const ROOT_STATUS: &str = "automated (root)";
 const STATUSES: [&str; 7] =
-    ["automated", BY_ROOT, "partly", "by hand", "waits for membership", "waits for quarantine", "open"];
+    ["automated", ROOT_STATUS, "partly", "by hand", "waits for membership", "waits for quarantine", "open"];
 
 /// Rows begin with a case: a capital letter and a number.
-pub(crate) fn rows(catalogue: &str) -> Vec<Row<'_>> {
-    catalogue.lines().filter_map(row).collect()
+pub(crate) fn parse_rows(catalogue: &str) -> Vec<Row<'_>> {
+    catalogue.lines().filter_map(parse_row).collect()
 }
 
-fn row(line: &str) -> Option<Row<'_>> {
+fn parse_row(line: &str) -> Option<Row<'_>> {
     let mut cells = line.strip_prefix("| ")?.strip_suffix(" |")?.split(" | ");
     let case = cells.next()?;
     let (letter, number) = case.split_at_checked(1)?;
@@ -36,15 +36,15 @@ fn row(line: &str) -> Option<Row<'_>> {
 }
 
 /// The errors in a catalogue. `text` gives the content of a file, if it exists.
-pub(crate) fn wrong(catalogue: &str, text: impl Fn(&str) -> Option<String>) -> Vec<String> {
-    let rows = rows(catalogue);
+pub(crate) fn find_catalogue_errors(catalogue: &str, text: impl Fn(&str) -> Option<String>) -> Vec<String> {
+    let rows = parse_rows(catalogue);
     let cases: BTreeSet<&str> = rows.iter().map(|row| row.case).collect();
     let mut wrong = Vec::new();
     if rows.len() != cases.len() || !catalogue.contains(&format!(" {} cases,", cases.len())) {
         wrong.push(format!("{} rows with {} cases: the first lines say otherwise", rows.len(), cases.len()));
     }
     let with = |status: &str| rows.iter().filter(|row| row.status == status).count();
-    let (by_root, automated) = (with(BY_ROOT), with("automated") + with(BY_ROOT));
+    let (by_root, automated) = (with(ROOT_STATUS), with("automated") + with(ROOT_STATUS));
     if !catalogue.contains(&format!(" {automated} of them automated, {by_root} of these for root")) {
         wrong.push(format!("{automated} automated, {by_root} for root: the first lines say otherwise"));
     }
@@ -60,17 +60,17 @@ pub(crate) fn wrong(catalogue: &str, text: impl Fn(&str) -> Option<String>) -> V
         {
             wrong.push(format!("{}: automated by no test", row.case));
         }
-        if row.status == BY_ROOT && !row.tests.iter().any(|test| test.starts_with("tests/faults/src/")) {
+        if row.status == ROOT_STATUS && !row.tests.iter().any(|test| test.starts_with("tests/faults/src/")) {
             wrong.push(format!("{}: no script of root's", row.case));
         }
-        let missing = row.tests.iter().filter(|test| !is_there(test, &text));
+        let missing = row.tests.iter().filter(|test| !test_or_file_exists(test, &text));
         wrong.extend(missing.map(|test| format!("{}: there is no {test}", row.case)));
     }
     wrong
 }
 
 /// `file::test`, a test in that file; or a file.
-fn is_there(test: &str, text: impl Fn(&str) -> Option<String>) -> bool {
+fn test_or_file_exists(test: &str, text: impl Fn(&str) -> Option<String>) -> bool {
     let Some((file, name)) = test.split_once("::") else { return text(test).is_some() };
     text(file).is_some_and(|content| is_test(&content, name))
 }
@@ -89,10 +89,10 @@ fn is_test(content: &str, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    const FILE: &str = "#[test]\nfn one() {}\n\n#[tokio::test(start_paused = true)]\n// Why.\nasync fn two() {}\n\nfn three() {}\n";
+    const SAMPLE_SOURCE: &str = "#[test]\nfn one() {}\n\n#[tokio::test(start_paused = true)]\n// Why.\nasync fn two() {}\n\nfn three() {}\n";
 
-    fn text(file: &str) -> Option<String> {
-        (file == "a.rs").then(|| FILE.to_owned())
+    fn sample_file_text(file: &str) -> Option<String> {
+        (file == "a.rs").then(|| SAMPLE_SOURCE.to_owned())
     }
 
     #[test]
@@ -106,15 +106,18 @@ mod tests {
             ("a.rs", true),
             ("b.rs", false),
         ] {
-            assert_eq!(is_there(test, text), there, "{test}");
+            assert_eq!(test_or_file_exists(test, sample_file_text), there, "{test}");
         }
     }
 
     #[test]
     fn the_fault_catalogue_check_detects_planted_bad_rows() {
         let good = "| P1 | Words | `a.rs::one`, `a.rs` | automated |";
-        assert_eq!(rows(good), [Row { case: "P1", tests: vec!["a.rs::one", "a.rs"], status: "automated" }]);
-        assert_eq!(rows("| case | what must hold | tests | status |\n|---|---|---|---|\ntext"), []);
+        assert_eq!(
+            parse_rows(good),
+            [Row { case: "P1", tests: vec!["a.rs::one", "a.rs"], status: "automated" }]
+        );
+        assert_eq!(parse_rows("| case | what must hold | tests | status |\n|---|---|---|---|\ntext"), []);
         for (row, words) in [
             ("| P2 | Words | `a.rs::three` | partly |", "there is no a.rs::three"),
             ("| P2 | Words | `a.rs` | automated |", "automated by no test"),
@@ -123,7 +126,7 @@ mod tests {
             (good, "1 rows with 1 cases"),
             (good, "the first lines say otherwise"),
         ] {
-            let wrong = wrong(row, text);
+            let wrong = find_catalogue_errors(row, sample_file_text);
             assert!(wrong.iter().any(|wrong| wrong.contains(words)), "{row}: {wrong:?}");
         }
     }

@@ -20,15 +20,15 @@ use std::sync::OnceLock;
 use rules::Source;
 
 /// Every text file of the repository, with its path from the root; and every picture, as if it were empty.
-fn files() -> Vec<(String, String)> {
+fn repository_files() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
-    collect(root, root, &mut found);
+    collect_files(root, root, &mut found);
     found.sort();
     found
 }
 
-fn collect(root: &Path, folder: &Path, found: &mut Vec<(String, String)>) {
+fn collect_files(root: &Path, folder: &Path, found: &mut Vec<(String, String)>) {
     for entry in fs::read_dir(folder).expect("a folder of the repository") {
         let path = entry.expect("an entry of it").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -39,7 +39,7 @@ fn collect(root: &Path, folder: &Path, found: &mut Vec<(String, String)>) {
             continue;
         }
         if path.is_dir() {
-            collect(root, &path, found);
+            collect_files(root, &path, found);
         } else if let Some(content) =
             fs::read_to_string(&path).ok().or(name.ends_with(".png").then(String::new))
         {
@@ -56,7 +56,7 @@ fn sources() -> &'static [Source] {
 }
 
 fn read_sources() -> Vec<Source> {
-    let files = files();
+    let files = repository_files();
     let rust = files.iter().filter(|(path, _)| path.ends_with(".rs"));
     let sources: Vec<_> = rust.map(|(path, content)| Source::new(path, content)).collect();
     // A rule over no file holds always.
@@ -69,76 +69,80 @@ fn read_sources() -> Vec<Source> {
 }
 
 #[track_caller]
-fn holds(rule: impl Fn(&Source) -> Vec<String>) {
-    none(sources().iter().flat_map(rule).collect());
+fn assert_rule_holds(rule: impl Fn(&Source) -> Vec<String>) {
+    assert_no_violations(sources().iter().flat_map(rule).collect());
 }
 
 #[track_caller]
-fn none(violations: Vec<String>) {
+fn assert_no_violations(violations: Vec<String>) {
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
 fn imports_follow_the_allowed_dependencies() {
-    holds(rules::arrows);
+    assert_rule_holds(rules::find_forbidden_imports);
 }
 
 #[test]
 fn no_folders_import_each_other_in_a_circle() {
-    none(rules::cycles(rules::ARROWS));
+    assert_no_violations(rules::find_import_cycles(rules::ALLOWED_IMPORTS));
     assert_eq!(
-        rules::cycles(&[("src/a", &["crate::b::B"]), ("src/b.rs", &["crate::a", "crate::c"])]).len(),
+        rules::find_import_cycles(&[("src/a", &["crate::b::B"]), ("src/b.rs", &["crate::a", "crate::c"])])
+            .len(),
         2
     );
 }
 
 #[test]
 fn core_and_map_have_no_clock_file_thread_or_randomness() {
-    let manifests = files().into_iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
-    let packages: Vec<String> = manifests.flat_map(|(_, content)| rules::packages(&content)).collect();
+    let manifests = repository_files().into_iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
+    let packages: Vec<String> =
+        manifests.flat_map(|(_, content)| rules::dependency_names(&content)).collect();
     assert!(packages.iter().any(|package| package == "tokio"), "{packages:?}");
-    holds(|source| rules::purity(source, &packages));
-    holds(rules::denies_the_lists);
+    assert_rule_holds(|source| rules::find_impurities(source, &packages));
+    assert_rule_holds(rules::find_missing_clippy_deny);
 }
 
 #[test]
 fn restricted_packages_are_used_only_in_their_allowed_files() {
-    holds(rules::fences);
-    let manifests = files().into_iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
-    none(manifests.flat_map(|(path, content)| rules::manifest(&path, &content)).collect());
+    assert_rule_holds(rules::find_restricted_package_uses);
+    let manifests = repository_files().into_iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
+    assert_no_violations(
+        manifests.flat_map(|(path, content)| rules::find_renamed_dependencies(&path, &content)).collect(),
+    );
 }
 
 #[test]
 fn temporary_files_are_persisted_in_one_file_only() {
-    holds(rules::naming);
+    assert_rule_holds(rules::find_temp_file_persists);
 }
 
 #[test]
 fn library_messages_name_no_cli_flag_and_the_cli_maps_each_option_to_a_flag() {
-    holds(messages::flags);
-    holds(messages::majorities);
-    let wording = sources().iter().find(|source| source.path == messages::WORDING).expect("it is there");
-    holds(|source| messages::untranslated(source, wording));
+    assert_rule_holds(messages::find_cli_flags_in_library);
+    assert_rule_holds(messages::find_quorum_terms_in_private_map);
+    let wording = sources().iter().find(|source| source.path == messages::WORDING_FILE).expect("it is there");
+    assert_rule_holds(|source| messages::find_options_without_flag(source, wording));
 }
 
 #[test]
 fn no_code_enables_tls_early_data() {
-    holds(absent::early_data);
+    assert_rule_holds(absent::find_early_data);
 }
 
 #[test]
 fn no_code_writes_through_a_memory_mapping() {
-    holds(absent::writable_maps);
+    assert_rule_holds(absent::find_writable_mmaps);
 }
 
 #[test]
 fn no_code_reads_the_calendar_date_outside_the_allowed_files() {
-    holds(absent::dates);
+    assert_rule_holds(absent::find_wall_clock_uses);
 }
 
 #[test]
 fn only_the_timed_suite_reads_a_clock() {
-    holds(clocks::in_suites);
+    assert_rule_holds(clocks::find_clocks_in_suites);
 }
 
 /// The lock file lists a package's dev-dependencies with the others.
@@ -157,25 +161,33 @@ fn a_unit_test_builds_no_package_that_depends_on_its_library() {
 
 #[test]
 fn no_file_path_is_built_from_network_input() {
-    holds(absent::paths);
+    assert_rule_holds(absent::find_file_paths_in_transport);
 }
 
 #[test]
 fn nothing_from_the_network_is_decompressed() {
-    let lock =
-        files().into_iter().find(|(path, _)| path == "Cargo.lock").expect("the packages that are built").1;
+    let lock = repository_files()
+        .into_iter()
+        .find(|(path, _)| path == "Cargo.lock")
+        .expect("the packages that are built")
+        .1;
     assert!(lock.contains("name = \"bytes\""), "the packages that are built");
-    none(absent::decompressing(&lock));
+    assert_no_violations(absent::find_decompression_dependencies(&lock));
 }
 
 #[test]
 fn no_code_is_unsafe_unfinished_or_an_ignored_test() {
-    holds(rules::words);
+    assert_rule_holds(rules::find_forbidden_keywords);
 }
 
 #[test]
 fn text_files_are_within_the_line_limit_and_have_no_leftover_markers() {
-    none(files().iter().flat_map(|(path, content)| rules::text(path, content)).collect());
+    assert_no_violations(
+        repository_files()
+            .iter()
+            .flat_map(|(path, content)| rules::find_text_violations(path, content))
+            .collect(),
+    );
 }
 
 #[test]
@@ -190,36 +202,36 @@ fn the_patch_of_reintroduced_bugs_applies_to_the_code() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut git = std::process::Command::new("git");
     git.current_dir(root).args(["apply", "--check", "-C1", "tests/reintroduced/switches.patch"]);
-    let said = git.output().expect("git");
-    let words = String::from_utf8_lossy(&said.stderr);
-    assert!(said.status.success(), "{words}\n`cargo reintroduced --edit` helps to put that right");
+    let output = git.output().expect("git");
+    let words = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{words}\n`cargo reintroduced --edit` helps to put that right");
 }
 
 #[test]
 fn the_fault_catalogue_names_only_existing_tests() {
-    let files = files();
+    let files = repository_files();
     let text =
         |wanted: &str| files.iter().find(|(path, _)| path == wanted).map(|(_, content)| content.clone());
     let catalogue = text("tests/FAULTS.md").expect("the catalogue");
-    none(faults::wrong(&catalogue, text));
+    assert_no_violations(faults::find_catalogue_errors(&catalogue, text));
 }
 
 #[test]
 fn paths_and_identifiers_named_in_the_docs_exist() {
-    let files = files();
+    let files = repository_files();
     let page = |wanted: &str| &files.iter().find(|(path, _)| path == wanted).expect("a page").1;
-    none(pages::links(&files));
-    none(pages::names(&files));
-    none(pages::folders(&files, page("ARCHITECTURE.md")));
-    none(pages::suites(&files, page("docs/internals/testing.md")));
-    none(pages::examples(&files));
-    none(pages::quotes(&files, page("docs/messages.md")));
+    assert_no_violations(pages::find_broken_links(&files));
+    assert_no_violations(pages::find_unknown_names(&files));
+    assert_no_violations(pages::find_undocumented_folders(&files, page("ARCHITECTURE.md")));
+    assert_no_violations(pages::find_undocumented_suites(&files, page("docs/internals/testing.md")));
+    assert_no_violations(pages::find_untested_examples(&files));
+    assert_no_violations(pages::find_stale_quotes(&files, page("docs/messages.md")));
 }
 
 #[test]
 fn every_suite_runs_in_a_ci_tier() {
-    none(tiers::left_out(&files()));
-    none(tiers::scripts_left_out(&files()));
+    assert_no_violations(tiers::find_suites_without_tier(&repository_files()));
+    assert_no_violations(tiers::find_scripts_without_tier(&repository_files()));
 }
 
 /// A released version keeps its number for good, so the manifest has the one that the changelog is still adding to.

@@ -4,11 +4,11 @@ use super::rules::Source;
 use super::scan::Token;
 
 /// The table by which the command puts its flags in the place of the library's options.
-pub(crate) const WORDING: &str = "src/cli/terminal/wording.rs";
+pub(crate) const WORDING_FILE: &str = "src/cli/terminal/wording.rs";
 
-const LIBRARY: &[&str] = &["src/", "storage/src/", "net/src/"];
+const LIBRARY_DIRS: &[&str] = &["src/", "storage/src/", "net/src/"];
 /// The command, and the modules that only it uses or sets up.
-const COMMAND: &[&str] = &[
+const CLI_PATHS: &[&str] = &[
     "src/cli/",
     "src/lines/",
     "src/mapreduce/job.rs",
@@ -22,7 +22,7 @@ const SUBCOMMANDS: &[&str] =
     &["backup", "cert", "export", "import", "init", "log", "member", "quota", "restore", "serve", "status"];
 
 /// Where the messages come from that a private map can show, besides the client's errors.
-const PRIVATE: &[&str] = &[
+const PRIVATE_MAP_PATHS: &[&str] = &[
     "src/blocking/",
     "src/clerk/lease/",
     "src/config.rs",
@@ -41,21 +41,21 @@ const PRIVATE: &[&str] = &[
 ];
 
 /// The string literals of a library file, up to its tests.
-fn texts(source: &Source) -> impl Iterator<Item = &Token> {
+fn string_literals(source: &Source) -> impl Iterator<Item = &Token> {
     let is_in = |places: &[&str]| places.iter().any(|place| source.path.starts_with(place));
-    let is_library = is_in(LIBRARY) && !is_in(COMMAND) && !source.path.contains("tests");
+    let is_library = is_in(LIBRARY_DIRS) && !is_in(CLI_PATHS) && !source.path.contains("tests");
     let begins_tests = |three: &[Token]| three.iter().map(|token| &token.text).eq(["mod", "tests", "{"]);
     let end = source.tokens.windows(3).position(begins_tests).unwrap_or(source.tokens.len());
     source.tokens[..end].iter().filter(move |token| is_library && token.literal)
 }
 
-fn found(source: &Source, advice: &str, is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
-    let wrong = texts(source).filter(|token| is_wrong(&token.text));
+fn find_bad_literals(source: &Source, advice: &str, is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
+    let wrong = string_literals(source).filter(|token| is_wrong(&token.text));
     wrong.map(|token| format!("{}:{}: {advice}", source.path, token.line)).collect()
 }
 
-pub(crate) fn flags(source: &Source) -> Vec<String> {
-    found(source, "name the Rust option or function, not a flag or a command", |text| {
+pub(crate) fn find_cli_flags_in_library(source: &Source) -> Vec<String> {
+    find_bad_literals(source, "name the Rust option or function, not a flag or a command", |text| {
         let words: Vec<&str> =
             text.split([' ', '\n', '\\', '`', '(', ',', ';']).filter(|word| !word.is_empty()).collect();
         let is_flag =
@@ -66,20 +66,20 @@ pub(crate) fn flags(source: &Source) -> Vec<String> {
     })
 }
 
-pub(crate) fn majorities(source: &Source) -> Vec<String> {
-    let is_private = PRIVATE.iter().any(|place| source.path.starts_with(place));
-    found(source, "a private map may show this, and has no majority", |text| {
+pub(crate) fn find_quorum_terms_in_private_map(source: &Source) -> Vec<String> {
+    let is_private = PRIVATE_MAP_PATHS.iter().any(|place| source.path.starts_with(place));
+    find_bad_literals(source, "a private map may show this, and has no majority", |text| {
         is_private && (text.contains("majority") || text.contains("quorum"))
     })
 }
 
 /// Options in messages that the command would show as they are.
-pub(crate) fn untranslated(source: &Source, wording: &Source) -> Vec<String> {
+pub(crate) fn find_options_without_flag(source: &Source, wording: &Source) -> Vec<String> {
     let is_option = |name: &&str| {
         ["NodeOptions::", "NodeConfig::", "ConnectOptions::"].iter().any(|of| name.starts_with(of))
     };
     let is_known = |name: &str| wording.tokens.iter().any(|token| token.text == format!("`{name}`"));
-    found(source, &format!("add the option's flag to {WORDING}"), |text| {
+    find_bad_literals(source, &format!("add the option's flag to {WORDING_FILE}"), |text| {
         !text.split('`').skip(1).step_by(2).filter(is_option).all(is_known)
     })
 }
@@ -87,18 +87,22 @@ pub(crate) fn untranslated(source: &Source, wording: &Source) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::tests::{green, red};
+    use crate::rules::tests::{assert_flagged, assert_not_flagged};
 
     #[test]
     fn the_message_rule_detects_planted_cli_flags_in_library_messages() {
         for code in ["\"start it with --join\"", "#[error(\"see `raftmap \\\n   restore`\")] struct E;"] {
-            red(flags, "storage/src/error.rs", code);
-            green(flags, "src/cli/exit.rs", code);
+            assert_flagged(find_cli_flags_in_library, "storage/src/error.rs", code);
+            assert_not_flagged(find_cli_flags_in_library, "src/cli/exit.rs", code);
         }
-        green(flags, "src/node/error.rs", "\"see `raftmap::restore`\" // --join");
-        red(majorities, "src/node/stop.rs", "\"is a quorum up?\"");
-        let wording = Source::new(WORDING, "(\"`NodeOptions::join`\", \"--join\")");
-        let check = |code| untranslated(&Source::new("src/node/error.rs", code), &wording).len();
+        assert_not_flagged(
+            find_cli_flags_in_library,
+            "src/node/error.rs",
+            "\"see `raftmap::restore`\" // --join",
+        );
+        assert_flagged(find_quorum_terms_in_private_map, "src/node/stop.rs", "\"is a quorum up?\"");
+        let wording = Source::new(WORDING_FILE, "(\"`NodeOptions::join`\", \"--join\")");
+        let check = |code| find_options_without_flag(&Source::new("src/node/error.rs", code), &wording).len();
         assert_eq!([check("\"use `NodeOptions::join`\""), check("\"use `NodeOptions::memory`\"")], [0, 1]);
     }
 }

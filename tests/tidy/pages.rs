@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 type File = (String, String);
 
 /// Pages for contributors, whose file names and identifiers must exist.
-const INTERNAL: &[&str] = &["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/internals/"];
+const INTERNAL_PAGES: &[&str] = &["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/internals/"];
 /// Where a path in them may begin.
-const ROOTS: &[&str] = &["", "src/", "storage/src/", "net/src/", "tests/"];
+const PATH_ROOTS: &[&str] = &["", "src/", "storage/src/", "net/src/", "tests/"];
 
 /// Links that lead nowhere, in every page.
-pub(crate) fn links(files: &[File]) -> Vec<String> {
+pub(crate) fn find_broken_links(files: &[File]) -> Vec<String> {
     let mut wrong = Vec::new();
     for (path, page) in files.iter().filter(|(path, _)| path.ends_with(".md")) {
-        for link in prose(page).flat_map(targets) {
+        for link in prose_lines(page).flat_map(link_targets) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { path.clone() } else { beside(path, file) };
+            let target = if file.is_empty() { path.clone() } else { resolve_link(path, file) };
             let found = files.iter().find(|(there, _)| *there == target);
             let is_there = found.is_some_and(|(_, text)| anchor.is_empty() || anchors(text).contains(anchor));
             if !is_there && !is_folder(files, &target) {
@@ -27,7 +27,7 @@ pub(crate) fn links(files: &[File]) -> Vec<String> {
 }
 
 /// Lines outside of code blocks.
-fn prose(page: &str) -> impl Iterator<Item = &str> {
+fn prose_lines(page: &str) -> impl Iterator<Item = &str> {
     let mut code = false;
     page.lines().filter(move |line| {
         code ^= line.starts_with("```");
@@ -36,18 +36,18 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The code spans of a line.
-fn spans(line: &str) -> impl Iterator<Item = &str> {
+fn code_spans(line: &str) -> impl Iterator<Item = &str> {
     line.split('`').skip(1).step_by(2)
 }
 
 /// Where its links lead, but for other sites.
-fn targets(line: &str) -> impl Iterator<Item = &str> {
+fn link_targets(line: &str) -> impl Iterator<Item = &str> {
     let behind = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     behind.filter(|link| !link.contains("://") && !link.contains(' '))
 }
 
 /// The path of `link` in the page at `path`.
-fn beside(path: &str, link: &str) -> String {
+fn resolve_link(path: &str, link: &str) -> String {
     let mut place: Vec<&str> = path.split('/').collect();
     place.pop();
     for part in link.split('/') {
@@ -67,8 +67,9 @@ fn is_folder(files: &[File], path: &str) -> bool {
 
 /// The anchors of the headings: lower case, with hyphens for spaces.
 fn anchors(page: &str) -> BTreeSet<String> {
-    let headings =
-        prose(page).filter_map(|line| line.strip_prefix('#')).map(|line| line.trim_start_matches('#').trim());
+    let headings = prose_lines(page)
+        .filter_map(|line| line.strip_prefix('#'))
+        .map(|line| line.trim_start_matches('#').trim());
     let anchor = |heading: &str| {
         let kept = heading.chars().filter(|char| char.is_alphanumeric() || matches!(char, ' ' | '-' | '_'));
         kept.flat_map(char::to_lowercase).map(|char| if char == ' ' { '-' } else { char }).collect()
@@ -77,15 +78,16 @@ fn anchors(page: &str) -> BTreeSet<String> {
 }
 
 /// Files, folders, types and functions that the internal pages name and the code does not have.
-pub(crate) fn names(files: &[File]) -> Vec<String> {
+pub(crate) fn find_unknown_names(files: &[File]) -> Vec<String> {
     let words: Vec<BTreeSet<&str>> =
         files.iter().filter(|(path, _)| path.ends_with(".rs")).map(|(_, text)| identifiers(text)).collect();
     let mut wrong = Vec::new();
-    for (path, page) in files.iter().filter(|(path, _)| INTERNAL.iter().any(|place| path.starts_with(place)))
+    for (path, page) in
+        files.iter().filter(|(path, _)| INTERNAL_PAGES.iter().any(|place| path.starts_with(place)))
     {
-        for name in prose(page).flat_map(spans) {
+        for name in prose_lines(page).flat_map(code_spans) {
             let is_there = if is_path(name) {
-                ROOTS.iter().any(|root| exists(files, &format!("{root}{name}")))
+                PATH_ROOTS.iter().any(|root| exists(files, &format!("{root}{name}")))
             } else if is_item(name) {
                 let parts: Vec<&str> = name.split("::").collect();
                 words.iter().any(|words| parts.iter().all(|part| words.contains(part)))
@@ -128,7 +130,7 @@ fn exists(files: &[File], path: &str) -> bool {
 }
 
 /// The table of folders in ARCHITECTURE.md against those that are there.
-pub(crate) fn folders(files: &[File], architecture: &str) -> Vec<String> {
+pub(crate) fn find_undocumented_folders(files: &[File], architecture: &str) -> Vec<String> {
     let rows = architecture.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("/` "));
     let named: BTreeSet<&str> = rows.map(|(folder, _)| folder).collect();
     let top = files.iter().filter_map(|(path, _)| path.split_once('/')).map(|(folder, _)| folder);
@@ -143,14 +145,14 @@ pub(crate) fn folders(files: &[File], architecture: &str) -> Vec<String> {
 }
 
 /// The suites and tools in `tests/` that the page on testing leaves out.
-pub(crate) fn suites(files: &[File], testing: &str) -> Vec<String> {
-    let named: BTreeSet<&str> = prose(testing).flat_map(spans).collect();
+pub(crate) fn find_undocumented_suites(files: &[File], testing: &str) -> Vec<String> {
+    let named: BTreeSet<&str> = prose_lines(testing).flat_map(code_spans).collect();
     let there: BTreeSet<&str> = children(files, "tests");
     there.difference(&named).map(|name| format!("docs/internals/testing.md does not name `{name}`")).collect()
 }
 
 /// Pages with examples that no test compiles. Those for the shell are in src/cli/tests.rs.
-pub(crate) fn examples(files: &[File]) -> Vec<String> {
+pub(crate) fn find_untested_examples(files: &[File]) -> Vec<String> {
     let text = |wanted: &str| files.iter().find(|(path, _)| path == wanted).map_or("", |(_, text)| text);
     let tested = [("```rust", text("src/lib.rs")), ("```sh\nraftmap ", text("src/cli/tests.rs"))];
     let pages = files.iter().filter(|(path, _)| path.ends_with(".md"));
@@ -166,24 +168,27 @@ pub(crate) fn examples(files: &[File]) -> Vec<String> {
 }
 
 /// The messages that the troubleshooting page quotes and the code lacks.
-pub(crate) fn quotes(files: &[File], troubleshooting: &str) -> Vec<String> {
-    let code: Vec<String> =
-        files.iter().filter(|(path, _)| path.ends_with(".rs")).map(|(_, text)| unbroken(text)).collect();
+pub(crate) fn find_stale_quotes(files: &[File], troubleshooting: &str) -> Vec<String> {
+    let code: Vec<String> = files
+        .iter()
+        .filter(|(path, _)| path.ends_with(".rs"))
+        .map(|(_, text)| join_continued_strings(text))
+        .collect();
     let cells = troubleshooting.lines().filter_map(|line| line.strip_prefix('|')?.split('|').next());
-    let parts = cells.flat_map(spans).flat_map(said);
+    let parts = cells.flat_map(code_spans).flat_map(fixed_parts_of_quote);
     let missing = parts.filter(|part| !code.iter().any(|code| code.contains(part.as_str())));
     missing.map(|part| format!("nothing says {part:?}")).collect()
 }
 
 /// Joins the string literals that continue after a `\`.
-fn unbroken(text: &str) -> String {
+fn join_continued_strings(text: &str) -> String {
     let mut parts = text.split("\\\n");
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |whole, part| whole + part.trim_start())
 }
 
 /// The parts of a quote between what differs from time to time: `…`, numbers, and `N` for any of them.
-fn said(quote: &str) -> Vec<String> {
+fn fixed_parts_of_quote(quote: &str) -> Vec<String> {
     let differs = |word: &&str| {
         word.contains(|char: char| char == '…' || char.is_ascii_digit())
             || word.trim_end_matches(',').len() == 1
@@ -213,50 +218,56 @@ mod tests {
     fn the_docs_check_detects_planted_broken_links() {
         let page = "[a](b.md#what-is-it) [c](../x/) [d](https://e.org/f)\n```\n[g](h)\n```\n";
         let pages = files(&[("docs/a.md", page), ("docs/b.md", "## What *is* it?"), ("x/y.rs", "")]);
-        assert_eq!(links(&pages), Vec::<String>::new());
+        assert_eq!(find_broken_links(&pages), Vec::<String>::new());
         let broken = files(&[("docs/a.md", "[a](b.md#other) [c](z.md)"), ("docs/b.md", "# What")]);
-        assert_eq!(links(&broken).len(), 2);
+        assert_eq!(find_broken_links(&broken).len(), 2);
     }
 
     #[test]
     fn the_docs_check_detects_planted_unknown_identifiers() {
         let code = ("src/raft/log.rs", "struct Log; fn append() {}");
         let good = "`src/raft/log.rs` `raft/log` `Log::append` `raft::log` `Log` `cargo test a/b` `target/x` `UPDATE`";
-        assert_eq!(names(&files(&[code, ("ARCHITECTURE.md", good)])), Vec::<String>::new());
+        assert_eq!(find_unknown_names(&files(&[code, ("ARCHITECTURE.md", good)])), Vec::<String>::new());
         let bad = "`raft/gone` `Log::gone` `Gone`";
-        assert_eq!(names(&files(&[code, ("docs/internals/a.md", bad)])).len(), 3);
-        assert_eq!(names(&files(&[code, ("docs/calls.md", bad)])), Vec::<String>::new());
+        assert_eq!(find_unknown_names(&files(&[code, ("docs/internals/a.md", bad)])).len(), 3);
+        assert_eq!(find_unknown_names(&files(&[code, ("docs/calls.md", bad)])), Vec::<String>::new());
     }
 
     #[test]
     fn the_docs_check_detects_planted_undocumented_folders() {
         let there = files(&[("src/raft/mod.rs", ""), ("net/src/lib.rs", ""), (".ci/run", "")]);
         let page = "| `src/` | a |\n| `src/raft/` | b |\n| `net/` | c |\n";
-        assert_eq!(folders(&there, page), Vec::<String>::new());
-        assert_eq!(folders(&there, "| `src/` | a |\n| `net/` | b |\n| `gone/` | c |\n").len(), 2);
+        assert_eq!(find_undocumented_folders(&there, page), Vec::<String>::new());
+        assert_eq!(
+            find_undocumented_folders(&there, "| `src/` | a |\n| `net/` | b |\n| `gone/` | c |\n").len(),
+            2
+        );
     }
 
     #[test]
     fn the_docs_check_detects_planted_undocumented_suites() {
         let there = files(&[("tests/bounds.rs", ""), ("tests/cli/main.rs", ""), ("tests/FAULTS.md", "")]);
-        assert_eq!(suites(&there, "| `bounds` | a |\n| `cli`, `sim` | b |"), Vec::<String>::new());
-        assert_eq!(suites(&there, "| `bounds` | a |\n| bounds and cli").len(), 1);
+        assert_eq!(
+            find_undocumented_suites(&there, "| `bounds` | a |\n| `cli`, `sim` | b |"),
+            Vec::<String>::new()
+        );
+        assert_eq!(find_undocumented_suites(&there, "| `bounds` | a |\n| bounds and cli").len(), 1);
     }
 
     #[test]
     fn the_docs_check_detects_planted_untested_examples() {
         let tests = ("src/lib.rs", "include_str!(\"../docs/a.md\")");
         let page = |path| files(&[tests, (path, "```rust\nfn main() {}\n```")]);
-        assert_eq!(examples(&page("docs/a.md")), Vec::<String>::new());
-        assert_eq!(examples(&page("docs/b.md")).len(), 1);
-        assert_eq!(examples(&files(&[("docs/c.md", "```sh\nraftmap serve\n```")])).len(), 1);
+        assert_eq!(find_untested_examples(&page("docs/a.md")), Vec::<String>::new());
+        assert_eq!(find_untested_examples(&page("docs/b.md")).len(), 1);
+        assert_eq!(find_untested_examples(&files(&[("docs/c.md", "```sh\nraftmap serve\n```")])).len(), 1);
     }
 
     #[test]
     fn the_docs_check_detects_planted_quotes_that_the_code_lacks() {
         let code = ("src/a.rs", "\"node {id} is in use \\\n        by process {pid}\"");
         let page = "| it says | do |\n| `node 3 is in use by process N`, `… is in use …` | stop it: `kill` |";
-        assert_eq!(quotes(&files(&[code]), page), Vec::<String>::new());
-        assert_eq!(quotes(&files(&[code]), "| `is in use by somebody` | x |").len(), 1);
+        assert_eq!(find_stale_quotes(&files(&[code]), page), Vec::<String>::new());
+        assert_eq!(find_stale_quotes(&files(&[code]), "| `is in use by somebody` | x |").len(), 1);
     }
 }

@@ -4,17 +4,17 @@ use super::*;
 
 /// Each of these lines, put in that file, is found; and the file's neighbour may have it.
 #[track_caller]
-pub(crate) fn red(rule: impl Fn(&Source) -> Vec<String>, file: &str, code: &str) {
+pub(crate) fn assert_flagged(rule: impl Fn(&Source) -> Vec<String>, file: &str, code: &str) {
     assert!(!rule(&Source::new(file, code)).is_empty(), "not found in {file}: {code}");
 }
 
 #[track_caller]
-pub(crate) fn green(rule: impl Fn(&Source) -> Vec<String>, file: &str, code: &str) {
+pub(crate) fn assert_not_flagged(rule: impl Fn(&Source) -> Vec<String>, file: &str, code: &str) {
     assert_eq!(rule(&Source::new(file, code)), Vec::<String>::new(), "{file}: {code}");
 }
 
-fn pure(source: &Source) -> Vec<String> {
-    purity(source, &["tokio".into(), "rand".into(), "imbl".into(), "bytes".into()])
+fn find_impurities_in_sample(source: &Source) -> Vec<String> {
+    find_impurities(source, &["tokio".into(), "rand".into(), "imbl".into(), "bytes".into()])
 }
 
 #[test]
@@ -33,39 +33,47 @@ fn the_import_rule_detects_planted_forbidden_imports() {
         "type X = ::raftmap_net::Peers;",
         "#[cfg(test)] mod tests { use crate::wire::peer; }",
     ] {
-        red(arrows, "src/raft/mod.rs", code);
+        assert_flagged(find_forbidden_imports, "src/raft/mod.rs", code);
     }
-    red(arrows, "src/kv/store/pairs.rs", "use super::super::super::raft::Raft;");
-    red(arrows, "src/kv/store/pairs.rs", "#[serde(with = \"crate::wire::octets\")] struct X;");
-    red(arrows, "src/codec.rs", "use crate::kv::Command;");
-    red(arrows, "src/clerk/mod.rs", "use crate::node::Node;");
-    red(arrows, "src/clerk/mod.rs", "use raftmap_storage::Wal;");
-    red(arrows, "src/node/mod.rs", "use crate::cli::calls;");
-    red(arrows, "src/cli/commands/serve.rs", "use raftmap_storage::Wal;");
-    red(arrows, "src/cli/commands/serve.rs", "use raftmap::{Node, node::Host};");
-    red(arrows, "examples/embedded.rs", "fn f(x: raftmap::raft::Raft) {}");
-    red(arrows, "storage/src/wal.rs", "use raftmap_net::Peers;");
-    red(arrows, "net/src/lib.rs", "use raftmap_storage::types::Term;");
-    red(arrows, "src/kv/mod.rs", "use crate::mapreduce::Job;");
-    red(arrows, "src/newcomer.rs", "");
+    assert_flagged(find_forbidden_imports, "src/kv/store/pairs.rs", "use super::super::super::raft::Raft;");
+    assert_flagged(
+        find_forbidden_imports,
+        "src/kv/store/pairs.rs",
+        "#[serde(with = \"crate::wire::octets\")] struct X;",
+    );
+    assert_flagged(find_forbidden_imports, "src/codec.rs", "use crate::kv::Command;");
+    assert_flagged(find_forbidden_imports, "src/clerk/mod.rs", "use crate::node::Node;");
+    assert_flagged(find_forbidden_imports, "src/clerk/mod.rs", "use raftmap_storage::Wal;");
+    assert_flagged(find_forbidden_imports, "src/node/mod.rs", "use crate::cli::calls;");
+    assert_flagged(find_forbidden_imports, "src/cli/commands/serve.rs", "use raftmap_storage::Wal;");
+    assert_flagged(find_forbidden_imports, "src/cli/commands/serve.rs", "use raftmap::{Node, node::Host};");
+    assert_flagged(find_forbidden_imports, "examples/embedded.rs", "fn f(x: raftmap::raft::Raft) {}");
+    assert_flagged(find_forbidden_imports, "storage/src/wal.rs", "use raftmap_net::Peers;");
+    assert_flagged(find_forbidden_imports, "net/src/lib.rs", "use raftmap_storage::types::Term;");
+    assert_flagged(find_forbidden_imports, "src/kv/mod.rs", "use crate::mapreduce::Job;");
+    assert_flagged(find_forbidden_imports, "src/newcomer.rs", "");
 
-    green(
-        arrows,
+    assert_not_flagged(
+        find_forbidden_imports,
         "src/raft/mod.rs",
         "use raftmap_storage::types::{Index, Term}; use self::log::Log; use super::raft;",
     );
-    green(
-        arrows,
+    assert_not_flagged(
+        find_forbidden_imports,
         "src/raft/log.rs",
         "use super::error::E; mod tests { use super::super::Ready; } // crate::kv::X",
     );
-    green(arrows, "src/kv/mod.rs", "use crate::codec::CodecError; use std::collections::BTreeMap;");
-    green(
-        arrows,
+    assert_not_flagged(
+        find_forbidden_imports,
+        "src/kv/mod.rs",
+        "use crate::codec::CodecError; use std::collections::BTreeMap;",
+    );
+    assert_not_flagged(
+        find_forbidden_imports,
         "src/cli/commands/serve.rs",
         "use raftmap::{Node, storage::os::OsFs}; use crate::cli::exit;",
     );
-    green(arrows, "storage/src/wal.rs", "use crate::types::Term;");
+    assert_not_flagged(find_forbidden_imports, "storage/src/wal.rs", "use crate::types::Term;");
 }
 
 #[test]
@@ -82,13 +90,17 @@ fn the_import_rule_detects_planted_imports_past_the_public_api() {
             "use crate as ours;",
             "use raftmap_storage::Wal;",
         ] {
-            red(arrows, file, code);
+            assert_flagged(find_forbidden_imports, file, code);
         }
-        green(arrows, file, "use crate::{Clerk, Error::Stopped, Scan, free_addresses, results::Pairs};");
+        assert_not_flagged(
+            find_forbidden_imports,
+            file,
+            "use crate::{Clerk, Error::Stopped, Scan, free_addresses, results::Pairs};",
+        );
     }
-    red(arrows, "src/redis/store.rs", "use crate::chain;");
-    red(arrows, "src/redis/store.rs", "use crate::mapreduce::Job;");
-    red(arrows, "src/kv/mod.rs", "use crate::Clerk;");
+    assert_flagged(find_forbidden_imports, "src/redis/store.rs", "use crate::chain;");
+    assert_flagged(find_forbidden_imports, "src/redis/store.rs", "use crate::mapreduce::Job;");
+    assert_flagged(find_forbidden_imports, "src/kv/mod.rs", "use crate::Clerk;");
     let lib = "pub mod a; #[doc(hidden)] pub mod b; pub use crate::b::{C, d::E as F,}; #[doc(hidden)] pub use crate::b::G;
         pub mod h { pub use crate::b::I; } use crate::b::J; pub(crate) use crate::b::K; pub use other as l;";
     assert_eq!(public_api(lib), ["crate::C", "crate::F", "crate::h", "crate::I"]);
@@ -116,36 +128,48 @@ fn the_purity_rule_detects_planted_io_and_clocks() {
         "thread_local! { static X: u8 = 0 }",
         "mod tests { use std::thread::sleep; }",
     ] {
-        red(pure, "src/raft/log.rs", code);
-        red(pure, "src/node/replica.rs", code);
-        green(pure, "src/node/mod.rs", code);
-        green(pure, "src/raft/tests/harness/disk.rs", code);
+        assert_flagged(find_impurities_in_sample, "src/raft/log.rs", code);
+        assert_flagged(find_impurities_in_sample, "src/node/replica.rs", code);
+        assert_not_flagged(find_impurities_in_sample, "src/node/mod.rs", code);
+        assert_not_flagged(find_impurities_in_sample, "src/raft/tests/harness/disk.rs", code);
     }
-    green(
-        pure,
+    assert_not_flagged(
+        find_impurities_in_sample,
         "src/kv/store/pairs.rs",
         "use imbl::{OrdMap, ordmap}; use bytes::Bytes; use std::time::Duration; // Instant",
     );
-    red(denies_the_lists, "src/raft/mod.rs", "#![deny(missing_docs)]");
-    green(denies_the_lists, "src/raft/mod.rs", "#![deny(clippy::disallowed_methods, missing_docs)]");
+    assert_flagged(find_missing_clippy_deny, "src/raft/mod.rs", "#![deny(missing_docs)]");
+    assert_not_flagged(
+        find_missing_clippy_deny,
+        "src/raft/mod.rs",
+        "#![deny(clippy::disallowed_methods, missing_docs)]",
+    );
 }
 
 #[test]
 fn the_package_rule_detects_planted_uses_of_restricted_packages() {
-    red(fences, "src/wire/mod.rs", "fn f() { bincode::serde::encode(x) }");
-    red(fences, "src/node/io/peers/mod.rs", "use quinn::Connection;");
-    red(fences, "src/node/io/peers/mod.rs", "use {std::fmt, quinn as q};");
-    red(fences, "storage/src/sealed.rs", "use memmap2::Mmap;");
-    red(fences, "storage/src/os.rs", "use fs2::FileExt;");
-    red(fences, "src/lib.rs", "clap::Command");
-    green(fences, "storage/src/os.rs", "fs2::FileExt::lock(&file)");
-    green(fences, "net/src/tls.rs", "use quinn::Connection;");
-    red(naming, "storage/src/boots.rs", "temp.persist(path)");
-    red(naming, "storage/src/boots.rs", "temp.persist(&path.join(a, b),)");
-    red(naming, "storage/src/boots.rs", "use tempfile::NamedTempFile as T; T::persist(temp, path)");
-    green(naming, "storage/src/boots.rs", "fs.persist(temp, &path)");
-    green(naming, "storage/src/boots.rs", "fs.persist((a, b), &path.join(x)); self.persisted = true");
-    green(naming, NAMING, "temp.persist(path)");
+    assert_flagged(find_restricted_package_uses, "src/wire/mod.rs", "fn f() { bincode::serde::encode(x) }");
+    assert_flagged(find_restricted_package_uses, "src/node/io/peers/mod.rs", "use quinn::Connection;");
+    assert_flagged(find_restricted_package_uses, "src/node/io/peers/mod.rs", "use {std::fmt, quinn as q};");
+    assert_flagged(find_restricted_package_uses, "storage/src/sealed.rs", "use memmap2::Mmap;");
+    assert_flagged(find_restricted_package_uses, "storage/src/os.rs", "use fs2::FileExt;");
+    assert_flagged(find_restricted_package_uses, "src/lib.rs", "clap::Command");
+    assert_not_flagged(find_restricted_package_uses, "storage/src/os.rs", "fs2::FileExt::lock(&file)");
+    assert_not_flagged(find_restricted_package_uses, "net/src/tls.rs", "use quinn::Connection;");
+    assert_flagged(find_temp_file_persists, "storage/src/boots.rs", "temp.persist(path)");
+    assert_flagged(find_temp_file_persists, "storage/src/boots.rs", "temp.persist(&path.join(a, b),)");
+    assert_flagged(
+        find_temp_file_persists,
+        "storage/src/boots.rs",
+        "use tempfile::NamedTempFile as T; T::persist(temp, path)",
+    );
+    assert_not_flagged(find_temp_file_persists, "storage/src/boots.rs", "fs.persist(temp, &path)");
+    assert_not_flagged(
+        find_temp_file_persists,
+        "storage/src/boots.rs",
+        "fs.persist((a, b), &path.join(x)); self.persisted = true",
+    );
+    assert_not_flagged(find_temp_file_persists, TEMP_FILE_PERSIST_FILE, "temp.persist(path)");
 }
 
 #[test]
@@ -161,34 +185,38 @@ fn the_keyword_rule_detects_planted_unsafe_todo_and_ignore() {
         "include!(\"other.rs\");",
         "#[path = \"other.rs\"] mod x;",
     ] {
-        red(words, "storage/src/wal.rs", code);
+        assert_flagged(find_forbidden_keywords, "storage/src/wal.rs", code);
     }
-    green(words, UNSAFE, "let map = unsafe { f() };");
-    green(
-        words,
+    assert_not_flagged(find_forbidden_keywords, UNSAFE_FILE, "let map = unsafe { f() };");
+    assert_not_flagged(
+        find_forbidden_keywords,
         "src/a.rs",
         "#![deny(unsafe_code)] // unsafe, todo!()\nfn ignore(path: X) { path == todo; [ignore] }",
     );
-    green(words, "src/a.rs", "const HELP: &str = \"#[ignore] unsafe todo!()\"; include_str!(\"x\")");
+    assert_not_flagged(
+        find_forbidden_keywords,
+        "src/a.rs",
+        "const HELP: &str = \"#[ignore] unsafe todo!()\"; include_str!(\"x\")",
+    );
 }
 
 #[test]
 fn the_text_rule_detects_planted_markers_and_overlong_files() {
     for word in FORBIDDEN_TEXT {
-        assert_eq!(text("a.md", &format!("one\ntwo {word} three")).len(), 1, "{word}");
+        assert_eq!(find_text_violations("a.md", &format!("one\ntwo {word} three")).len(), 1, "{word}");
     }
-    assert_eq!(text("a.rs", &"x\n".repeat(LINES_MAX)), Vec::<String>::new());
-    assert_eq!(text("a.rs", &"x\n".repeat(LINES_MAX + 1)).len(), 1);
+    assert_eq!(find_text_violations("a.rs", &"x\n".repeat(LINES_MAX)), Vec::<String>::new());
+    assert_eq!(find_text_violations("a.rs", &"x\n".repeat(LINES_MAX + 1)).len(), 1);
 }
 
 #[test]
 fn dependency_names_are_parsed_from_a_manifest() {
-    let names = packages(
+    let names = dependency_names(
         "[package]\nname = \"x\"\n[dependencies]\na-b = \"1\"\n# c = 1\n[dev-dependencies]\nd.workspace = true\n[x]\ne = 1",
     );
     assert_eq!(names, ["a_b", "d"]);
-    assert_eq!(manifest("Cargo.toml", "x = { package = \"bincode\" }").len(), 1);
-    assert_eq!(manifest("Cargo.toml", "[package]\nx = { path = \"x\" }").len(), 0);
+    assert_eq!(find_renamed_dependencies("Cargo.toml", "x = { package = \"bincode\" }").len(), 1);
+    assert_eq!(find_renamed_dependencies("Cargo.toml", "[package]\nx = { path = \"x\" }").len(), 0);
 }
 
 #[test]

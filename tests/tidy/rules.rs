@@ -15,43 +15,43 @@ pub(crate) struct Source {
 impl Source {
     pub(crate) fn new(path: &str, text: &str) -> Self {
         let tokens = scan::tokens(text);
-        let root = ["storage/src", "net/src", "src"].into_iter().find(|root| within(path, root));
-        let paths = scan::paths(&tokens, &scan::home(path, root.unwrap_or_default()));
+        let root = ["storage/src", "net/src", "src"].into_iter().find(|root| is_within(path, root));
+        let paths = scan::paths(&tokens, &scan::module_path_of(path, root.unwrap_or_default()));
         Self { path: path.into(), tokens, paths }
     }
 
-    fn at(&self, line: usize, what: &str) -> String {
-        format!("{}:{line}: {what}", self.path)
+    fn violation_at(&self, line: usize, description: &str) -> String {
+        format!("{}:{line}: {description}", self.path)
     }
 
     /// Whether the tokens from `at` on are these.
-    fn reads(&self, at: usize, words: &[&str]) -> bool {
+    fn has_tokens_at(&self, at: usize, words: &[&str]) -> bool {
         words.iter().enumerate().all(|(ahead, word)| {
             self.tokens.get(at + ahead).is_some_and(|token| !token.literal && token.text == *word)
         })
     }
 
-    fn finds(&self, words: &[&str]) -> Option<usize> {
-        (0..self.tokens.len()).find(|at| self.reads(*at, words)).map(|at| self.tokens[at].line)
+    fn line_of_tokens(&self, words: &[&str]) -> Option<usize> {
+        (0..self.tokens.len()).find(|at| self.has_tokens_at(*at, words)).map(|at| self.tokens[at].line)
     }
 }
 
 /// Whether `path` is `place` or lies below it.
-fn within(path: &str, place: &str) -> bool {
+fn is_within(path: &str, place: &str) -> bool {
     path.strip_prefix(place).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-fn within_any(path: &str, places: &[&str]) -> bool {
-    places.iter().any(|place| within(path, place))
+fn is_within_any(path: &str, places: &[&str]) -> bool {
+    places.iter().any(|place| is_within(path, place))
 }
 
-/// In [`ARROWS`]: the items that `src/lib.rs` re-exports and does not hide, by their names at the crate's root or in `results`
-/// and its siblings. A module that has its own file is not included, so that [`cycles`] sees every arrow to one.
+/// In [`ALLOWED_IMPORTS`]: the items that `src/lib.rs` re-exports and does not hide, by their names at the crate's root or in `results`
+/// and its siblings. A module that has its own file is not included, so that [`find_import_cycles`] sees every arrow to one.
 const PUBLIC_API: &str = "the public API";
 
 /// The project's modules that each path may import. The first entry that contains a file applies. A crate's own name is
 /// `crate`.
-pub(crate) const ARROWS: &[(&str, &[&str])] = &[
+pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/codec.rs", &["crate::codec"]),
     ("src/check", &["crate::check"]),
     ("src/lines", &["crate::lines", "crate::check"]),
@@ -173,35 +173,38 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
 ];
 
 /// Public for tests and fuzzing alone: the command and the examples do without.
-const HIDDEN: &[&str] =
+const HIDDEN_MODULES: &[&str] =
     &["raftmap::clerk", "raftmap::codec", "raftmap::kv", "raftmap::node", "raftmap::raft", "raftmap::wire"];
-const FACE_ONLY: &[&str] = &["src/cli", "src/main.rs", "examples"];
+const PUBLIC_API_ONLY: &[&str] = &["src/cli", "src/main.rs", "examples"];
 
 /// The paths that [`PUBLIC_API`] stands for, given the text of `src/lib.rs`.
 pub(crate) fn public_api(text: &str) -> Vec<String> {
     let lib = Source::new("src/lib.rs", text);
     let (mut exported, mut hidden) = (Vec::new(), false);
     for at in 0..lib.tokens.len() {
-        let next = |word| (at..lib.tokens.len()).find(|at| lib.reads(*at, &[word])).expect("valid Rust");
-        if lib.reads(at, &["pub", "mod"]) && lib.reads(at + 3, &["{"]) {
+        let next =
+            |word| (at..lib.tokens.len()).find(|at| lib.has_tokens_at(*at, &[word])).expect("valid Rust");
+        if lib.has_tokens_at(at, &["pub", "mod"]) && lib.has_tokens_at(at + 3, &["{"]) {
             assert!(!hidden, "a hidden module in src/lib.rs needs a file of its own");
             exported.push(format!("crate::{}", lib.tokens[at + 2].text));
-        } else if lib.reads(at, &["pub", "use", "crate"]) && !hidden {
-            let names =
-                (at..next(";")).filter(|at| [",", "}", ";"].iter().any(|end| lib.reads(at + 1, &[end])));
+        } else if lib.has_tokens_at(at, &["pub", "use", "crate"]) && !hidden {
+            let names = (at..next(";"))
+                .filter(|at| [",", "}", ";"].iter().any(|end| lib.has_tokens_at(at + 1, &[end])));
             let names =
                 names.map(|at| &lib.tokens[at].text).filter(|name| name.starts_with(char::is_alphabetic));
             exported.extend(names.map(|name| format!("crate::{name}")));
         }
-        hidden = lib.reads(at, &["doc", "(", "hidden"]) || hidden && !lib.reads(at, &[";"]);
+        hidden = lib.has_tokens_at(at, &["doc", "(", "hidden"]) || hidden && !lib.has_tokens_at(at, &[";"]);
     }
     exported
 }
 
-/// Imports of ours against [`ARROWS`].
-pub(crate) fn arrows(source: &Source) -> Vec<String> {
-    let Some((_, allowed)) = ARROWS.iter().find(|(place, _)| within(&source.path, place)) else {
-        return vec![source.at(1, "no arrows are drawn for this file: give it a line in ARROWS")];
+/// Imports of ours against [`ALLOWED_IMPORTS`].
+pub(crate) fn find_forbidden_imports(source: &Source) -> Vec<String> {
+    let Some((_, allowed)) = ALLOWED_IMPORTS.iter().find(|(place, _)| is_within(&source.path, place)) else {
+        return vec![
+            source.violation_at(1, "no arrows are drawn for this file: give it a line in ALLOWED_IMPORTS"),
+        ];
     };
     static EXPORTED: LazyLock<Vec<String>> = LazyLock::new(|| public_api(include_str!("../../src/lib.rs")));
     let permits = |path: &Path, allowed: &str| match allowed {
@@ -209,21 +212,22 @@ pub(crate) fn arrows(source: &Source) -> Vec<String> {
         _ => path.is_below(allowed),
     };
     let ours = ["crate", "raftmap", "raftmap_net", "raftmap_storage"];
-    let face_only = within_any(&source.path, FACE_ONLY);
+    let face_only = is_within_any(&source.path, PUBLIC_API_ONLY);
     let wrong = |path: &&Path| {
-        let hidden = face_only && HIDDEN.iter().any(|hidden| path.is_below(hidden));
-        hidden || ours.contains(&path.first()) && !allowed.iter().any(|allowed| permits(path, allowed))
+        let hidden = face_only && HIDDEN_MODULES.iter().any(|hidden| path.is_below(hidden));
+        hidden
+            || ours.contains(&path.first_segment()) && !allowed.iter().any(|allowed| permits(path, allowed))
     };
     source
         .paths
         .iter()
         .filter(wrong)
-        .map(|path| source.at(path.line, &format!("may not import {}", path.name)))
+        .map(|path| source.violation_at(path.line, &format!("may not import {}", path.name)))
         .collect()
 }
 
-/// The folders of `src` that may import each other in a circle, by [`ARROWS`].
-pub(crate) fn cycles(arrows: &[(&str, &[&str])]) -> Vec<String> {
+/// The folders of `src` that may import each other in a circle, by [`ALLOWED_IMPORTS`].
+pub(crate) fn find_import_cycles(arrows: &[(&str, &[&str])]) -> Vec<String> {
     let folder = |place: &str| {
         Some(
             place.strip_prefix("src/").filter(|name| !name.contains('/'))?.trim_end_matches(".rs").to_owned(),
@@ -244,7 +248,7 @@ pub(crate) fn cycles(arrows: &[(&str, &[&str])]) -> Vec<String> {
 }
 
 /// Code without clock, file, thread, socket, randomness and async of its own.
-const PURE: &[&str] = &[
+const PURE_PATHS: &[&str] = &[
     "src/raft",
     "src/check",
     "src/kv",
@@ -321,22 +325,23 @@ const PURE_FORBIDDEN_WORDS: &[&str] = &[
 ];
 
 /// `packages` are the names by which code can reach another package.
-pub(crate) fn purity(source: &Source, packages: &[String]) -> Vec<String> {
-    if !within_any(&source.path, PURE) || within_any(&source.path, PURE_TESTS) {
+pub(crate) fn find_impurities(source: &Source, packages: &[String]) -> Vec<String> {
+    if !is_within_any(&source.path, PURE_PATHS) || is_within_any(&source.path, PURE_TESTS) {
         return Vec::new();
     }
     let foreign = |path: &&Path| {
-        let first = path.first();
+        let first = path.first_segment();
         ["std", "core", "alloc"].contains(&first)
             || packages.iter().any(|package| package == first) && !first.starts_with("raftmap")
     };
     let allowed = |path: &Path| PURE_ALLOWED.iter().any(|allowed| path.is_below(allowed));
     let wrong = source.paths.iter().filter(foreign).filter(|path| !allowed(path));
-    let mut found: Vec<String> =
-        wrong.map(|path| source.at(path.line, &format!("pure code may not use {}", path.name))).collect();
+    let mut found: Vec<String> = wrong
+        .map(|path| source.violation_at(path.line, &format!("pure code may not use {}", path.name)))
+        .collect();
     for token in source.tokens.iter().filter(|token| !token.literal) {
         if PURE_FORBIDDEN_WORDS.contains(&token.text.as_str()) {
-            found.push(source.at(token.line, &format!("`{}` in pure code", token.text)));
+            found.push(source.violation_at(token.line, &format!("`{}` in pure code", token.text)));
         }
     }
     found
@@ -345,16 +350,16 @@ pub(crate) fn purity(source: &Source, packages: &[String]) -> Vec<String> {
 /// Modules that also deny the lists of `clippy.toml`, which see through types.
 pub(crate) const DENY_LISTED: &[&str] = &["src/check/mod.rs", "src/raft/mod.rs", "src/kv/mod.rs"];
 
-pub(crate) fn denies_the_lists(source: &Source) -> Vec<String> {
+pub(crate) fn find_missing_clippy_deny(source: &Source) -> Vec<String> {
     let wanted = ["#", "!", "[", "deny", "(", "clippy", "::", "disallowed_methods"];
-    match DENY_LISTED.contains(&source.path.as_str()) && source.finds(&wanted).is_none() {
-        true => vec![source.at(1, "must begin with deny(clippy::disallowed_methods)")],
+    match DENY_LISTED.contains(&source.path.as_str()) && source.line_of_tokens(&wanted).is_none() {
+        true => vec![source.violation_at(1, "must begin with deny(clippy::disallowed_methods)")],
         false => Vec::new(),
     }
 }
 
 /// Packages that one place alone may touch.
-const FENCES: &[(&[&str], &[&str])] = &[
+const RESTRICTED_PACKAGES: &[(&[&str], &[&str])] = &[
     (&["bincode"], &["src/codec.rs"]),
     (
         &["quinn", "quinn_proto", "rustls", "tokio_rustls", "rcgen", "x509_parser", "socket2", "webpki"],
@@ -407,51 +412,52 @@ const FENCES: &[(&[&str], &[&str])] = &[
     ),
 ];
 
-pub(crate) fn fences(source: &Source) -> Vec<String> {
+pub(crate) fn find_restricted_package_uses(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     // The tables above name in strings what they fence in.
-    if within(&source.path, "tests/tidy") {
+    if is_within(&source.path, "tests/tidy") {
         return found;
     }
     for path in &source.paths {
-        let fence = FENCES.iter().find(|(packages, _)| packages.contains(&path.first()));
-        if fence.is_some_and(|(_, places)| !within_any(&source.path, places)) {
-            found.push(source.at(path.line, &format!("{} is fenced in elsewhere", path.name)));
+        let fence = RESTRICTED_PACKAGES.iter().find(|(packages, _)| packages.contains(&path.first_segment()));
+        if fence.is_some_and(|(_, places)| !is_within_any(&source.path, places)) {
+            found.push(source.violation_at(path.line, &format!("{} is fenced in elsewhere", path.name)));
         }
         // std has methods of the same names: only a full path says which is meant.
-        if path.first() == "fs2" && path.imported {
-            found.push(source.at(path.line, "fs2 is called by its full path, not imported"));
+        if path.first_segment() == "fs2" && path.imported {
+            found.push(source.violation_at(path.line, "fs2 is called by its full path, not imported"));
         }
     }
     found
 }
 
 /// The only file that persists temporary files, because that needs a sync before and after.
-const NAMING: &str = "storage/src/os.rs";
+const TEMP_FILE_PERSIST_FILE: &str = "storage/src/os.rs";
 
-pub(crate) fn naming(source: &Source) -> Vec<String> {
-    let names_tempfile = source.paths.iter().any(|path| path.first() == "tempfile");
+pub(crate) fn find_temp_file_persists(source: &Source) -> Vec<String> {
+    let names_tempfile = source.paths.iter().any(|path| path.first_segment() == "tempfile");
     let mut found = Vec::new();
     for (at, token) in source.tokens.iter().enumerate().filter(|(_, token)| !token.literal) {
-        let before = |word| at > 0 && source.reads(at - 1, &[word]);
+        let before = |word| at > 0 && source.has_tokens_at(at - 1, &[word]);
         // Ours takes the temporary file and a name; tempfile's, as a method, takes a name.
         let theirs = match token.text.as_str() {
-            "persist" | "persist_noclobber" if before(".") => arguments(source, at + 1) == 1,
+            "persist" | "persist_noclobber" if before(".") => argument_count(source, at + 1) == 1,
             "persist" | "persist_noclobber" => names_tempfile && before("::"),
             _ => false,
         };
-        if theirs && source.path != NAMING {
-            found.push(
-                source.at(token.line, &format!("`{}` of a temporary file outside {NAMING}", token.text)),
-            );
+        if theirs && source.path != TEMP_FILE_PERSIST_FILE {
+            found.push(source.violation_at(
+                token.line,
+                &format!("`{}` of a temporary file outside {TEMP_FILE_PERSIST_FILE}", token.text),
+            ));
         }
     }
     found
 }
 
 /// How many arguments the call has whose bracket opens at `open`; 0 if none does.
-fn arguments(source: &Source, open: usize) -> usize {
-    if !source.reads(open, &["("]) {
+fn argument_count(source: &Source, open: usize) -> usize {
+    if !source.has_tokens_at(open, &["("]) {
         return 0;
     }
     let (mut depth, mut count, mut empty) = (0_usize, 0, true);
@@ -475,26 +481,26 @@ fn arguments(source: &Source, open: usize) -> usize {
 }
 
 /// A benchmark calls the C API of this rival.
-const LMDB: &str = "benches/others/private-load/src/lmdb.rs";
+const LMDB_BENCH_FILE: &str = "benches/others/private-load/src/lmdb.rs";
 
 /// The one file of the product with unsafe code.
-const UNSAFE: &str = "storage/src/os/map.rs";
+const UNSAFE_FILE: &str = "storage/src/os/map.rs";
 
 /// Keywords that mark unfinished, unsafe or disabled code.
-pub(crate) fn words(source: &Source) -> Vec<String> {
+pub(crate) fn find_forbidden_keywords(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for (at, token) in source.tokens.iter().enumerate().filter(|(_, token)| !token.literal) {
         let unfinished =
-            ["todo", "unimplemented"].contains(&token.text.as_str()) && source.reads(at + 1, &["!"]);
+            ["todo", "unimplemented"].contains(&token.text.as_str()) && source.has_tokens_at(at + 1, &["!"]);
         let ignored = token.text == "ignore" && in_attribute(source, at);
-        let unsafe_code = token.text == "unsafe" && ![UNSAFE, LMDB].contains(&&*source.path);
+        let unsafe_code = token.text == "unsafe" && ![UNSAFE_FILE, LMDB_BENCH_FILE].contains(&&*source.path);
         // They would bring code in past the module that these rules take a file for.
-        let smuggled = token.text == "include" && source.reads(at + 1, &["!"])
-            || source.reads(at, &["path", "="])
+        let smuggled = token.text == "include" && source.has_tokens_at(at + 1, &["!"])
+            || source.has_tokens_at(at, &["path", "="])
                 && in_attribute(source, at)
-                && !within_any(&source.path, &["tests", "src/cli"]);
+                && !is_within_any(&source.path, &["tests", "src/cli"]);
         if unfinished || ignored || unsafe_code || smuggled {
-            found.push(source.at(token.line, &format!("`{}`", token.text)));
+            found.push(source.violation_at(token.line, &format!("`{}`", token.text)));
         }
     }
     found
@@ -509,7 +515,8 @@ fn in_attribute(source: &Source, at: usize) -> bool {
             "]" | ")" if !token.literal => depth += 1,
             "[" | "(" if !token.literal && depth > 0 => depth -= 1,
             "[" if !token.literal => {
-                let before = |words: &[&str]| back >= words.len() && source.reads(back - words.len(), words);
+                let before =
+                    |words: &[&str]| back >= words.len() && source.has_tokens_at(back - words.len(), words);
                 return before(&["#"]) || before(&["#", "!"]);
             }
             "{" | "}" | ";" if !token.literal => return false,
@@ -536,7 +543,7 @@ const FORBIDDEN_TEXT: &[&str] = &[
 ];
 
 /// Any text file, whatever its language.
-pub(crate) fn text(path: &str, content: &str) -> Vec<String> {
+pub(crate) fn find_text_violations(path: &str, content: &str) -> Vec<String> {
     let lines = content.lines().count();
     let is_made_by_a_tool = path.ends_with(".lock") || path.ends_with(".patch");
     let long = lines > LINES_MAX && !is_made_by_a_tool;
@@ -567,7 +574,7 @@ pub(crate) fn crowded_folders(paths: &[String]) -> Vec<String> {
 }
 
 /// The names by which code reaches the packages of a manifest.
-pub(crate) fn packages(manifest: &str) -> Vec<String> {
+pub(crate) fn dependency_names(manifest: &str) -> Vec<String> {
     let mut names = Vec::new();
     let mut dependencies = false;
     for line in manifest.lines() {
@@ -582,7 +589,7 @@ pub(crate) fn packages(manifest: &str) -> Vec<String> {
 }
 
 /// A dependency under another name would pass every fence.
-pub(crate) fn manifest(path: &str, content: &str) -> Vec<String> {
+pub(crate) fn find_renamed_dependencies(path: &str, content: &str) -> Vec<String> {
     let renames = |line: &&str| line.replace(' ', "").contains("package=");
     content.lines().filter(renames).map(|line| format!("{path}: a dependency renamed: {line}")).collect()
 }

@@ -29,7 +29,7 @@ impl Path {
         self.name.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
     }
 
-    pub(crate) fn first(&self) -> &str {
+    pub(crate) fn first_segment(&self) -> &str {
         self.name.split("::").next().unwrap_or_default()
     }
 }
@@ -90,16 +90,17 @@ fn flatten(stream: TokenStream, tokens: &mut Vec<Token>) {
 /// Every path of two segments or more in the code of the file that is module `home` (`crate::node::replica`),
 /// and every import whatever its length.
 pub(crate) fn paths(tokens: &[Token], home: &str) -> Vec<Path> {
-    let mut finder = Finder { tokens, home: split(home), modules: Vec::new(), depth: 0, paths: Vec::new() };
+    let mut finder =
+        PathFinder { tokens, home: split_path(home), modules: Vec::new(), depth: 0, paths: Vec::new() };
     let mut at = 0;
     while at < tokens.len() {
-        at = finder.step(at);
+        at = finder.consume_item(at);
     }
     finder.paths
 }
 
 /// The module that a file is, as `crate::…`; `root` is the folder of the crate's sources.
-pub(crate) fn home(file: &str, root: &str) -> String {
+pub(crate) fn module_path_of(file: &str, root: &str) -> String {
     let inside = file.strip_prefix(root).unwrap_or(file).trim_start_matches('/').trim_end_matches(".rs");
     let mut module = String::from("crate");
     for part in inside.split('/').filter(|part| !matches!(*part, "mod" | "lib" | "main" | "")) {
@@ -109,7 +110,7 @@ pub(crate) fn home(file: &str, root: &str) -> String {
     module
 }
 
-struct Finder<'a> {
+struct PathFinder<'a> {
     tokens: &'a [Token],
     home: Vec<String>,
     /// Modules opened with braces in this file, each with the depth outside it.
@@ -118,7 +119,7 @@ struct Finder<'a> {
     paths: Vec<Path>,
 }
 
-impl Finder<'_> {
+impl PathFinder<'_> {
     fn text(&self, at: usize) -> &str {
         self.tokens.get(at).filter(|token| !token.literal).map_or("", |token| &token.text)
     }
@@ -128,15 +129,15 @@ impl Finder<'_> {
     }
 
     /// Takes what begins at `at`; says where the next thing begins.
-    fn step(&mut self, at: usize) -> usize {
+    fn consume_item(&mut self, at: usize) -> usize {
         let Some(token) = self.tokens.get(at) else { return at + 1 };
         if token.literal {
-            self.string(token);
+            self.add_path_in_string(token);
             return at + 1;
         }
         match token.text.as_str() {
             "{" => self.depth += 1,
-            "}" => self.close(),
+            "}" => self.close_brace(),
             "mod" if self.is_word(at + 1) && self.text(at + 2) == "{" => {
                 self.modules.push((self.text(at + 1).into(), self.depth));
                 return at + 2;
@@ -145,9 +146,9 @@ impl Finder<'_> {
                 self.add(&[self.text(at + 2).to_owned()], token.line, true);
                 return at + 3;
             }
-            "use" if self.text(at + 1) != "<" => return self.import(at + 1, &[]),
-            _ if self.is_word(at) && self.text(at + 1) == "::" && !self.is_tail(at) => {
-                return self.inline(at);
+            "use" if self.text(at + 1) != "<" => return self.consume_use_tree(at + 1, &[]),
+            _ if self.is_word(at) && self.text(at + 1) == "::" && !self.continues_path(at) => {
+                return self.consume_inline_path(at);
             }
             _ => {}
         }
@@ -155,26 +156,26 @@ impl Finder<'_> {
     }
 
     /// Whether the word continues a path whose head was seen, as in `Vec::<u8>::new`.
-    fn is_tail(&self, at: usize) -> bool {
+    fn continues_path(&self, at: usize) -> bool {
         let before = |back: usize| at.checked_sub(back).map_or("", |at| self.text(at));
         before(1) == "::" && (before(2) == ">" || at.checked_sub(2).is_some_and(|at| self.is_word(at)))
     }
 
-    fn close(&mut self) {
+    fn close_brace(&mut self) {
         self.depth = self.depth.saturating_sub(1);
         if self.modules.last().is_some_and(|(_, outside)| *outside == self.depth) {
             self.modules.pop();
         }
     }
 
-    fn string(&mut self, token: &Token) {
+    fn add_path_in_string(&mut self, token: &Token) {
         let looks = |char: char| char.is_alphanumeric() || char == '_' || char == ':';
         if token.text.contains("::") && token.text.chars().all(looks) {
-            self.add(&split(&token.text), token.line, false);
+            self.add(&split_path(&token.text), token.line, false);
         }
     }
 
-    fn inline(&mut self, start: usize) -> usize {
+    fn consume_inline_path(&mut self, start: usize) -> usize {
         let mut segments = vec![self.text(start).to_owned()];
         let mut at = start + 1;
         while self.text(at) == "::" && self.is_word(at + 1) {
@@ -186,13 +187,13 @@ impl Finder<'_> {
     }
 
     /// Consumes a use tree under `prefix`. It ends after its `;`, or at its `,` or `}` inside braces.
-    fn import(&mut self, mut at: usize, prefix: &[String]) -> usize {
+    fn consume_use_tree(&mut self, mut at: usize, prefix: &[String]) -> usize {
         let line = self.tokens.get(at).map_or(0, |token| token.line);
         let mut segments = prefix.to_vec();
         loop {
             match self.text(at) {
                 "::" => at += 1,
-                "{" => return self.import_list(at + 1, &segments),
+                "{" => return self.consume_use_list(at + 1, &segments),
                 "*" => {
                     segments.push("*".into());
                     at += 1;
@@ -212,7 +213,7 @@ impl Finder<'_> {
         }
     }
 
-    fn import_list(&mut self, mut at: usize, prefix: &[String]) -> usize {
+    fn consume_use_list(&mut self, mut at: usize, prefix: &[String]) -> usize {
         loop {
             match self.text(at) {
                 "}" => {
@@ -221,7 +222,7 @@ impl Finder<'_> {
                 }
                 "" => return at + 1,
                 "," => at += 1,
-                _ => at = self.import(at, prefix),
+                _ => at = self.consume_use_tree(at, prefix),
             }
         }
     }
@@ -249,7 +250,7 @@ impl Finder<'_> {
     }
 }
 
-fn split(path: &str) -> Vec<String> {
+fn split_path(path: &str) -> Vec<String> {
     path.split("::").map(str::to_owned).collect()
 }
 
@@ -258,55 +259,55 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(source: &str, expected: &[&str]) {
+    fn assert_paths(source: &str, expected: &[&str]) {
         let found: Vec<_> = paths(&tokens(source), "crate::a::b").into_iter().map(|path| path.name).collect();
         assert_eq!(found, expected, "{source}");
     }
 
     #[test]
     fn nested_imports_are_expanded_to_full_paths() {
-        check("use x;", &["x"]);
-        check("use ::x::y as z;", &["x::y"]);
-        check("pub(crate) use x::{y::{self, Z}, w as _, *};", &["x::y", "x::y::Z", "x::w", "x::*"]);
-        check("use x::{\n  y,\n};\nuse z::w;", &["x::y", "z::w"]);
-        check("use {x::y, z::{w}};", &["x::y", "z::w"]);
-        check("extern crate x as y;", &["x"]);
-        check("use r#x::r#y;", &["x::y"]);
-        check("fn f() { use x::y; y() }", &["x::y"]);
-        check("fn f<'a>() -> impl Fn() + use<'a> { x::y }", &["x::y"]);
+        assert_paths("use x;", &["x"]);
+        assert_paths("use ::x::y as z;", &["x::y"]);
+        assert_paths("pub(crate) use x::{y::{self, Z}, w as _, *};", &["x::y", "x::y::Z", "x::w", "x::*"]);
+        assert_paths("use x::{\n  y,\n};\nuse z::w;", &["x::y", "z::w"]);
+        assert_paths("use {x::y, z::{w}};", &["x::y", "z::w"]);
+        assert_paths("extern crate x as y;", &["x"]);
+        assert_paths("use r#x::r#y;", &["x::y"]);
+        assert_paths("fn f() { use x::y; y() }", &["x::y"]);
+        assert_paths("fn f<'a>() -> impl Fn() + use<'a> { x::y }", &["x::y"]);
     }
 
     #[test]
     fn relative_paths_are_resolved() {
-        check("use self::c::D;", &["crate::a::b::c::D"]);
-        check("use super::c;", &["crate::a::c"]);
-        check("use super::super::c::{self, D};", &["crate::c", "crate::c::D"]);
-        check(
+        assert_paths("use self::c::D;", &["crate::a::b::c::D"]);
+        assert_paths("use super::c;", &["crate::a::c"]);
+        assert_paths("use super::super::c::{self, D};", &["crate::c", "crate::c::D"]);
+        assert_paths(
             "mod tests { use super::*; mod deep { use super::super::x; } } use super::y;",
             &["crate::a::b::*", "crate::a::b::x", "crate::a::y"],
         );
-        check("mod c; fn f() { if x { super::y() } }", &["crate::a::y"]);
-        check("use crate as root;", &["crate"]);
-        check("use super::{super::{super::x}};", &["x"]);
+        assert_paths("mod c; fn f() { if x { super::y() } }", &["crate::a::y"]);
+        assert_paths("use crate as root;", &["crate"]);
+        assert_paths("use super::{super::{super::x}};", &["x"]);
     }
 
     #[test]
     fn paths_in_code_are_found() {
-        check("let x: Vec<a::b::C> = ::d::e!(f::<g::H>::i());", &["a::b::C", "d::e", "f", "g::H"]);
-        check("<x::Y as z::W>::v(); (a)::b; $crate::c()", &["x::Y", "z::W", "crate::c"]);
-        check("#[derive(serde::Serialize)] struct X(y::Z);", &["serde::Serialize", "y::Z"]);
-        check("#[serde(with = \"crate::codec::octets\")] x: Y", &["crate::codec::octets"]);
-        check("a :: b\n  ::c", &["a::b::c"]);
+        assert_paths("let x: Vec<a::b::C> = ::d::e!(f::<g::H>::i());", &["a::b::C", "d::e", "f", "g::H"]);
+        assert_paths("<x::Y as z::W>::v(); (a)::b; $crate::c()", &["x::Y", "z::W", "crate::c"]);
+        assert_paths("#[derive(serde::Serialize)] struct X(y::Z);", &["serde::Serialize", "y::Z"]);
+        assert_paths("#[serde(with = \"crate::codec::octets\")] x: Y", &["crate::codec::octets"]);
+        assert_paths("a :: b\n  ::c", &["a::b::c"]);
     }
 
     #[test]
     fn the_scanner_skips_comments_and_strings_and_resumes_after_them() {
-        check("// a::b\n/* c::d /* e::f */ g::h */ x::y", &["x::y"]);
-        check("/// a::b\n//! c::d\nx::y", &["x::y"]);
-        check(r##"let s = "a::b c"; let t = r#"d::e " f"#; x::y"##, &["x::y"]);
-        check(r#"let s = "\" a::b \\"; x::y"#, &["x::y"]);
-        check(r#"let s = b"a b"; let c = '"'; let d = '\''; let e = b'"'; x::y"#, &["x::y"]);
-        check(
+        assert_paths("// a::b\n/* c::d /* e::f */ g::h */ x::y", &["x::y"]);
+        assert_paths("/// a::b\n//! c::d\nx::y", &["x::y"]);
+        assert_paths(r##"let s = "a::b c"; let t = r#"d::e " f"#; x::y"##, &["x::y"]);
+        assert_paths(r#"let s = "\" a::b \\"; x::y"#, &["x::y"]);
+        assert_paths(r#"let s = b"a b"; let c = '"'; let d = '\''; let e = b'"'; x::y"#, &["x::y"]);
+        assert_paths(
             "fn f<'a>(x: &'a str, y: &'static str) { x::y('{') } mod m { use super::z; }",
             &["x::y", "crate::a::b::z"],
         );
@@ -320,8 +321,8 @@ mod tests {
 
     #[test]
     fn a_file_path_maps_to_its_module_path() {
-        assert_eq!(home("src/lib.rs", "src"), "crate");
-        assert_eq!(home("src/node/mod.rs", "src"), "crate::node");
-        assert_eq!(home("storage/src/wal/chore.rs", "storage/src"), "crate::wal::chore");
+        assert_eq!(module_path_of("src/lib.rs", "src"), "crate");
+        assert_eq!(module_path_of("src/node/mod.rs", "src"), "crate::node");
+        assert_eq!(module_path_of("storage/src/wal/chore.rs", "storage/src"), "crate::wal::chore");
     }
 }

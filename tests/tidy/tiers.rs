@@ -3,18 +3,18 @@
 type File = (String, String);
 
 /// The examples of the docs, as the name of a suite.
-const DOC: &str = "--doc";
+const DOC_TESTS: &str = "--doc";
 
 /// Packages of tools whose libraries are tested from outside: no tier runs unit tests of theirs.
 const WITHOUT_UNIT_TESTS: &[&str] = &["tests/sim/src/", "tests/fuzz/src/", "tests/support/src/"];
 
 /// The tests that `cargo test` leaves out and no command of the two scripts names.
-pub(crate) fn left_out(files: &[File]) -> Vec<String> {
+pub(crate) fn find_suites_without_tier(files: &[File]) -> Vec<String> {
     let scripts = files.iter().filter(|(path, _)| path == ".ci/run" || path == ".ci/full");
     let lines = scripts.flat_map(|(_, script)| script.lines());
     let run: Vec<&str> = lines.filter(|line| runs_tests(line)).flat_map(suites_named).collect();
     let manifests = files.iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
-    let suites = manifests.flat_map(|(_, manifest)| not_by_default(manifest));
+    let suites = manifests.flat_map(|(_, manifest)| suites_outside_cargo_test(manifest));
     let tools =
         files.iter().filter(|(path, _)| WITHOUT_UNIT_TESTS.iter().any(|place| path.starts_with(place)));
     let units = tools.filter(|(_, code)| code.contains("#[test]")).map(|(path, _)| path.as_str());
@@ -23,7 +23,7 @@ pub(crate) fn left_out(files: &[File]) -> Vec<String> {
 }
 
 /// The scripts `.ci/NAME` and `tests/NAME/run` that no step of the two tiers runs.
-pub(crate) fn scripts_left_out(files: &[File]) -> Vec<String> {
+pub(crate) fn find_scripts_without_tier(files: &[File]) -> Vec<String> {
     let tiers = files.iter().filter(|(path, _)| path == ".ci/run" || path == ".ci/full");
     let lines = Vec::from_iter(tiers.flat_map(|(_, script)| script.lines()).map(str::trim_start));
     let is_run = |path: &str| {
@@ -48,10 +48,10 @@ fn runs_tests(line: &str) -> bool {
 fn suites_named(line: &str) -> impl Iterator<Item = &str> {
     let rests = ["--test ", "--example "].into_iter().flat_map(|option| line.split(option).skip(1));
     let named = rests.filter_map(|rest| rest.split_whitespace().next());
-    named.chain(line.contains(" --doc").then_some(DOC))
+    named.chain(line.contains(" --doc").then_some(DOC_TESTS))
 }
 
-fn not_by_default(manifest: &str) -> impl Iterator<Item = &str> {
+fn suites_outside_cargo_test(manifest: &str) -> impl Iterator<Item = &str> {
     let has =
         |table: &str, kind, setting| table.starts_with(kind) && table.lines().any(|line| line == setting);
     // The examples with tests are the programs of the tools, which are no default members of the workspace.
@@ -59,14 +59,15 @@ fn not_by_default(manifest: &str) -> impl Iterator<Item = &str> {
         has(table, "[test]]", "test = false") || has(table, "[example]]", "test = true")
     });
     let named = left_out.filter_map(|table| table.split_once("name = \"")?.1.split('"').next());
-    named.chain(manifest.contains("\ndoctest = false").then_some(DOC))
+    named.chain(manifest.contains("\ndoctest = false").then_some(DOC_TESTS))
 }
 
 #[test]
 fn a_planted_suite_without_a_tier_is_found() {
     let manifest = "\n[[test]]\nname = \"a\"\n\n[[test]]\nname = \"b\"\ntest = false\n\n[[bin]]\nname = \"c\"\ntest = false\n";
     let check = |script: &str| {
-        left_out(&[("Cargo.toml".into(), manifest.into()), (".ci/run".into(), script.into())]).len()
+        find_suites_without_tier(&[("Cargo.toml".into(), manifest.into()), (".ci/run".into(), script.into())])
+            .len()
     };
     assert_eq!(check("    tests \"b\" cargo slow --test x --test b"), 0);
     assert_eq!(check("tests \"b\" cargo slow --test bb"), 1);
@@ -75,7 +76,7 @@ fn a_planted_suite_without_a_tier_is_found() {
 
 #[test]
 fn planted_tests_of_tools_and_docs_without_a_tier_are_found() {
-    let check = |path: &str, text: &str| left_out(&[(path.into(), text.into())]).len();
+    let check = |path: &str, text: &str| find_suites_without_tier(&[(path.into(), text.into())]).len();
     assert_eq!(check("tests/sim/src/a.rs", "#[test]"), 1);
     assert_eq!(check("Cargo.toml", "\n[[example]]\nname = \"a\"\ntest = true\n"), 1);
     assert_eq!(check("Cargo.toml", "\n[lib]\ndoctest = false\n"), 1);
@@ -85,7 +86,7 @@ fn planted_tests_of_tools_and_docs_without_a_tier_are_found() {
 fn a_planted_script_without_a_tier_is_found() {
     let check = |script: &str| {
         let files = [(".ci/full", script), (".ci/miri", ""), ("tests/faults/run", "")];
-        scripts_left_out(&files.map(|(path, text)| (path.into(), text.into()))).len()
+        find_scripts_without_tier(&files.map(|(path, text)| (path.into(), text.into()))).len()
     };
     assert_eq!(check("step \"Miri\" .ci/miri\nfaults() { with_tools faults; }"), 0);
     assert_eq!(check("step \"shellcheck\" shellcheck .ci/miri\n# step tests/faults/run"), 2);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use raftmap::blocking::Map;
 use raftmap::storage::model::ModelFs;
 use raftmap::{Clerk, Error, Keys, Node, NodeConfig};
-use support::{Member, Nodes, WAIT_UNIT, eventually, pause, pause_blocking, stays_pending};
+use support::{Member, Nodes, WAIT_UNIT, assert_stays_pending, eventually, pause, pause_blocking};
 use tokio::task::JoinSet;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -15,7 +15,7 @@ async fn a_lock_and_a_claim_outlive_their_ttl_and_no_watch_sees_the_renewals() {
     let lease = nodes[1].lease(ttl).await.unwrap();
     let (lock, claim) = (lease.lock("job").await.unwrap(), lease.claim("shard", "a").await.unwrap().unwrap());
     let mut changes = nodes[2].watch(Keys::all(), None).await.unwrap();
-    stays_pending(2 * ttl, changes.next()).await;
+    assert_stays_pending(2 * ttl, changes.next()).await;
     assert!(lock.is_held() && claim.is_held());
 }
 

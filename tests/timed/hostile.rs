@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use self::arena::Arena;
 
 /// How many waves a flood has.
-const WAVES: usize = 3;
+const FLOOD_WAVES: usize = 3;
 /// Twice the default election timeouts.
 const TIMING: Timing = Timing {
     election_min: Duration::from_millis(500),
@@ -29,16 +29,16 @@ const TIMING: Timing = Timing {
 const WRITE_MAX: Duration = Duration::from_secs(1);
 const WRITE_PAUSE: Duration = Duration::from_millis(3);
 /// How long a follower waits for a leader by default.
-const HEARING: Duration = Duration::from_millis(250);
+const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(250);
 /// Of all such periods of all nodes, so many per hundred may pass without a commit, and a few more for a machine that halts.
-const DEAF_PERCENT: usize = 5;
-const DEAF_MORE: usize = 2;
+const STALLED_PERCENT_MAX: usize = 5;
+const STALLED_PERIODS_SLACK: usize = 2;
 
 /// Starts these members of three, and attacks them while a client writes.
-fn under_attack(running: &[u64], attack: impl AsyncFnOnce(&Arena)) {
+fn run_under_attack(running: &[u64], attack: impl AsyncFnOnce(&Arena)) {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let arena = Arena::start(running, TIMING).await;
-        let (clerk, before, is_over) = (arena.clerk().await, arena.roles().await, Cell::new(false));
+        let (clerk, before, is_over) = (arena.clerk().await, arena.terms_and_roles().await, Cell::new(false));
         let write = async |key, value| {
             let began = Instant::now();
             clerk.put(key, value).await.expect("acknowledged");
@@ -47,27 +47,32 @@ fn under_attack(running: &[u64], attack: impl AsyncFnOnce(&Arena)) {
         let attack = async {
             attack(&arena).await;
             // An election that the attack has caused may still come.
-            sleep(TIMING.election_max + HEARING).await;
+            sleep(TIMING.election_max + DEFAULT_ELECTION_TIMEOUT).await;
             is_over.set(true);
         };
-        let ((), (deaf, all)) =
-            tokio::join!(arena.while_writing(WRITE_PAUSE, write, attack), deaf_periods(&arena, &is_over));
-        assert_eq!(arena.roles().await, before, "an election has happened");
-        let most = all * DEAF_PERCENT / 100 + DEAF_MORE;
-        assert!(deaf <= most, "in {deaf} of {all} periods of {HEARING:?} a node heard of no commit");
+        let ((), (deaf, all)) = tokio::join!(
+            arena.write_during_attack(WRITE_PAUSE, write, attack),
+            count_stalled_periods(&arena, &is_over)
+        );
+        assert_eq!(arena.terms_and_roles().await, before, "an election has happened");
+        let most = all * STALLED_PERCENT_MAX / 100 + STALLED_PERIODS_SLACK;
+        assert!(
+            deaf <= most,
+            "in {deaf} of {all} periods of {DEFAULT_ELECTION_TIMEOUT:?} a node heard of no commit"
+        );
     });
 }
 
 /// The periods in which a node's commit index stood still, and all periods, summed over the nodes.
-async fn deaf_periods(arena: &Arena, is_over: &Cell<bool>) -> (usize, usize) {
-    let (mut deaf, mut all, mut heard) = (0, 0, BTreeMap::new());
+async fn count_stalled_periods(arena: &Arena, is_over: &Cell<bool>) -> (usize, usize) {
+    let (mut deaf, mut all, mut received) = (0, 0, BTreeMap::new());
     while !is_over.get() {
         for (id, member) in &arena.nodes.running {
             let committed = member.node.node_status().await.expect("it runs").committed;
             all += 1;
-            deaf += usize::from(heard.insert(id, committed) == Some(committed));
+            deaf += usize::from(received.insert(id, committed) == Some(committed));
         }
-        sleep(HEARING).await;
+        sleep(DEFAULT_ELECTION_TIMEOUT).await;
     }
     (deaf, all)
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use raftmap::BootstrapState::Initializing;
-use support::{ALL, Cluster, Gate, Member, Nodes, SHORT_WAITS, free_address, pause};
+use support::{Cluster, Member, Nodes, PeerGate, SHORT_WAITS, THREE_IDS, free_address, pause};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_machine_under_one_id_causes_no_election() {
@@ -33,7 +33,7 @@ async fn a_single_node_on_a_reachable_address_serves_as_soon_as_it_has_started()
     let began = Instant::now();
     nodes.spawn_with(1, |options| options.advertise(name)).await;
     assert!(began.elapsed() > Duration::from_secs(2), "its first call would have to wait");
-    nodes[1].ready().await;
+    nodes[1].wait_ready().await;
 }
 
 /// Its command line names no other node, so the others have three seconds to reach it before it bootstraps.
@@ -45,38 +45,38 @@ async fn a_wiped_founding_node_is_rebuilt_by_the_members_that_joined_it() {
     cluster.spawn_with(1, &line);
     cluster.spawn_each(&[2, 3]);
     cluster.put(&[1], "before");
-    cluster.wait_whole(3).await;
+    cluster.wait_all_voting(3).await;
     cluster.kill(1);
     fs::remove_dir_all(cluster.node_dir(1)).unwrap();
 
     cluster.spawn_with(1, &line);
     cluster.put(&[1], "after");
     assert_eq!(cluster.keys(&[2, 3]), ["after", "before"]);
-    cluster.wait_whole(3).await;
+    cluster.wait_all_voting(3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn init_reports_the_reason_for_its_wait_when_it_times_out() {
-    let mut cluster = Cluster::joining(3);
-    let _gate = Gate::before(&mut cluster, 3).await;
+    let mut cluster = Cluster::prepare_with_join(3);
+    let _gate = PeerGate::in_front_of(&mut cluster, 3).await;
     cluster.spawn_each(&[1, 2]);
-    let early = cluster.init(&ALL, "5s").code(4);
+    let early = cluster.init(&THREE_IDS, "5s").expect_code(4);
     assert!(early.stderr.lines().last().unwrap().contains("node 3 does not answer"), "{early:?}");
     cluster.spawn(3);
-    let _first = cluster.spawn_init(&ALL);
+    let _first = cluster.spawn_init(&THREE_IDS);
     cluster.wait_state(1, Initializing).await;
-    let unfinished = cluster.init(&ALL, "3s").code(3);
+    let unfinished = cluster.init(&THREE_IDS, "3s").expect_code(3);
     assert!(unfinished.stderr.contains("does not serve yet"), "{unfinished:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leadership_transfer_to_a_silent_voter_reports_the_reason_when_it_times_out() {
-    let mut cluster = Cluster::by_peers().await;
+    let mut cluster = Cluster::start_with_peers().await;
     cluster.kill(3);
     cluster.addresses.remove(&3);
     cluster.put(&[1, 2], "with a leader");
     // The leader counts a member as silent after an election timeout.
     pause(Duration::from_secs(2)).await;
-    let said = cluster.operate(&["member", "lead", "3", "--timeout", "4s"]).code(3).stderr;
-    assert!(said.contains("the outcome is unknown: waiting for node 3 to answer"), "{said}");
+    let output = cluster.call_as_operator(&["member", "lead", "3", "--timeout", "4s"]).expect_code(3).stderr;
+    assert!(output.contains("the outcome is unknown: waiting for node 3 to answer"), "{output}");
 }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use raftmap::net::relay::{Relay, Weather};
 use raftmap::{ConnectOptions, Timing};
-use support::{Cluster, DEADLINE, Nodes, TIMING, eventually, stays_pending};
+use support::{Cluster, DEADLINE, Nodes, TIMING, assert_stays_pending, eventually};
 
-use self::slow_fs::{Slow, nodes_on, put_all};
+use self::slow_fs::{SlowFs, put_all, start_nodes_on};
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -41,7 +41,7 @@ async fn a_rolling_restart_costs_clients_no_election_timeout() {
             stopped_leaders += u64::from(nodes[id].node.leader() == Some(id));
             nodes.shutdown(id).await;
             nodes.spawn(id).await;
-            nodes[id].ready().await;
+            nodes[id].wait_ready().await;
         }
         is_done.set(true);
         stopped_leaders
@@ -68,7 +68,7 @@ async fn without_a_majority_calls_end_at_their_deadline_and_a_node_stops_promptl
     assert!(put.is_err() && get.is_err() && stale.is_ok(), "{put:?} {get:?} {stale:?}");
     assert!(began.elapsed() < millis(2_000), "{:?}", began.elapsed());
     let mut late = pin!(patient.put("k", "x"));
-    stays_pending(millis(100), &mut late).await;
+    assert_stays_pending(millis(100), &mut late).await;
     let began = Instant::now();
     nodes.shutdown(1).await;
     assert!(began.elapsed() < millis(2_000), "stopped in {:?}", began.elapsed());
@@ -92,7 +92,9 @@ async fn speed_3a_writes_commit_faster_than_the_heartbeat_interval() {
 async fn a_single_node_serves_when_each_sync_takes_longer_than_an_election_timeout() {
     // In a cluster such a disk would be as bad as a stuck one: each sync takes ten election timeouts.
     let timing = Timing { heartbeat: millis(10), election_min: millis(40), election_max: millis(80) };
-    let nodes = nodes_on(&Slow { log: millis(400), ..Slow::default() }, 1, 1 << 20, timing).await;
+    let nodes =
+        start_nodes_on(&SlowFs { log_sync_delay: millis(400), ..SlowFs::default() }, 1, 1 << 20, timing)
+            .await;
     let before = term(&nodes).await;
     for at in 0..3 {
         nodes[1].put("key", vec![at]).await.unwrap();
@@ -103,9 +105,9 @@ async fn a_single_node_serves_when_each_sync_takes_longer_than_an_election_timeo
 /// A segment of 16 MiB is filled in a few syncs, and made in 17, which take longer than an election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_keeps_leading_while_its_log_waits_for_the_next_segment() {
-    let fs = Slow { log: millis(5), temp: millis(300), ..Slow::default() };
+    let fs = SlowFs { log_sync_delay: millis(5), temp_sync_delay: millis(300), ..SlowFs::default() };
     let timing = Timing { election_min: millis(1_500), election_max: millis(3_000), ..TIMING };
-    let nodes = nodes_on(&fs, 2, 64 << 20, timing).await;
+    let nodes = start_nodes_on(&fs, 2, 64 << 20, timing).await;
     let before = term(&nodes).await;
     assert_eq!(put_all(&nodes[nodes.leader().await], 56, 1 << 20).await, 56);
     assert_eq!(term(&nodes).await, before, "a healthy leader made way");
@@ -113,7 +115,13 @@ async fn a_leader_keeps_leading_while_its_log_waits_for_the_next_segment() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_elects_and_keeps_a_leader_when_each_sync_takes_longer_than_an_election_timeout() {
-    let nodes = nodes_on(&Slow { log: millis(300), ..Slow::default() }, 3, 1 << 20, Timing::default()).await;
+    let nodes = start_nodes_on(
+        &SlowFs { log_sync_delay: millis(300), ..SlowFs::default() },
+        3,
+        1 << 20,
+        Timing::default(),
+    )
+    .await;
     nodes[1].put("key", "0").await.unwrap();
     let before = term(&nodes).await;
     for _ in 0..5 {

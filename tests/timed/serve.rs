@@ -5,14 +5,17 @@ use std::net::UdpSocket;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use support::{Alone, Cluster, Ended, Load, Running, eventually, free_address, raftmap, run};
+use support::{
+    AppendLoad, Cluster, CommandOutput, RunningProcess, SingleNode, eventually, free_address,
+    raftmap_command, run,
+};
 
 /// SIGTERM promises this.
 const STOP_MAX: Duration = Duration::from_secs(2);
 /// Less than a start waits for an address that is being given back.
 const REFUSAL_MAX: Duration = Duration::from_secs(8);
 
-async fn stops_in_time(cluster: &mut Cluster, id: u64) {
+async fn assert_stops_in_time(cluster: &mut Cluster, id: u64) {
     let begun = Instant::now();
     assert!(cluster.terminate(id).await.success());
     assert!(begun.elapsed() < STOP_MAX, "{:?}", begun.elapsed());
@@ -21,11 +24,11 @@ async fn stops_in_time(cluster: &mut Cluster, id: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_under_load_and_a_node_without_a_quorum_stop_in_time() {
     let mut cluster = Cluster::start(&[]).await;
-    let load = Load::start(&cluster.clerk(), 16);
-    load.wait_for(200).await;
+    let load = AppendLoad::start(&cluster.clerk(), 16);
+    load.wait_for_more_writes(200).await;
     let leader = cluster.leader().await;
     for id in [leader, leader % 3 + 1, (leader + 1) % 3 + 1] {
-        stops_in_time(&mut cluster, id).await;
+        assert_stops_in_time(&mut cluster, id).await;
     }
 }
 
@@ -42,20 +45,20 @@ async fn a_node_stops_in_time_during_recovery() {
     cluster.spawn(1);
     let is_locked = async || raftmap::storage::os::lock_holder(&dir) == Some(cluster.pid(1));
     eventually("the node to read its directory", is_locked).await;
-    stops_in_time(&mut cluster, 1).await;
+    assert_stops_in_time(&mut cluster, 1).await;
 }
 
 #[test]
 fn a_taken_address_is_refused_at_once_and_its_holder_is_named() {
-    let (first, program) = (Alone::start(&[]), UdpSocket::bind("127.0.0.1:0").unwrap());
-    first.call(&["put", "k", "v"]).code(0);
+    let (first, program) = (SingleNode::start(&[]), UdpSocket::bind("127.0.0.1:0").unwrap());
+    first.call(&["put", "k", "v"]).expect_code(0);
     for (dir, address, code, holder) in [
         ("data", first.address.clone(), 5, "a node runs already"),
         ("other", first.address.clone(), 4, "another node"),
         ("other", program.local_addr().unwrap().to_string(), 4, "another program"),
     ] {
         let (dir, begun) = (first.dir.path().join(dir), Instant::now());
-        let refused = run(&["serve", "--listen", &address, "--dir", dir.to_str().unwrap()]).code(code);
+        let refused = run(&["serve", "--listen", &address, "--dir", dir.to_str().unwrap()]).expect_code(code);
         assert!(refused.stderr.contains(holder) && refused.stderr.contains(&address), "{refused:?}");
         assert!(begun.elapsed() < REFUSAL_MAX, "{:?}", begun.elapsed());
     }
@@ -66,18 +69,18 @@ fn a_taken_address_is_refused_at_once_and_its_holder_is_named() {
 fn a_command_that_is_typed_right_after_serve_finds_the_node() {
     let (state, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
     let command = |args: &[&str]| {
-        let mut command = raftmap(args);
+        let mut command = raftmap_command(args);
         command.env("XDG_STATE_HOME", state.path()).env("RAFTMAP_ADDRESS", &address);
         command
     };
-    let _node = Running::start(&mut command(&["serve"]));
-    Ended::of(command(&["put", "first", "1"]).output().unwrap()).code(0);
+    let _node = RunningProcess::start(&mut command(&["serve"]));
+    CommandOutput::from_output(command(&["put", "first", "1"]).output().unwrap()).expect_code(0);
 }
 
 #[test]
 fn a_benchmark_of_one_second_completes_operations_of_each_kind() {
-    let map = Alone::start(&[]);
+    let map = SingleNode::start(&[]);
     for op in ["put", "add", "transfer", "follow", "lock"] {
-        map.call(&["bench", "--op", op, "--clients", "2", "--seconds", "1"]).code(0);
+        map.call(&["bench", "--op", op, "--clients", "2", "--seconds", "1"]).expect_code(0);
     }
 }

@@ -21,12 +21,12 @@ use support::{DEADLINE, free_address};
 use tokio::runtime::Runtime;
 
 use self::endpoints::*;
-use self::world::World;
-use crate::bare::{self, CLIENT, HELLO, REPLY, REQUEST, frame};
+use self::world::ServerFixture;
+use crate::bare::{self, CLIENT_ALPN, HELLO, REPLY, REQUEST, frame};
 
 /// Fails the test unless `step` takes from `least` to `most` milliseconds.
 #[track_caller]
-fn takes<T>((least, most): (u128, u128), step: impl FnOnce() -> T) -> T {
+fn assert_duration_between<T>((least, most): (u128, u128), step: impl FnOnce() -> T) -> T {
     let began = Instant::now();
     let outcome = step();
     assert!((least..most).contains(&began.elapsed().as_millis()), "it took {:?}", began.elapsed());
@@ -34,34 +34,40 @@ fn takes<T>((least, most): (u128, u128), step: impl FnOnce() -> T) -> T {
 }
 
 /// A node with the default limits.
-fn usual(identity: Identity, listen: SocketAddr, peers: &[(u64, SocketAddr)]) -> Plan {
-    Plan { limits: Limits::default(), ..Plan::new(identity, listen, peers) }
+fn plan_with_default_limits(
+    identity: Identity,
+    listen: SocketAddr,
+    peers: &[(u64, SocketAddr)],
+) -> TransportPlan {
+    TransportPlan { limits: Limits::default(), ..TransportPlan::new(identity, listen, peers) }
 }
 
-fn usual_pair(runtime: &Runtime) -> (Running, Running) {
-    pair(runtime, |_, plan| plan.limits = Limits::default())
+fn pair_with_default_limits(runtime: &Runtime) -> (RunningTransport, RunningTransport) {
+    connected_pair(runtime, |_, plan| plan.limits = Limits::default())
 }
 
 #[test]
 fn a_restarted_peer_is_noticed_and_reconnected_within_a_second() {
     let authority = Authority::new().unwrap();
-    let identities = [node(&authority, 1), node(&authority, 2)];
+    let identities = [node_identity(&authority, 1), node_identity(&authority, 2)];
     // Whichever side is lost: the one that dials, and the one that is dialled.
     for lost in [0, 1] {
         let addrs = [free_address(), free_address()];
-        let plan = |i: usize| usual(identities[i].clone(), addrs[i], &[(2 - i as u64, addrs[1 - i])]);
+        let plan = |i: usize| {
+            plan_with_default_limits(identities[i].clone(), addrs[i], &[(2 - i as u64, addrs[1 - i])])
+        };
         let (home, doomed, peer) = (runtime(), runtime(), lost as u64 + 1);
         let (stays, goes) = (plan(1 - lost).start(&home), plan(lost).start(&doomed));
-        stays.connected();
-        goes.connected();
+        stays.expect_connected();
+        goes.expect_connected();
         // As after SIGKILL: the socket is gone, and no connection is closed.
         drop((doomed, goes));
-        takes((0, 1_000), || {
+        assert_duration_between((0, 1_000), || {
             let back = plan(lost).start(&home);
             // As a leader's heartbeat.
-            stays.peers.send(peer, Class::Urgent, KIND, &[vec![0; 64].into()]);
-            assert_eq!((stays.disconnected(), stays.connected().0), (peer, peer));
-            back.connected();
+            stays.peers.send(peer, Class::Urgent, TEST_FRAME_KIND, &[vec![0; 64].into()]);
+            assert_eq!((stays.expect_disconnected(), stays.expect_connected().0), (peer, peer));
+            back.expect_connected();
         });
     }
 }
@@ -69,33 +75,38 @@ fn a_restarted_peer_is_noticed_and_reconnected_within_a_second() {
 #[test]
 fn a_client_notices_a_restarted_node_within_a_second() {
     let (home, doomed, authority) = (runtime(), runtime(), Authority::new().unwrap());
-    let (addr, identity) = (free_address(), node(&authority, 1));
-    let old = usual(identity.clone(), addr, &[]).start(&doomed);
-    let (connection, heard) = connect(&home, client(&authority, "alice"), addr).unwrap();
+    let (addr, identity) = (free_address(), node_identity(&authority, 1));
+    let old = plan_with_default_limits(identity.clone(), addr, &[]).start(&doomed);
+    let (connection, received) = connect(&home, client_identity(&authority, "alice"), addr).unwrap();
     drop((doomed, old));
-    let _new = usual(identity, addr, &[]).start(&home);
+    let _new = plan_with_default_limits(identity, addr, &[]).start(&home);
     let _closed_or_not = connection.send(&[vec![0; 100].into()]);
-    assert!(matches!(takes((0, 1_000), || heard.recv_timeout(DEADLINE)), Ok(Heard::Closed(_))));
+    assert!(matches!(
+        assert_duration_between((0, 1_000), || received.recv_timeout(DEADLINE)),
+        Ok(ClientEvent::Closed(_))
+    ));
 }
 
 #[test]
 fn a_silent_peer_is_disconnected_within_seconds() {
     let (authority, home, doomed) = (Authority::new().unwrap(), runtime(), runtime());
-    let two = usual(node(&authority, 2), free_address(), &[]).start(&doomed);
-    let one = usual(node(&authority, 1), free_address(), &[(2, two.addr)]).start(&home);
-    one.connected();
+    let two = plan_with_default_limits(node_identity(&authority, 2), free_address(), &[]).start(&doomed);
+    let one =
+        plan_with_default_limits(node_identity(&authority, 1), free_address(), &[(2, two.addr)]).start(&home);
+    one.expect_connected();
     drop(doomed);
-    takes((500, 4_000), || one.disconnected());
+    assert_duration_between((500, 4_000), || one.expect_disconnected());
 }
 
 /// Only keep-alives and their acknowledgements.
 #[test]
 fn an_idle_link_stays_open_and_costs_few_datagrams() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
-    let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
+    let two = plan_with_default_limits(node_identity(&authority, 2), free_address(), &[]).start(&runtime);
     let relay = runtime.block_on(Relay::bind(any_port(), two.addr, 7)).unwrap();
-    let one = usual(node(&authority, 1), free_address(), &[(2, relay.address())]).start(&runtime);
-    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    let one = plan_with_default_limits(node_identity(&authority, 1), free_address(), &[(2, relay.address())])
+        .start(&runtime);
+    assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
     // Until the connection has found out how long a datagram may be.
     sleep(Duration::from_secs(1));
     let (before, time) = (relay.counts(), Duration::from_secs(3));
@@ -105,35 +116,39 @@ fn an_idle_link_stays_open_and_costs_few_datagrams() {
     for (before, after) in [(before.0, after.0), (before.1, after.1)] {
         assert!(after.came > before.came && after.came <= before.came + most, "{before:?} {after:?}");
     }
-    one.nothing_for(Duration::ZERO);
-    two.nothing_for(Duration::ZERO);
+    one.assert_no_event_for(Duration::ZERO);
+    two.assert_no_event_for(Duration::ZERO);
 }
 
 #[test]
 fn a_new_hello_and_a_shutdown_take_effect_at_once() {
     let runtime = runtime();
-    let (one, two) = usual_pair(&runtime);
+    let (one, two) = pair_with_default_limits(&runtime);
     for node in [&one, &two] {
-        takes((0, 500), || {
+        assert_duration_between((0, 500), || {
             node.peers.meet_again();
-            assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
-            assert_eq!((one.connected().0, two.connected().0), (2, 1));
+            assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
+            assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
         });
     }
-    takes((0, 1_100), || {
-        takes((0, 900), || runtime.block_on(two.peers.shutdown()));
-        one.disconnected();
+    assert_duration_between((0, 1_100), || {
+        assert_duration_between((0, 900), || runtime.block_on(two.peers.shutdown()));
+        one.expect_disconnected();
     });
 }
 
 #[test]
 fn two_processes_of_one_node_replace_each_other_at_once_and_then_slow_down() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
-    let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
-    let start = || usual(node(&authority, 1), free_address(), &[(2, two.addr)]).start(&runtime);
+    let two = plan_with_default_limits(node_identity(&authority, 2), free_address(), &[]).start(&runtime);
+    let start = || {
+        plan_with_default_limits(node_identity(&authority, 1), free_address(), &[(2, two.addr)])
+            .start(&runtime)
+    };
     let _old = start();
-    two.connected();
-    let _new = takes((0, 500), || (start(), two.disconnected(), two.connected()));
+    two.expect_connected();
+    let _new =
+        assert_duration_between((0, 500), || (start(), two.expect_disconnected(), two.expect_connected()));
     two.rivals.recv_timeout(DEADLINE).unwrap();
     let (before, time) = (two.peers.stats().peer_replaced, Duration::from_secs(2));
     sleep(time);
@@ -145,70 +160,78 @@ fn two_processes_of_one_node_replace_each_other_at_once_and_then_slow_down() {
 #[test]
 fn the_node_with_the_larger_id_dials_after_a_second() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
-    let one = usual(node(&authority, 1), free_address(), &[(2, free_address())]).start(&runtime);
-    let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
-    takes((1_000, 3_000), || {
+    let one = plan_with_default_limits(node_identity(&authority, 1), free_address(), &[(2, free_address())])
+        .start(&runtime);
+    let two = plan_with_default_limits(node_identity(&authority, 2), free_address(), &[]).start(&runtime);
+    assert_duration_between((1_000, 3_000), || {
         two.peers.set([(1, vec![one.addr.to_string().into()])].into());
-        assert_eq!((one.connected().0, two.connected().0), (2, 1));
+        assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
     });
     // The smaller id need not dial any more.
-    one.nothing_for(Duration::from_secs(2));
+    one.assert_no_event_for(Duration::from_secs(2));
 }
 
 /// A starting member must meet a restored cluster, or the other process of its data directory, before its first election.
 #[test]
 fn a_node_that_seeks_peers_dials_a_smaller_id_at_once() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
-    let [one, two] = [1, 2].map(|id| usual(node(&authority, id), free_address(), &[]).start(&runtime));
+    let [one, two] = [1, 2].map(|id| {
+        plan_with_default_limits(node_identity(&authority, id), free_address(), &[]).start(&runtime)
+    });
     two.node.seeks_peers.store(true, Ordering::Relaxed);
     let started = Instant::now();
     two.peers.set([(1, vec![one.addr.to_string().into()])].into());
-    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
     assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     one.peers.disconnect(2, "once more");
-    assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
-    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
+    assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
 }
 
 #[test]
 fn a_new_address_is_dialled_at_once() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
-    let one = usual(node(&authority, 1), free_address(), &[(2, free_address())]).start(&runtime);
-    let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
-    one.nothing_for(Duration::from_secs(1));
+    let one = plan_with_default_limits(node_identity(&authority, 1), free_address(), &[(2, free_address())])
+        .start(&runtime);
+    let two = plan_with_default_limits(node_identity(&authority, 2), free_address(), &[]).start(&runtime);
+    one.assert_no_event_for(Duration::from_secs(1));
     one.peers.set([(2, vec![two.addr.to_string().into()])].into());
-    takes((0, 400), || one.connected());
+    assert_duration_between((0, 400), || one.expect_connected());
 }
 
 #[test]
 fn sending_to_a_full_queue_does_not_wait() {
     let runtime = runtime();
-    let ((one, _two), payload) = (usual_pair(&runtime), [Bytes::from(vec![1; 256 << 10])]);
-    let queued =
-        takes((0, 2_000), || (0..400).filter(|_| one.peers.send(2, Class::Log, KIND, &payload)).count());
+    let ((one, _two), payload) = (pair_with_default_limits(&runtime), [Bytes::from(vec![1; 256 << 10])]);
+    let queued = assert_duration_between((0, 2_000), || {
+        (0..400).filter(|_| one.peers.send(2, Class::Log, TEST_FRAME_KIND, &payload)).count()
+    });
     assert!(queued < 400, "100 MiB do not fit");
 }
 
 #[test]
 fn silent_clients_are_closed_within_seconds() {
-    let world = World::new(|plan| plan.limits = Limits { handshakes: 8, ..Limits::default() });
-    takes((0, 3_000), || {
-        for connection in Vec::from_iter((0..8).map(|_| world.knock("eve", CLIENT))) {
-            let end = world.end(&connection);
-            assert!(bare::says(&end, "no hello in time"), "{end}");
+    let world = ServerFixture::new(|plan| plan.limits = Limits { handshakes: 8, ..Limits::default() });
+    assert_duration_between((0, 3_000), || {
+        for connection in Vec::from_iter((0..8).map(|_| world.connect_without_hello("eve", CLIENT_ALPN))) {
+            let end = world.close_reason(&connection);
+            assert!(bare::is_close_reason(&end, "no hello in time"), "{end}");
         }
     });
 }
 
 #[test]
 fn a_slow_request_that_keeps_making_progress_is_answered() {
-    let world = World::new(|plan| {
+    let world = ServerFixture::new(|plan| {
         plan.limits.request_patience = Duration::from_millis(500);
         plan.limits.request_pace = 1_000;
     });
-    let (connection, hello, request) =
-        (world.knock("eve", CLIENT), frame(HELLO, b"hi"), frame(REQUEST, &[b'x'; 3_000]));
-    world.run(async {
+    let (connection, hello, request) = (
+        world.connect_without_hello("eve", CLIENT_ALPN),
+        frame(HELLO, b"hi"),
+        frame(REQUEST, &[b'x'; 3_000]),
+    );
+    world.block_on(async {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         for part in [&hello[..], &request].concat().chunks(700) {
             send.write_all(part).await.unwrap();
@@ -224,16 +247,16 @@ fn a_slow_request_that_keeps_making_progress_is_answered() {
 /// A large request gets a window of its length: 64 KiB a round trip would take half as long again as it has.
 #[test]
 fn a_large_request_crosses_a_high_latency_link_in_time() {
-    let world = World::new(|plan| {
+    let world = ServerFixture::new(|plan| {
         plan.limits.request_patience = Duration::from_secs(4);
         plan.limits.request_pace = plan.limits.request_frame;
     });
     let request = [b"hold".as_slice(), &vec![b'x'; Limits::default().request_frame - 4]].concat();
     let asked = [frame(HELLO, b"hi"), frame(REQUEST, &request), frame(REQUEST, b"who am i")].concat();
-    let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
+    let config = bare::quic_config(world.tls_config(world.credentials_of("eve"), CLIENT_ALPN));
     let answer = world.runtime.block_on(async {
         let road = Relay::bind(any_port(), world.server.addr, 1).await.unwrap();
-        let connection = bare::knock(&world.endpoint, config, road.address()).await.unwrap();
+        let connection = bare::connect_raw(&world.endpoint, config, road.address()).await.unwrap();
         let long = Weather { delay: Duration::from_millis(120), ..Weather::default() };
         road.set_there(long);
         road.set_back(long);
@@ -251,14 +274,14 @@ fn a_large_request_crosses_a_high_latency_link_in_time() {
 /// At 64 KiB a round trip, each direction would take more than twelve seconds.
 #[test]
 fn many_small_requests_and_their_replies_cross_a_high_latency_link_in_time() {
-    let world = World::new(|_| {});
+    let world = ServerFixture::new(|_| {});
     let requests = frame(REQUEST, &[b'x'; 4_096]).repeat(1_024);
     let asked = [frame(HELLO, b"hi"), requests].concat();
-    let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
-    takes((0, 7_000), || {
-        world.run(async {
+    let config = bare::quic_config(world.tls_config(world.credentials_of("eve"), CLIENT_ALPN));
+    assert_duration_between((0, 7_000), || {
+        world.block_on(async {
             let road = Relay::bind(any_port(), world.server.addr, 1).await.unwrap();
-            let connection = bare::knock(&world.endpoint, config, road.address()).await.unwrap();
+            let connection = bare::connect_raw(&world.endpoint, config, road.address()).await.unwrap();
             let long = Weather { delay: Duration::from_millis(100), ..Weather::default() };
             road.set_there(long);
             road.set_back(long);
@@ -277,52 +300,53 @@ async fn the_relay_delays_a_datagram_by_at_least_the_configured_delay() {
     relay.set_there(Weather { delay, ..Weather::default() });
     let began = Instant::now();
     socket.send_to(b"hello", relay.address()).await.unwrap();
-    support::finishes(socket.recv_from(&mut [0; 16])).await.unwrap();
+    support::within_deadline(socket.recv_from(&mut [0; 16])).await.unwrap();
     assert!(began.elapsed() >= delay, "{:?}", began.elapsed());
 }
 
 /// A receiver's disk. It takes so long for each chunk and for the verdict, and counts the bytes.
 #[derive(Clone, Default)]
-struct Disk {
-    chunk: Duration,
-    verdict: Duration,
+struct SlowReceiver {
+    chunk_delay: Duration,
+    verify_delay: Duration,
     bytes: Arc<AtomicUsize>,
 }
 
-impl Disk {
-    fn accepts(&self) -> Start {
+impl SlowReceiver {
+    fn accept_callback(&self) -> SnapshotAcceptor {
         let disk = self.clone();
         Box::new(move |_| Ok(SnapshotAccept { offset: 0, writer: Box::new(disk.clone()) }))
     }
 
     /// Two nodes with this disk.
-    fn pair(&self, runtime: &Runtime, snapshot_stall: Duration) -> (Running, Running) {
-        pair(runtime, |_, plan| {
-            (plan.limits, plan.snapshot) = (Limits { snapshot_stall, ..Limits::default() }, self.accepts());
+    fn pair(&self, runtime: &Runtime, snapshot_stall: Duration) -> (RunningTransport, RunningTransport) {
+        connected_pair(runtime, |_, plan| {
+            (plan.limits, plan.snapshot) =
+                (Limits { snapshot_stall, ..Limits::default() }, self.accept_callback());
         })
     }
 }
 
-impl SnapshotWriter for Disk {
+impl SnapshotWriter for SlowReceiver {
     fn chunk(&mut self, bytes: Bytes) -> Result<(), String> {
-        sleep(self.chunk);
+        sleep(self.chunk_delay);
         self.bytes.fetch_add(bytes.len(), Ordering::SeqCst);
         Ok(())
     }
 
     fn finish(self: Box<Self>) -> Result<(), String> {
-        sleep(self.verdict);
+        sleep(self.verify_delay);
         Ok(())
     }
 }
 
-const STALL: Duration = Duration::from_secs(1);
+const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts a transfer of so many bytes to node 2. The channel gets its end.
-fn send_snapshot(one: &Running, length: usize) -> Receiver<Result<(), SnapshotError>> {
+fn send_snapshot(one: &RunningTransport, length: usize) -> Receiver<Result<(), SnapshotError>> {
     let (report, end) = channel();
-    let report = Box::new(move |said| {
-        if let SnapshotReport::Ended(ended) = said {
+    let report = Box::new(move |output| {
+        if let SnapshotReport::Ended(ended) = output {
             let _test_is_over = report.send(ended);
         }
     });
@@ -331,37 +355,40 @@ fn send_snapshot(one: &Running, length: usize) -> Receiver<Result<(), SnapshotEr
 }
 
 /// How long an urgent frame takes.
-fn heartbeat(one: &Running, two: &Running) -> Duration {
+fn urgent_frame_latency(one: &RunningTransport, two: &RunningTransport) -> Duration {
     let sent = Instant::now();
-    one.peers.send(2, Class::Urgent, KIND, &["heartbeat".into()]);
-    while two.frame().1 != Class::Urgent {}
+    one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &["heartbeat".into()]);
+    while two.expect_frame().1 != Class::Urgent {}
     sent.elapsed()
 }
 
 #[test]
 fn a_stuck_receiver_ends_the_snapshot_transfer_within_seconds() {
     let runtime = runtime();
-    let (one, _two) = Disk { chunk: Duration::from_millis(2_500), ..Disk::default() }.pair(&runtime, STALL);
-    takes((0, 5_000), || send_snapshot(&one, 20_000_000).recv_timeout(DEADLINE).unwrap()).unwrap_err();
+    let (one, _two) = SlowReceiver { chunk_delay: Duration::from_millis(2_500), ..SlowReceiver::default() }
+        .pair(&runtime, SNAPSHOT_STALL_TIMEOUT);
+    assert_duration_between((0, 5_000), || send_snapshot(&one, 20_000_000).recv_timeout(DEADLINE).unwrap())
+        .unwrap_err();
 }
 
 /// In `wire` only the sender has a short timeout.
 #[test]
 fn a_snapshot_receiver_allows_more_time_for_verification_than_for_a_chunk() {
     let runtime = runtime();
-    let (one, _two) = Disk { verdict: 2 * STALL, ..Disk::default() }.pair(&runtime, STALL);
+    let (one, _two) = SlowReceiver { verify_delay: 2 * SNAPSHOT_STALL_TIMEOUT, ..SlowReceiver::default() }
+        .pair(&runtime, SNAPSHOT_STALL_TIMEOUT);
     assert_eq!(send_snapshot(&one, 1_000).recv_timeout(DEADLINE).unwrap(), Ok(()));
 }
 
 #[test]
 fn urgent_frames_overtake_a_snapshot_and_a_full_queue_of_log_frames() {
-    let (runtime, disk, length) = (runtime(), Disk::default(), 100_000_000);
-    let (one, two) = disk.pair(&runtime, STALL);
+    let (runtime, disk, length) = (runtime(), SlowReceiver::default(), 100_000_000);
+    let (one, two) = disk.pair(&runtime, SNAPSHOT_STALL_TIMEOUT);
     let end = send_snapshot(&one, length);
     let (mut slowest, mut during) = (Duration::ZERO, 0);
     for _ in 0..100 {
-        one.peers.send(2, Class::Log, KIND, &[Bytes::from(vec![0; 100_000])]);
-        slowest = slowest.max(heartbeat(&one, &two));
+        one.peers.send(2, Class::Log, TEST_FRAME_KIND, &[Bytes::from(vec![0; 100_000])]);
+        slowest = slowest.max(urgent_frame_latency(&one, &two));
         during += u32::from(disk.bytes.load(Ordering::SeqCst) < length);
         sleep(Duration::from_millis(2));
     }
@@ -373,16 +400,24 @@ fn urgent_frames_overtake_a_snapshot_and_a_full_queue_of_log_frames() {
 #[test]
 fn urgent_frames_overtake_a_snapshot_on_a_slow_link() {
     let (runtime, authority, disk, length) =
-        (runtime(), Authority::new().unwrap(), Disk::default(), 40_000_000);
-    let two =
-        Plan { snapshot: disk.accepts(), ..usual(node(&authority, 2), free_address(), &[]) }.start(&runtime);
-    let one = usual(node(&authority, 1), any_port(), &[(2, slow_link(two.addr, 4_000_000))]).start(&runtime);
-    one.connected();
-    two.connected();
+        (runtime(), Authority::new().unwrap(), SlowReceiver::default(), 40_000_000);
+    let two = TransportPlan {
+        snapshot: disk.accept_callback(),
+        ..plan_with_default_limits(node_identity(&authority, 2), free_address(), &[])
+    }
+    .start(&runtime);
+    let one = plan_with_default_limits(
+        node_identity(&authority, 1),
+        any_port(),
+        &[(2, slow_link(two.addr, 4_000_000))],
+    )
+    .start(&runtime);
+    one.expect_connected();
+    two.expect_connected();
     let _end = send_snapshot(&one, length);
     let mut slowest = Duration::ZERO;
     for _ in 0..30 {
-        slowest = slowest.max(heartbeat(&one, &two));
+        slowest = slowest.max(urgent_frame_latency(&one, &two));
         sleep(Duration::from_millis(50));
     }
     let arrived = disk.bytes.load(Ordering::SeqCst);
@@ -395,16 +430,17 @@ fn urgent_frames_overtake_a_snapshot_on_a_slow_link() {
 fn log_frames_keep_their_throughput_during_a_long_snapshot_transfer() {
     let runtime = runtime();
     // 5 MiB a second at most.
-    let (one, two) = Disk { chunk: Duration::from_millis(50), ..Disk::default() }.pair(&runtime, NEVER);
+    let (one, two) = SlowReceiver { chunk_delay: Duration::from_millis(50), ..SlowReceiver::default() }
+        .pair(&runtime, UNREACHABLE_TIMEOUT);
     assert_eq!(send_snapshot(&one, 40 << 20).recv_timeout(DEADLINE).unwrap(), Ok(()));
     let (sent, frame) = (Instant::now(), Bytes::from(vec![7; 1 << 20]));
-    let send = || one.peers.send(2, Class::Log, KIND, std::slice::from_ref(&frame));
+    let send = || one.peers.send(2, Class::Log, TEST_FRAME_KIND, std::slice::from_ref(&frame));
     // A window as a leader's: each frame that arrives makes room for another, and none may be dropped.
     for _ in 0..10 {
         send();
     }
     for arrived in 1..=20 {
-        assert!(two.frame().3 == frame);
+        assert!(two.expect_frame().3 == frame);
         if arrived <= 10 {
             send();
         }

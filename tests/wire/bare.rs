@@ -11,27 +11,31 @@ use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
 use raftmap_net::{frame, identity};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use support::{eventually, finishes};
+use support::{eventually, within_deadline};
 
 /// The protocol of members of versions 0.1.0 and 0.2.0.
-pub(crate) const PEER: &[u8] = b"raftmap-peer/1";
+pub(crate) const PEER_ALPN: &[u8] = b"raftmap-peer/1";
 pub(crate) const EXTENDED_PEER: &[u8] = b"raftmap-peer/2";
-pub(crate) const CLIENT: &[u8] = b"raftmap-client/1";
+pub(crate) const CLIENT_ALPN: &[u8] = b"raftmap-client/1";
 pub(crate) const HELLO: u8 = 1;
 pub(crate) const REQUEST: u8 = 2;
 pub(crate) const REPLY: u8 = 3;
 
 /// The certificate and key that a client presents, if any.
-pub(crate) type Shown = Option<(CertificateDer<'static>, PrivateKeyDer<'static>)>;
+pub(crate) type ClientCredentials = Option<(CertificateDer<'static>, PrivateKeyDer<'static>)>;
 
 /// The certificate and key in a directory.
-pub(crate) fn shown(dir: &Path) -> Shown {
+pub(crate) fn load_credentials(dir: &Path) -> ClientCredentials {
     let certificate = CertificateDer::from_pem_file(dir.join("cert.pem")).unwrap();
     Some((certificate, PrivateKeyDer::from_pem_file(dir.join("key.pem")).unwrap()))
 }
 
 /// A certificate of this authority for this name, valid only between these years.
-pub(crate) fn dated(authority: &Path, name: &str, (from, to): (i32, i32)) -> Shown {
+pub(crate) fn credentials_valid_between(
+    authority: &Path,
+    name: &str,
+    (from, to): (i32, i32),
+) -> ClientCredentials {
     let key = std::fs::read_to_string(authority.join("ca-key.pem")).unwrap();
     let certificate = CertificateDer::from_pem_file(authority.join("ca.pem")).unwrap();
     let issuer =
@@ -47,7 +51,7 @@ pub(crate) fn dated(authority: &Path, name: &str, (from, to): (i32, i32)) -> Sho
 }
 
 /// TLS as a client of this authority would do it; early data is tried if the server ever offers it.
-pub(crate) fn tls(authority: &Path, shown: Shown, alpn: &[u8]) -> rustls::ClientConfig {
+pub(crate) fn tls_config(authority: &Path, shown: ClientCredentials, alpn: &[u8]) -> rustls::ClientConfig {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority.join("ca.pem")).unwrap()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -66,7 +70,7 @@ pub(crate) fn tls(authority: &Path, shown: Shown, alpn: &[u8]) -> rustls::Client
 
 /// With keep-alives: if the packet that closes the connection is lost, the next keep-alive makes the server repeat it. Only the
 /// server has an idle timeout.
-pub(crate) fn quic(tls: rustls::ClientConfig) -> quinn::ClientConfig {
+pub(crate) fn quic_config(tls: rustls::ClientConfig) -> quinn::ClientConfig {
     let mut transport = quinn::TransportConfig::default();
     transport.keep_alive_interval(Some(Duration::from_millis(300))).max_idle_timeout(None);
     let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
@@ -80,46 +84,46 @@ pub(crate) fn endpoint() -> Endpoint {
 }
 
 /// The client's part of a handshake. With TLS 1.3 the server's verdict on the certificate comes later.
-pub(crate) async fn knock(
+pub(crate) async fn connect_raw(
     endpoint: &Endpoint,
     config: quinn::ClientConfig,
     addr: SocketAddr,
 ) -> Result<Connection, ConnectionError> {
-    finishes(endpoint.connect_with(config, addr, identity::SERVER_NAME).unwrap()).await
+    within_deadline(endpoint.connect_with(config, addr, identity::SERVER_NAME).unwrap()).await
 }
 
 /// Whether a connection was closed with this reason. On a busy machine the closing packet may be lost, or be read together with
 /// a stateless reset.
-pub(crate) fn says(end: &str, words: &str) -> bool {
-    end.contains(words) || end == "reset by peer"
+pub(crate) fn is_close_reason(end: &str, expected: &str) -> bool {
+    end.contains(expected) || end == "reset by peer"
 }
 
 /// Takes `steps` on a new connection to a server whose timeouts are short. The steps return `None` if the connection ends
 /// under them. If a timeout ended it, the machine has stalled before the server's verdict was known, and the steps are taken
 /// on another connection. Any other end fails the test.
-pub(crate) async fn exchange<T>(
-    what: &str,
+pub(crate) async fn run_on_new_connection<T>(
+    description: &str,
     connect: impl AsyncFn() -> Result<Connection, ConnectionError>,
     mut steps: impl AsyncFnMut(&Connection) -> Option<T>,
 ) -> T {
     let attempt = async || {
         let end = match connect().await {
-            Ok(connection) => match finishes(steps(&connection)).await {
+            Ok(connection) => match within_deadline(steps(&connection)).await {
                 Some(outcome) => return Ok(outcome),
-                None => finishes(connection.closed()).await,
+                None => within_deadline(connection.closed()).await,
             },
             Err(end) => end,
         };
-        assert!(is_timeout(&end), "{what}: {end}");
-        println!("{what}: the connection was lost: {end}");
+        assert!(is_timeout(&end), "{description}: {end}");
+        println!("{description}: the connection was lost: {end}");
         Err(end)
     };
-    eventually(what, attempt).await
+    eventually(description, attempt).await
 }
 
-/// The last step of an [`exchange`] that the server must close with this reason.
-pub(crate) async fn ends_with(connection: &Connection, words: &str) -> Option<()> {
-    connection.closed().await.to_string().contains(words).then_some(())
+/// The last step of an [`run_on_new_connection`] that the server must close with this reason.
+pub(crate) async fn expect_close_reason(connection: &Connection, expected: &str) -> Option<()> {
+    connection.closed().await.to_string().contains(expected).then_some(())
 }
 
 fn is_timeout(end: &ConnectionError) -> bool {

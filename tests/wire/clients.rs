@@ -8,15 +8,19 @@ use support::{DEADLINE, eventually_blocking, free_address, pause_blocking};
 
 use crate::endpoints::*;
 
-fn alone(runtime: &tokio::runtime::Runtime, authority: &Authority, limits: Limits) -> Running {
-    let mut plan = Plan::new(node(authority, 1), free_address(), &[]);
+fn start_single_server(
+    runtime: &tokio::runtime::Runtime,
+    authority: &Authority,
+    limits: Limits,
+) -> RunningTransport {
+    let mut plan = TransportPlan::new(node_identity(authority, 1), free_address(), &[]);
     plan.limits = limits;
     plan.start(runtime)
 }
 
 /// The reason for which `connect` is refused. A client that was stalled may see the end of the stream or a reset in its place,
 /// and asks again.
-fn refusal(connect: impl Fn() -> ConnectError) -> String {
+fn refusal_reason(connect: impl Fn() -> ConnectError) -> String {
     eventually_blocking("a reason", || {
         let error = connect().to_string();
         if error.ends_with("reset by peer") || error.ends_with("has ended") { Err(error) } else { Ok(error) }
@@ -27,12 +31,14 @@ fn refusal(connect: impl Fn() -> ConnectError) -> String {
 fn requests_are_answered_and_the_certificate_identifies_the_client() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, patient());
-    for (identity, name) in [(client(&authority, "alice"), "client/alice"), (node(&authority, 7), "node/7")] {
-        let (connection, heard) = connect(&runtime, identity, server.addr).unwrap();
+    let server = start_single_server(&runtime, &authority, limits_without_timeouts());
+    for (identity, name) in
+        [(client_identity(&authority, "alice"), "client/alice"), (node_identity(&authority, 7), "node/7")]
+    {
+        let (connection, received) = connect(&runtime, identity, server.addr).unwrap();
         assert_eq!((connection.node(), connection.hello()), (1, &Bytes::from_static(b"hi")));
         connection.send(&["who am i".into()]).unwrap();
-        assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply(name.into()));
+        assert_eq!(received.recv_timeout(DEADLINE).unwrap(), ClientEvent::Reply(name.into()));
     }
 }
 
@@ -40,14 +46,15 @@ fn requests_are_answered_and_the_certificate_identifies_the_client() {
 fn many_requests_are_in_flight_at_once() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, patient());
-    let (connection, heard) = connect(&runtime, client(&authority, "alice"), server.addr).unwrap();
+    let server = start_single_server(&runtime, &authority, limits_without_timeouts());
+    let (connection, received) =
+        connect(&runtime, client_identity(&authority, "alice"), server.addr).unwrap();
     let request = |i: u32| Bytes::from(vec![(i % 251) as u8; (i % 700) as usize]);
     for i in 0..10_000 {
         connection.send(&[request(i)]).unwrap();
     }
     for i in 0..10_000 {
-        assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply(request(i)), "request {i}");
+        assert_eq!(received.recv_timeout(DEADLINE).unwrap(), ClientEvent::Reply(request(i)), "request {i}");
     }
 }
 
@@ -55,18 +62,20 @@ fn many_requests_are_in_flight_at_once() {
 fn both_sides_notice_a_closed_connection() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, Limits { clients: 1, ..patient() });
-    let (connection, heard) = connect(&runtime, client(&authority, "alice"), server.addr).unwrap();
-    let bob = || connect(&runtime, client(&authority, "bob"), server.addr);
-    let refused = refusal(|| bob().unwrap_err());
+    let server =
+        start_single_server(&runtime, &authority, Limits { clients: 1, ..limits_without_timeouts() });
+    let (connection, received) =
+        connect(&runtime, client_identity(&authority, "alice"), server.addr).unwrap();
+    let bob = || connect(&runtime, client_identity(&authority, "bob"), server.addr);
+    let refused = refusal_reason(|| bob().unwrap_err());
     assert!(refused.contains("too many clients"), "{refused}");
     drop(connection);
-    assert!(matches!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Closed(_)));
+    assert!(matches!(received.recv_timeout(DEADLINE).unwrap(), ClientEvent::Closed(_)));
     // The server hears it too: the only place is free again.
-    let (connection, heard) = eventually_blocking("a place", bob);
+    let (connection, received) = eventually_blocking("a place", bob);
     runtime.block_on(server.peers.shutdown());
-    let reason = match heard.recv_timeout(DEADLINE).unwrap() {
-        Heard::Closed(reason) => reason,
+    let reason = match received.recv_timeout(DEADLINE).unwrap() {
+        ClientEvent::Closed(reason) => reason,
         other => panic!("{other:?}"),
     };
     assert!(reason.contains("stopping") || reason == "reset by peer", "{reason}");
@@ -78,22 +87,29 @@ fn both_sides_notice_a_closed_connection() {
 fn a_refused_hello_gives_the_client_the_reason() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, patient());
-    let endpoint = ClientEndpoint::new(client(&authority, "alice"), patient(), runtime.handle()).unwrap();
-    let (ear, heard) = std::sync::mpsc::channel();
-    let connecting = || endpoint.connect(server.addr, "not you".into(), Ear(ear.clone()), DEADLINE);
-    let refused = refusal(|| runtime.block_on(connecting()).unwrap_err());
+    let server = start_single_server(&runtime, &authority, limits_without_timeouts());
+    let endpoint = ClientEndpoint::new(
+        client_identity(&authority, "alice"),
+        limits_without_timeouts(),
+        runtime.handle(),
+    )
+    .unwrap();
+    let (ear, received) = std::sync::mpsc::channel();
+    let connecting =
+        || endpoint.connect(server.addr, "not you".into(), ClientEventForwarder(ear.clone()), DEADLINE);
+    let refused = refusal_reason(|| runtime.block_on(connecting()).unwrap_err());
     assert!(refused.contains("you said so yourself"), "{refused}");
     drop(ear);
-    assert!(heard.recv().is_err(), "a connection that never was is never closed");
+    assert!(received.recv().is_err(), "a connection that never was is never closed");
 }
 
 #[test]
 fn oversized_and_excess_requests_are_refused_as_busy() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, patient());
-    let (connection, heard) = connect(&runtime, client(&authority, "alice"), server.addr).unwrap();
+    let server = start_single_server(&runtime, &authority, limits_without_timeouts());
+    let (connection, received) =
+        connect(&runtime, client_identity(&authority, "alice"), server.addr).unwrap();
     let limit = Limits::default().request_frame;
     assert_eq!(connection.send(&[vec![0; limit + 1].into()]), Err(SendError::Busy));
     // Held by the service, they use up the connection's credit, and then the client's queue.
@@ -103,20 +119,20 @@ fn oversized_and_excess_requests_are_refused_as_busy() {
     let sent = (0..200).take_while(|_| connection.send(std::slice::from_ref(&held)).is_ok()).count();
     assert!(sent < 200, "50 MiB do not fit");
     pause_blocking(Duration::from_millis(200));
-    assert!(heard.try_recv().is_err());
+    assert!(received.try_recv().is_err());
     assert!(connection.is_open());
     // Others do not wait for it.
-    let (other, heard) = connect(&runtime, client(&authority, "bob"), server.addr).unwrap();
+    let (other, received) = connect(&runtime, client_identity(&authority, "bob"), server.addr).unwrap();
     other.send(&["quick".into()]).unwrap();
-    assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply("quick".into()));
+    assert_eq!(received.recv_timeout(DEADLINE).unwrap(), ClientEvent::Reply("quick".into()));
 }
 
 #[test]
 fn a_panic_in_the_service_is_reported() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, patient());
-    let (connection, _heard) = connect(&runtime, client(&authority, "alice"), server.addr).unwrap();
+    let server = start_single_server(&runtime, &authority, limits_without_timeouts());
+    let (connection, _heard) = connect(&runtime, client_identity(&authority, "alice"), server.addr).unwrap();
     connection.send(&["panic".into()]).unwrap();
     assert!(server.dead.recv_timeout(DEADLINE).unwrap().contains("panicked"));
 }
@@ -125,16 +141,16 @@ fn a_panic_in_the_service_is_reported() {
 fn a_restarted_node_is_noticed_by_its_clients() {
     let (home, doomed, reborn) = (runtime(), runtime(), runtime());
     let authority = Authority::new().unwrap();
-    let (addr, identity) = (free_address(), node(&authority, 1));
-    let old = Plan::new(identity.clone(), addr, &[]).start(&doomed);
-    let (connection, heard) = connect(&home, client(&authority, "alice"), addr).unwrap();
+    let (addr, identity) = (free_address(), node_identity(&authority, 1));
+    let old = TransportPlan::new(identity.clone(), addr, &[]).start(&doomed);
+    let (connection, received) = connect(&home, client_identity(&authority, "alice"), addr).unwrap();
     drop(doomed);
     drop(old);
-    let _new = Plan::new(identity, addr, &[]).start(&reborn);
+    let _new = TransportPlan::new(identity, addr, &[]).start(&reborn);
     // Unless a keep-alive came first, this is the packet that the restarted node does not recognise.
     let _ = connection.send(&[vec![0; 100].into()]);
-    let end = heard.recv_timeout(DEADLINE).unwrap();
-    assert_eq!(end, Heard::Closed("reset by peer".into()), "the reset key outlives the process");
+    let end = received.recv_timeout(DEADLINE).unwrap();
+    assert_eq!(end, ClientEvent::Closed("reset by peer".into()), "the reset key outlives the process");
 }
 
 /// Most often a port that was published, or let through, for TCP alone.
@@ -143,11 +159,13 @@ fn the_error_for_a_silent_server_mentions_udp() {
     let (runtime, authority, short) = (runtime(), Authority::new().unwrap(), Duration::from_millis(200));
     let silent = std::net::UdpSocket::bind(any_port()).unwrap();
     // Either the call's timeout or the idle timeout ends the wait.
-    for (timeout, idle) in [(short, NEVER), (DEADLINE, short)] {
-        let limits = Limits { idle, keep_alive: short / 2, ..patient() };
-        let endpoint = ClientEndpoint::new(client(&authority, "alice"), limits, runtime.handle()).unwrap();
+    for (timeout, idle) in [(short, UNREACHABLE_TIMEOUT), (DEADLINE, short)] {
+        let limits = Limits { idle, keep_alive: short / 2, ..limits_without_timeouts() };
+        let endpoint =
+            ClientEndpoint::new(client_identity(&authority, "alice"), limits, runtime.handle()).unwrap();
         let (ear, _heard) = std::sync::mpsc::channel();
-        let connecting = endpoint.connect(silent.local_addr().unwrap(), "hi".into(), Ear(ear), timeout);
+        let connecting =
+            endpoint.connect(silent.local_addr().unwrap(), "hi".into(), ClientEventForwarder(ear), timeout);
         let error = runtime.block_on(connecting).unwrap_err();
         assert!(matches!(error, ConnectError::Timeout { timeout, .. } if timeout == short), "{error}");
         assert!(error.to_string().contains("UDP") && !error.is_about_identity(), "{error}");

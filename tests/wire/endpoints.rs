@@ -13,39 +13,39 @@ use support::{DEADLINE, free_address, pause_blocking};
 use tokio::runtime::Runtime;
 
 /// A timeout that no test reaches.
-pub(crate) const NEVER: Duration = Duration::from_secs(3_600);
+pub(crate) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Limits whose timeouts never fire, so that a stalled machine loses no connection. A dial to an address where no node
 /// listens does not end either.
-pub(crate) fn patient() -> Limits {
+pub(crate) fn limits_without_timeouts() -> Limits {
     Limits {
-        handshake: NEVER,
-        idle: NEVER,
-        request_patience: NEVER,
-        snapshot_stall: NEVER,
+        handshake: UNREACHABLE_TIMEOUT,
+        idle: UNREACHABLE_TIMEOUT,
+        request_patience: UNREACHABLE_TIMEOUT,
+        snapshot_stall: UNREACHABLE_TIMEOUT,
         ..Limits::default()
     }
 }
 
-pub(crate) const KIND: u8 = frame::FIRST_USER_KIND;
+pub(crate) const TEST_FRAME_KIND: u8 = frame::FIRST_USER_KIND;
 
-pub(crate) type Start = Box<dyn Fn(SnapshotOffer) -> Result<SnapshotAccept, String> + Send + Sync>;
+pub(crate) type SnapshotAcceptor = Box<dyn Fn(SnapshotOffer) -> Result<SnapshotAccept, String> + Send + Sync>;
 
 /// A peer handler that passes events on, and whose answers a test may choose.
-pub(crate) struct Node {
+pub(crate) struct TestHandler {
     hello: Bytes,
     extended_hello: Option<Bytes>,
     /// Every hello that it was asked to check.
-    pub(crate) checked: Mutex<Vec<(u64, Bytes, Option<String>)>>,
+    pub(crate) checked_hellos: Mutex<Vec<(u64, Bytes, Option<String>)>>,
     pub(crate) seeks_peers: AtomicBool,
     events: Mutex<Sender<Event>>,
     refuse_hello: Mutex<Option<String>>,
     refuse_rivals: Option<String>,
-    snapshot: Start,
+    snapshot: SnapshotAcceptor,
     rivals: Mutex<Sender<[Rival; 2]>>,
 }
 
-impl PeerHandler for Node {
+impl PeerHandler for TestHandler {
     fn hello(&self, _: u64) -> Bytes {
         self.hello.clone()
     }
@@ -58,9 +58,9 @@ impl PeerHandler for Node {
         self.seeks_peers.load(Ordering::Relaxed)
     }
 
-    fn check_peer(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<(), String> {
-        self.checked.lock().unwrap().push((peer, who.hello.clone(), dialled.map(str::to_owned)));
-        self.check_hello(peer, &who.hello)
+    fn check_peer(&self, peer: u64, name: &Rival, dialled: Option<&str>) -> Result<(), String> {
+        self.checked_hellos.lock().unwrap().push((peer, name.hello.clone(), dialled.map(str::to_owned)));
+        self.check_hello(peer, &name.hello)
     }
 
     fn check_hello(&self, _: u64, _: &[u8]) -> Result<(), String> {
@@ -103,7 +103,7 @@ impl PeerHandler for Node {
 }
 
 /// Answers each request with itself, from the transport's own task.
-pub(crate) struct Echo;
+pub(crate) struct EchoService;
 
 pub(crate) struct EchoSession {
     client: Certified,
@@ -111,7 +111,7 @@ pub(crate) struct EchoSession {
     held: Vec<Credit>,
 }
 
-impl ClientService for Echo {
+impl ClientService for EchoService {
     fn connected(
         &self,
         client: Certified,
@@ -142,17 +142,17 @@ impl ClientSession for EchoSession {
 }
 
 /// A running node under test.
-pub(crate) struct Running {
+pub(crate) struct RunningTransport {
     pub(crate) peers: Peers,
     pub(crate) addr: SocketAddr,
     pub(crate) events: Receiver<Event>,
     pub(crate) dead: Receiver<String>,
     pub(crate) rivals: Receiver<[Rival; 2]>,
-    pub(crate) node: Arc<Node>,
+    pub(crate) node: Arc<TestHandler>,
 }
 
-/// How a node is to be started; the defaults are a [`patient`] node that says its id and refuses snapshots.
-pub(crate) struct Plan {
+/// How a node is to be started; the defaults are a [`limits_without_timeouts`] node that says its id and refuses snapshots.
+pub(crate) struct TransportPlan {
     pub(crate) identity: Identity,
     pub(crate) listen: SocketAddr,
     pub(crate) peers: BTreeMap<u64, SocketAddr>,
@@ -160,16 +160,16 @@ pub(crate) struct Plan {
     pub(crate) extended_hello: Option<Bytes>,
     pub(crate) refuse_hello: Option<String>,
     pub(crate) refuse_rivals: Option<String>,
-    pub(crate) snapshot: Start,
+    pub(crate) snapshot: SnapshotAcceptor,
 }
 
-impl Plan {
+impl TransportPlan {
     pub(crate) fn new(identity: Identity, listen: SocketAddr, peers: &[(u64, SocketAddr)]) -> Self {
-        Plan {
+        TransportPlan {
             identity,
             listen,
             peers: peers.iter().copied().collect(),
-            limits: patient(),
+            limits: limits_without_timeouts(),
             extended_hello: None,
             refuse_hello: None,
             refuse_rivals: None,
@@ -177,14 +177,14 @@ impl Plan {
         }
     }
 
-    pub(crate) fn start(self, runtime: &Runtime) -> Running {
+    pub(crate) fn start(self, runtime: &Runtime) -> RunningTransport {
         let (events_in, events) = channel();
         let (dead_in, dead) = channel();
         let (rivals_in, rivals) = channel();
-        let node = Arc::new(Node {
+        let node = Arc::new(TestHandler {
             hello: format!("hello from {}", self.identity.role()).into(),
             extended_hello: self.extended_hello,
-            checked: Mutex::default(),
+            checked_hellos: Mutex::default(),
             seeks_peers: AtomicBool::new(false),
             events: Mutex::new(events_in),
             refuse_hello: Mutex::new(self.refuse_hello),
@@ -199,46 +199,47 @@ impl Plan {
             peers: self.peers,
             limits: self.limits,
         };
-        let peers = Peers::start(config, node.clone(), Arc::new(Echo), on_dead, runtime.handle()).unwrap();
-        Running { addr: peers.local_addr().unwrap(), peers, events, dead, rivals, node }
+        let peers =
+            Peers::start(config, node.clone(), Arc::new(EchoService), on_dead, runtime.handle()).unwrap();
+        RunningTransport { addr: peers.local_addr().unwrap(), peers, events, dead, rivals, node }
     }
 }
 
-impl Running {
+impl RunningTransport {
     pub(crate) fn refuse_hello(&self, reason: Option<&str>) {
         *self.node.refuse_hello.lock().unwrap() = reason.map(Into::into);
     }
 
-    pub(crate) fn next(&self) -> Event {
+    pub(crate) fn next_event(&self) -> Event {
         self.events.recv_timeout(DEADLINE).expect("an event")
     }
 
     /// The next event, which must be a connection.
-    pub(crate) fn connected(&self) -> (u64, Bytes) {
-        match self.next() {
+    pub(crate) fn expect_connected(&self) -> (u64, Bytes) {
+        match self.next_event() {
             Event::Connected { peer, hello } => (peer, hello),
             other => panic!("{other:?} instead of a connection"),
         }
     }
 
     /// The next event, which must be the end of a connection.
-    pub(crate) fn disconnected(&self) -> u64 {
-        match self.next() {
+    pub(crate) fn expect_disconnected(&self) -> u64 {
+        match self.next_event() {
             Event::Disconnected { peer } => peer,
             other => panic!("{other:?} instead of a disconnection"),
         }
     }
 
     /// The next event, which must be a frame.
-    pub(crate) fn frame(&self) -> (u64, Class, u8, Bytes) {
-        match self.next() {
+    pub(crate) fn expect_frame(&self) -> (u64, Class, u8, Bytes) {
+        match self.next_event() {
             Event::Frame { peer, class, kind, payload, credit: _ } => (peer, class, kind, payload),
             other => panic!("{other:?} instead of a frame"),
         }
     }
 
     #[track_caller]
-    pub(crate) fn nothing_for(&self, time: Duration) {
+    pub(crate) fn assert_no_event_for(&self, time: Duration) {
         pause_blocking(time);
         match self.events.try_recv() {
             Err(TryRecvError::Empty) => {}
@@ -255,45 +256,48 @@ pub(crate) fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-pub(crate) fn node(authority: &Authority, id: u64) -> Identity {
+pub(crate) fn node_identity(authority: &Authority, id: u64) -> Identity {
     authority.issue(&Role::Node(id)).unwrap()
 }
 
-pub(crate) fn client(authority: &Authority, name: &str) -> Identity {
+pub(crate) fn client_identity(authority: &Authority, name: &str) -> Identity {
     authority.issue(&Role::Client(name.into())).unwrap()
 }
 
 /// Nodes 1 and 2, connected. Only node 1 dials: a second dial could replace the connection.
-pub(crate) fn pair(runtime: &Runtime, change: impl Fn(u64, &mut Plan)) -> (Running, Running) {
+pub(crate) fn connected_pair(
+    runtime: &Runtime,
+    change: impl Fn(u64, &mut TransportPlan),
+) -> (RunningTransport, RunningTransport) {
     let authority = Authority::new().unwrap();
     let start = |id, peers: &[_]| {
-        let mut plan = Plan::new(node(&authority, id), free_address(), peers);
+        let mut plan = TransportPlan::new(node_identity(&authority, id), free_address(), peers);
         change(id, &mut plan);
         plan.start(runtime)
     };
     let two = start(2, &[]);
     let one = start(1, &[(2, two.addr)]);
-    assert_eq!(one.connected(), (2, "hello from node/2".into()));
-    assert_eq!(two.connected(), (1, "hello from node/1".into()));
+    assert_eq!(one.expect_connected(), (2, "hello from node/2".into()));
+    assert_eq!(two.expect_connected(), (1, "hello from node/1".into()));
     (one, two)
 }
 
 /// An event of a client's connection.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
+pub(crate) enum ClientEvent {
     Reply(Bytes),
     Closed(String),
 }
 
-pub(crate) struct Ear(pub(crate) Sender<Heard>);
+pub(crate) struct ClientEventForwarder(pub(crate) Sender<ClientEvent>);
 
-impl ReplyHandler for Ear {
+impl ReplyHandler for ClientEventForwarder {
     fn reply(&mut self, payload: Bytes) {
-        let _ = self.0.send(Heard::Reply(payload));
+        let _ = self.0.send(ClientEvent::Reply(payload));
     }
 
     fn closed(&mut self, reason: String) {
-        let _ = self.0.send(Heard::Closed(reason));
+        let _ = self.0.send(ClientEvent::Closed(reason));
     }
 }
 
@@ -302,11 +306,12 @@ pub(crate) fn connect(
     runtime: &Runtime,
     identity: Identity,
     addr: SocketAddr,
-) -> Result<(ClientConnection, Receiver<Heard>), ConnectError> {
-    let endpoint = ClientEndpoint::new(identity, patient(), runtime.handle()).unwrap();
-    let (ear, heard) = channel();
-    let connection = runtime.block_on(endpoint.connect(addr, "hi".into(), Ear(ear), DEADLINE))?;
+) -> Result<(ClientConnection, Receiver<ClientEvent>), ConnectError> {
+    let endpoint = ClientEndpoint::new(identity, limits_without_timeouts(), runtime.handle()).unwrap();
+    let (ear, received) = channel();
+    let connection =
+        runtime.block_on(endpoint.connect(addr, "hi".into(), ClientEventForwarder(ear), DEADLINE))?;
     // The endpoint is kept for the whole test. Its sockets are closed with the runtime.
     std::mem::forget(endpoint);
-    Ok((connection, heard))
+    Ok((connection, received))
 }

@@ -12,66 +12,69 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, SendStream};
 use raftmap_net::*;
-use support::{DEADLINE, eventually_blocking, pause, pause_blocking, stays_pending};
+use support::{DEADLINE, assert_stays_pending, eventually_blocking, pause, pause_blocking};
 
-use crate::bare::{self, CLIENT, HELLO, PEER, REPLY, REQUEST, ends_with, exchange, frame, says};
+use crate::bare::{
+    self, CLIENT_ALPN, HELLO, PEER_ALPN, REPLY, REQUEST, expect_close_reason, frame, is_close_reason,
+    run_on_new_connection,
+};
 use crate::endpoints::*;
-use crate::world::World;
+use crate::world::ServerFixture;
 
 /// A timeout that is to fire, or the time that a wrong behaviour gets to show.
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 #[test]
 fn a_connection_without_a_certificate_is_refused() {
-    let world = World::new(|_| {});
-    for alpn in [PEER, CLIENT] {
-        let end = world.refused(None, alpn);
+    let world = ServerFixture::new(|_| {});
+    for alpn in [PEER_ALPN, CLIENT_ALPN] {
+        let end = world.refusal_reason(None, alpn);
         // TLS itself says no, before any check of ours: alert 116 is "certificate required".
-        assert!(says(&end, "error 116"), "{end}");
+        assert!(is_close_reason(&end, "error 116"), "{end}");
     }
 }
 
 #[test]
 fn a_certificate_of_another_authority_or_cluster_is_refused() {
-    let world = World::new(|_| {});
+    let world = ServerFixture::new(|_| {});
     let home = Authority::load(&world.dir.path().join("ca")).unwrap();
     // Alert 48 is "unknown authority".
-    for (name, authority, cluster, words) in [
+    for (name, authority, cluster, message) in [
         ("forged", &Authority::new().unwrap(), home.cluster(), "error 48"),
         ("astray", &home, ClusterId([9; 16]), "it belongs to cluster 0909"),
     ] {
         authority.issue_for_to(cluster, &Role::Node(1), &world.dir.path().join(name)).unwrap();
-        let end = world.refused(world.shown(name), PEER);
-        assert!(says(&end, words), "{words}: {end}");
+        let end = world.refusal_reason(world.credentials_of(name), PEER_ALPN);
+        assert!(is_close_reason(&end, message), "{message}: {end}");
     }
     eventually_blocking("both are counted", || world.server.peers.stats().refused == 2);
 }
 
 #[test]
 fn an_unknown_protocol_is_refused() {
-    let world = World::new(|_| {});
-    assert!(world.run(world.dial(world.shown("eve"), b"h3")).is_err());
+    let world = ServerFixture::new(|_| {});
+    assert!(world.block_on(world.dial(world.credentials_of("eve"), b"h3")).is_err());
 }
 
 #[test]
 fn a_client_certificate_cannot_connect_as_a_peer_but_a_node_certificate_can_as_a_client() {
-    let world = World::new(|_| {});
-    let end = world.refused(world.shown("eve"), PEER);
-    assert!(says(&end, "client/eve, a node is needed"), "{end}");
+    let world = ServerFixture::new(|_| {});
+    let end = world.refusal_reason(world.credentials_of("eve"), PEER_ALPN);
+    assert!(is_close_reason(&end, "client/eve, a node is needed"), "{end}");
     eventually_blocking("it is counted", || world.server.peers.stats().refused == 1);
-    world.admits(|| world.shown("n1"));
+    world.assert_admits(|| world.credentials_of("n1"));
 }
 
 #[test]
 fn a_peer_with_the_id_of_the_dialled_node_is_refused() {
-    let world = World::new(|_| {});
-    let end = world.refused(world.shown("n2"), PEER);
-    assert!(says(&end, "node 2 must not dial node 2"), "{end}");
+    let world = ServerFixture::new(|_| {});
+    let end = world.refusal_reason(world.credentials_of("n2"), PEER_ALPN);
+    assert!(is_close_reason(&end, "node 2 must not dial node 2"), "{end}");
 }
 
 #[test]
 fn malformed_frames_close_the_connection_and_are_counted() {
-    let world = World::new(|_| {});
+    let world = ServerFixture::new(|_| {});
     let hello = frame(HELLO, b"hi");
     let with = |at: usize, byte: u8| {
         let mut bytes = frame(REQUEST, b"some request");
@@ -93,14 +96,14 @@ fn malformed_frames_close_the_connection_and_are_counted() {
         ("stream ended 5 bytes into a frame", [&hello[..], &frame(REQUEST, b"some request")[..5]].concat()),
     ];
     for (i, (what, bytes)) in cases.iter().enumerate() {
-        let connection = world.knock("eve", CLIENT);
+        let connection = world.connect_without_hello("eve", CLIENT_ALPN);
         if what.contains("ended") {
-            world.say_all(&connection, bytes);
+            world.write_and_finish_stream(&connection, bytes);
         } else {
-            world.say(&connection, bytes);
+            world.write_on_new_stream(&connection, bytes);
         }
-        let end = world.end(&connection);
-        assert!(says(&end, what), "{what}: {end}");
+        let end = world.close_reason(&connection);
+        assert!(is_close_reason(&end, what), "{what}: {end}");
         eventually_blocking(what, || world.server.peers.stats().malformed == i as u64 + 1);
     }
     assert!(world.server.dead.try_recv().is_err());
@@ -108,53 +111,62 @@ fn malformed_frames_close_the_connection_and_are_counted() {
 
 #[test]
 fn a_malformed_frame_from_a_peer_closes_the_connection() {
-    let world = World::new(|_| {});
-    let connection = world.knock("n1", PEER);
-    let mut bad = frame(KIND, b"vote");
+    let world = ServerFixture::new(|_| {});
+    let connection = world.connect_without_hello("n1", PEER_ALPN);
+    let mut bad = frame(TEST_FRAME_KIND, b"vote");
     bad[17] ^= 1;
-    world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b""), frame(KIND, b"fine"), bad].concat());
-    let end = world.end(&connection);
-    assert!(says(&end, "checksum"), "{end}");
-    assert_eq!(world.server.connected(), (1, "hi".into()));
-    assert_eq!(world.server.frame().3, "fine");
-    assert_eq!(world.server.disconnected(), 1);
+    world.write_on_new_stream(
+        &connection,
+        &[frame(HELLO, b"hi"), frame(HELLO, b""), frame(TEST_FRAME_KIND, b"fine"), bad].concat(),
+    );
+    let end = world.close_reason(&connection);
+    assert!(is_close_reason(&end, "checksum"), "{end}");
+    assert_eq!(world.server.expect_connected(), (1, "hi".into()));
+    assert_eq!(world.server.expect_frame().3, "fine");
+    assert_eq!(world.server.expect_disconnected(), 1);
 }
 
 #[test]
 fn a_frame_that_the_handler_rejects_closes_the_peer_connection() {
-    let world = World::new(|_| {});
-    let connection = world.knock("n1", PEER);
-    let frames = [frame(HELLO, b"hi"), frame(HELLO, b""), frame(KIND, b"nonsense"), frame(KIND, b"unheard")];
-    world.say(&connection, &frames.concat());
-    let end = world.end(&connection);
-    assert!(says(&end, "nonsense is no message"), "{end}");
-    assert_eq!(world.server.connected(), (1, "hi".into()));
-    assert_eq!(world.server.disconnected(), 1);
+    let world = ServerFixture::new(|_| {});
+    let connection = world.connect_without_hello("n1", PEER_ALPN);
+    let frames = [
+        frame(HELLO, b"hi"),
+        frame(HELLO, b""),
+        frame(TEST_FRAME_KIND, b"nonsense"),
+        frame(TEST_FRAME_KIND, b"unheard"),
+    ];
+    world.write_on_new_stream(&connection, &frames.concat());
+    let end = world.close_reason(&connection);
+    assert!(is_close_reason(&end, "nonsense is no message"), "{end}");
+    assert_eq!(world.server.expect_connected(), (1, "hi".into()));
+    assert_eq!(world.server.expect_disconnected(), 1);
     eventually_blocking("it is counted", || world.server.peers.stats().malformed == 1);
 }
 
 #[test]
 fn a_connection_without_a_hello_is_closed_and_frees_its_handshake_slot() {
-    let world =
-        World::new(|plan| (plan.limits.handshakes, plan.limits.handshake) = (1, Limits::default().handshake));
-    let connect = async || world.dial(world.shown("eve"), CLIENT).await;
-    world.run(exchange("silence", connect, async |connection| {
-        ends_with(connection, "no hello in time").await
+    let world = ServerFixture::new(|plan| {
+        (plan.limits.handshakes, plan.limits.handshake) = (1, Limits::default().handshake)
+    });
+    let connect = async || world.dial(world.credentials_of("eve"), CLIENT_ALPN).await;
+    world.block_on(run_on_new_connection("silence", connect, async |connection| {
+        expect_close_reason(connection, "no hello in time").await
     }));
-    world.admits(|| world.shown("eve"));
+    world.assert_admits(|| world.credentials_of("eve"));
 }
 
 #[test]
 fn a_connection_over_the_handshake_limit_waits_for_a_free_slot() {
-    let world = World::new(|plan| plan.limits.handshakes = 1);
-    let silent = world.knock("eve", CLIENT);
-    let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
-    world.run(async {
+    let world = ServerFixture::new(|plan| plan.limits.handshakes = 1);
+    let silent = world.connect_without_hello("eve", CLIENT_ALPN);
+    let config = bare::quic_config(world.tls_config(world.credentials_of("eve"), CLIENT_ALPN));
+    world.block_on(async {
         let mut second =
             world.endpoint.connect_with(config, world.server.addr, identity::SERVER_NAME).unwrap();
         support::eventually("it is counted", async || world.server.peers.stats().handshakes_turned_away > 0)
             .await;
-        stays_pending(SHORT, &mut second).await;
+        assert_stays_pending(SHORT_TIMEOUT, &mut second).await;
         drop(silent);
         second.await.unwrap();
     });
@@ -162,42 +174,46 @@ fn a_connection_over_the_handshake_limit_waits_for_a_free_slot() {
 
 #[test]
 fn a_partial_or_trickled_hello_closes_the_connection() {
-    let world = World::new(|plan| plan.limits.handshake = Limits::default().handshake);
+    let world = ServerFixture::new(|plan| plan.limits.handshake = Limits::default().handshake);
     let half = async |connection: &Connection| {
         let (mut send, _recv) = connection.open_bi().await.ok()?;
         send.write_all(&frame(HELLO, b"hi")[..10]).await.ok()?;
-        ends_with(connection, "no hello within").await
+        expect_close_reason(connection, "no hello within").await
     };
-    world.run(exchange("half a hello", async || world.dial(world.shown("n1"), PEER).await, half));
-    world.server.nothing_for(Duration::ZERO);
+    world.block_on(run_on_new_connection(
+        "half a hello",
+        async || world.dial(world.credentials_of("n1"), PEER_ALPN).await,
+        half,
+    ));
+    world.server.assert_no_event_for(Duration::ZERO);
 }
 
 #[test]
 fn a_slow_reader_of_replies_is_closed_and_others_are_not() {
-    let world = World::new(|_| {});
-    let connection = world.knock("eve", CLIENT);
+    let world = ServerFixture::new(|_| {});
+    let connection = world.connect_without_hello("eve", CLIENT_ALPN);
     let other = Identity::load(&world.dir.path().join("n1")).unwrap();
-    let (other, heard) = connect(&world.runtime, other, world.server.addr).unwrap();
+    let (other, received) = connect(&world.runtime, other, world.server.addr).unwrap();
     // Each request asks for a megabyte, and the client reads nothing. The server buffers one stream window, and then the reply
     // queue.
     let requests: Vec<u8> = (0..64).flat_map(|_| frame(REQUEST, b"much")).collect();
-    world.say(&connection, &[frame(HELLO, b"hi"), requests].concat());
+    world.write_on_new_stream(&connection, &[frame(HELLO, b"hi"), requests].concat());
     eventually_blocking("it is counted", || world.server.peers.stats().slow_readers == 1);
-    let end = world.end(&connection);
-    assert!(says(&end, "read too slowly"), "{end}");
+    let end = world.close_reason(&connection);
+    assert!(is_close_reason(&end, "read too slowly"), "{end}");
     other.send(&["quick".into()]).unwrap();
-    assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply("quick".into()));
+    assert_eq!(received.recv_timeout(DEADLINE).unwrap(), ClientEvent::Reply("quick".into()));
 }
 
 #[test]
 fn a_client_may_open_one_stream_and_a_peer_only_a_few() {
-    let world = World::new(|_| {});
-    let client = world.knock("eve", CLIENT);
-    world.say(&client, &frame(HELLO, b"hi"));
+    let world = ServerFixture::new(|_| {});
+    let client = world.connect_without_hello("eve", CLIENT_ALPN);
+    world.write_on_new_stream(&client, &frame(HELLO, b"hi"));
     eventually_blocking("it is admitted", || world.server.peers.stats().client_connections == 1);
     // Besides the stream of the hello.
-    for (connection, two_way, one_way) in [(client, 0, 0), (world.peer(), 3, 4)] {
-        world.run(async {
+    for (connection, two_way, one_way) in [(client, 0, 0), (world.connect_as_peer(), 3, 4)] {
+        world.block_on(async {
             for _ in 0..two_way {
                 std::mem::forget(connection.open_bi().await.unwrap());
             }
@@ -205,8 +221,8 @@ fn a_client_may_open_one_stream_and_a_peer_only_a_few() {
                 std::mem::forget(connection.open_uni().await.unwrap());
             }
             tokio::join!(
-                stays_pending(SHORT, connection.open_bi()),
-                stays_pending(SHORT, connection.open_uni())
+                assert_stays_pending(SHORT_TIMEOUT, connection.open_bi()),
+                assert_stays_pending(SHORT_TIMEOUT, connection.open_uni())
             );
         });
     }
@@ -215,27 +231,29 @@ fn a_client_may_open_one_stream_and_a_peer_only_a_few() {
 #[test]
 fn a_request_that_stalls_midway_closes_the_connection() {
     // At this pace the whole request may take 50 minutes, so only the silence ends it.
-    let world = World::new(|plan| (plan.limits.request_patience, plan.limits.request_pace) = (SHORT, 1));
+    let world = ServerFixture::new(|plan| {
+        (plan.limits.request_patience, plan.limits.request_pace) = (SHORT_TIMEOUT, 1)
+    });
     let request = frame(REQUEST, &[b'x'; 3_000]);
     // A request without its end, and a header without its end.
     for (length, count) in [(request.len() - 1, 1), (15, 2)] {
-        let connection = world.knock("eve", CLIENT);
-        world.say(&connection, &[&frame(HELLO, b"hi"), &request[..length]].concat());
-        let end = world.end(&connection);
-        assert!(says(&end, "came too slowly"), "{length} bytes: {end}");
+        let connection = world.connect_without_hello("eve", CLIENT_ALPN);
+        world.write_on_new_stream(&connection, &[&frame(HELLO, b"hi"), &request[..length]].concat());
+        let end = world.close_reason(&connection);
+        assert!(is_close_reason(&end, "came too slowly"), "{length} bytes: {end}");
         assert_eq!(world.server.peers.stats().slow_senders, count);
     }
 }
 
 /// How many of these bytes the other side lets be sent. Waits for the first `least` of them.
-async fn taken(send: &mut SendStream, bytes: &[u8], least: usize) -> usize {
+async fn bytes_accepted(send: &mut SendStream, bytes: &[u8], least: usize) -> usize {
     send.write_all(&bytes[..least]).await.unwrap();
     let mut count = least;
     while count < bytes.len() {
         tokio::select! {
             biased;
             more = send.write(&bytes[count..]) => count += more.unwrap(),
-            () = pause(SHORT) => break,
+            () = pause(SHORT_TIMEOUT) => break,
         }
     }
     count
@@ -245,7 +263,7 @@ async fn taken(send: &mut SendStream, bytes: &[u8], least: usize) -> usize {
 /// on the way.
 #[test]
 fn a_large_request_does_not_leave_the_receive_window_enlarged() {
-    let world = World::new(|plan| {
+    let world = ServerFixture::new(|plan| {
         plan.limits.large_requests = plan.limits.request_frame + frame(REQUEST, b"").len();
         // No credit is left for a lasting window.
         plan.limits.request_credit = plan.limits.all_requests_credit - frame(REQUEST, b"").len();
@@ -253,17 +271,18 @@ fn a_large_request_does_not_leave_the_receive_window_enlarged() {
     let large = frame(REQUEST, &[b"hold".as_slice(), &vec![b'x'; 1_500_000]].concat());
     let (hello, question) = (frame(HELLO, b"hi"), frame(REQUEST, b"who am i"));
     let answer = frame(REPLY, b"client/eve");
-    let (greedy, other) = (world.knock("eve", CLIENT), world.knock("eve", CLIENT));
-    world.run(async {
+    let (greedy, other) =
+        (world.connect_without_hello("eve", CLIENT_ALPN), world.connect_without_hello("eve", CLIENT_ALPN));
+    world.block_on(async {
         let (mut send, mut recv) = greedy.open_bi().await.unwrap();
         send.write_all(&[&hello[..], &large, &question].concat()).await.unwrap();
         let mut answers = vec![0; hello.len() + answer.len()];
         recv.read_exact(&mut answers).await.unwrap();
         assert!(answers.ends_with(&answer));
 
-        let (mut begun, mut heard) = other.open_bi().await.unwrap();
+        let (mut begun, mut received) = other.open_bi().await.unwrap();
         begun.write_all(&[&hello[..], &large[..large.len() - 1]].concat()).await.unwrap();
-        let taken = taken(&mut send, &large, 50_000).await;
+        let taken = bytes_accepted(&mut send, &large, 50_000).await;
         assert!(taken < 200_000, "{taken} bytes of a request that has no room");
 
         // Once there is room it goes on to its end.
@@ -271,19 +290,19 @@ fn a_large_request_does_not_leave_the_receive_window_enlarged() {
         send.write_all(&[&large[taken..], &question].concat()).await.unwrap();
         recv.read_exact(&mut answers[hello.len()..]).await.unwrap();
         assert!(answers.ends_with(&answer));
-        assert!(heard.read(&mut [0; 64]).await.unwrap().is_some());
+        assert!(received.read(&mut [0; 64]).await.unwrap().is_some());
     });
 }
 
 /// A byte now and then is not enough, though it is never silent for long.
 #[test]
 fn a_trickled_request_closes_the_connection() {
-    let world = World::new(|plan| {
+    let world = ServerFixture::new(|plan| {
         plan.limits.request_patience = Duration::from_millis(500);
         plan.limits.request_pace = 10_000;
     });
-    let connection = world.knock("eve", CLIENT);
-    let end = world.run(async {
+    let connection = world.connect_without_hello("eve", CLIENT_ALPN);
+    let end = world.block_on(async {
         let (mut send, _recv) = connection.open_bi().await.unwrap();
         send.write_all(&frame(HELLO, b"hi")).await.unwrap();
         let request = frame(REQUEST, &[b'x'; 9_000]);
@@ -297,22 +316,26 @@ fn a_trickled_request_closes_the_connection() {
         }
         connection.closed().await.to_string()
     });
-    assert!(says(&end, "9000 bytes came too slowly"), "{end}");
+    assert!(is_close_reason(&end, "9000 bytes came too slowly"), "{end}");
 }
 
 #[test]
 fn a_certificate_is_accepted_outside_its_validity_period() {
-    let world = World::new(|_| {});
+    let world = ServerFixture::new(|_| {});
     let cluster = Identity::load(&world.dir.path().join("n1")).unwrap().cluster();
     let dated = |from, to| {
-        bare::dated(&world.dir.path().join("ca"), &format!("raftmap://{cluster}/client/eve"), (from, to))
+        bare::credentials_valid_between(
+            &world.dir.path().join("ca"),
+            &format!("raftmap://{cluster}/client/eve"),
+            (from, to),
+        )
     };
     // Alert 45 is "certificate expired".
-    let end = world.refused(dated(1990, 2000), CLIENT);
-    assert!(says(&end, "error 45"), "{end}");
+    let end = world.refusal_reason(dated(1990, 2000), CLIENT_ALPN);
+    assert!(is_close_reason(&end, "error 45"), "{end}");
     eventually_blocking("it is counted", || world.server.peers.stats().refused == 1);
     // Those that end after the middle of January 2027 count from then on, and others from when they begin.
     for (from, to) in [(1990, 3000), (2027, 2028), (2028, 2029), (2990, 3000)] {
-        world.admits(|| dated(from, to));
+        world.assert_admits(|| dated(from, to));
     }
 }

@@ -11,7 +11,7 @@ use support::{eventually_blocking, free_address};
 
 use crate::endpoints::*;
 
-fn mode(path: &Path) -> u32 {
+fn permission_bits(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
 
@@ -23,7 +23,7 @@ fn identity_files_are_created_once_with_private_keys_and_load_again() {
     issue_node(&at("ca"), 3, &at("n3")).unwrap();
     issue_client(&at("ca"), "alice", &at("alice")).unwrap();
     for key in ["ca/ca-key.pem", "n3/key.pem", "alice/key.pem"] {
-        assert_eq!(mode(&at(key)), 0o600, "{key}");
+        assert_eq!(permission_bits(&at(key)), 0o600, "{key}");
     }
     let (node, client) = (Identity::load(&at("n3")).unwrap(), Identity::load(&at("alice")).unwrap());
     assert_eq!((node.role(), node.cluster()), (&Role::Node(3), cluster));
@@ -102,14 +102,14 @@ fn a_renewed_identity_must_match_the_cluster_and_id_of_the_running_node() {
     assert!(used.renewed(&at("renewed")).unwrap().is_some(), "one of several authorities is enough");
 
     write("ca.pem", &ca);
-    let (certificate, key) = expired(&at(&home.cluster().to_string()), home.cluster());
+    let (certificate, key) = expired_certificate_and_key(&at(&home.cluster().to_string()), home.cluster());
     write("cert.pem", certificate.as_bytes());
     write("key.pem", key.as_bytes());
     assert!(refusal("renewed").contains("15 January 2027"), "{}", refusal("renewed"));
 }
 
 /// Certificate and key of node 1, as another tool may make them.
-fn expired(authority: &Path, cluster: ClusterId) -> (String, String) {
+fn expired_certificate_and_key(authority: &Path, cluster: ClusterId) -> (String, String) {
     let read = |file: &str| fs::read_to_string(authority.join(file)).unwrap();
     let key = rcgen::KeyPair::from_pem(&read("ca-key.pem")).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(&read("ca.pem"), key).unwrap();
@@ -124,7 +124,7 @@ fn expired(authority: &Path, cluster: ClusterId) -> (String, String) {
 #[test]
 fn keys_stay_out_of_debug_output() {
     let authority = Authority::new().unwrap();
-    let shown = format!("{:?} {:?}", node(&authority, 1), authority);
+    let shown = format!("{:?} {:?}", node_identity(&authority, 1), authority);
     assert!(shown.contains("redacted") && shown.len() < 400, "{shown}");
 }
 
@@ -168,20 +168,20 @@ fn processes_that_race_share_one_development_identity() {
             .unwrap()
     };
     let children: Vec<_> = (0..3).map(start).collect();
-    let said = children.into_iter().map(|child| {
+    let reported = children.into_iter().map(|child| {
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success());
         let text = String::from_utf8(output.stdout).unwrap();
         text.lines().find_map(|line| Some(line[line.find("cluster=")?..].to_string())).expect("a line")
     });
-    let said: Vec<String> = said.collect();
-    assert!(said.iter().all(|line| *line == said[0]), "{said:?}");
-    assert_eq!(mode(&place), 0o700);
+    let reported: Vec<String> = reported.collect();
+    assert!(reported.iter().all(|line| *line == reported[0]), "{reported:?}");
+    assert_eq!(permission_bits(&place), 0o700);
 }
 
 /// Run as a process of its own by the test below: without a home directory, and without room for temporary
 /// files.
-fn homeless_child(data: &Path) {
+fn run_child_without_home(data: &Path) {
     let refusal = dev_identity(&Role::Client("app".into())).unwrap_err();
     let words = format!("{refusal}: {}", std::error::Error::source(&refusal).unwrap());
     let home = std::env::var("RAFTMAP_HOMELESS_WORDS").unwrap();
@@ -196,16 +196,16 @@ fn homeless_child(data: &Path) {
 #[test]
 fn without_a_home_directory_nodes_keep_their_identity_beside_the_data() {
     if let Some(data) = std::env::var_os("RAFTMAP_HOMELESS_CHILD") {
-        return homeless_child(Path::new(&data));
+        return run_child_without_home(Path::new(&data));
     }
-    homeless(Path::new("/dev/null"), "/dev/null/.local/state/raftmap/dev");
+    check_start_without_home(Path::new("/dev/null"), "/dev/null/.local/state/raftmap/dev");
     // Root could make it, and every later user would take it for a home.
-    let (dir, words) = (tempfile::tempdir().unwrap(), "this user has no home directory");
-    homeless(&dir.path().join("nonexistent"), words);
+    let (dir, message) = (tempfile::tempdir().unwrap(), "this user has no home directory");
+    check_start_without_home(&dir.path().join("nonexistent"), message);
     assert!(!dir.path().join("nonexistent").exists());
 }
 
-fn homeless(home: &Path, words: &str) {
+fn check_start_without_home(home: &Path, words: &str) {
     let data = tempfile::tempdir().unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap());
     child
@@ -220,53 +220,53 @@ fn homeless(home: &Path, words: &str) {
     let output = child.env_remove("XDG_STATE_HOME").env_remove("RAFTMAP_DEV_DIR").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let authority = Authority::load(&data.path().join("dev-identity/authority")).unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert!(said.contains(&format!("cluster={}", authority.cluster())), "{said}");
+    let reported = String::from_utf8(output.stdout).unwrap();
+    assert!(reported.contains(&format!("cluster={}", authority.cluster())), "{reported}");
 }
 
 /// `caller` dials node 2 of `home`, and expects node `expected` there. Returns the caller's counters after the dial has failed.
-fn never_connects(home: &Authority, caller: Identity, expected: u64) -> Stats {
+fn assert_never_connects(home: &Authority, caller: Identity, expected: u64) -> Stats {
     let runtime = runtime();
-    let two = Plan::new(node(home, 2), free_address(), &[]).start(&runtime);
-    let one = Plan::new(caller, free_address(), &[(expected, two.addr)]).start(&runtime);
+    let two = TransportPlan::new(node_identity(home, 2), free_address(), &[]).start(&runtime);
+    let one = TransportPlan::new(caller, free_address(), &[(expected, two.addr)]).start(&runtime);
     eventually_blocking("it has tried twice", || one.peers.stats().dials_failed > 1);
-    one.nothing_for(Duration::ZERO);
-    two.nothing_for(Duration::ZERO);
+    one.assert_no_event_for(Duration::ZERO);
+    two.assert_no_event_for(Duration::ZERO);
     one.peers.stats()
 }
 
 #[test]
 fn a_peer_of_another_certificate_authority_is_refused() {
-    never_connects(&Authority::new().unwrap(), node(&Authority::new().unwrap(), 1), 2);
+    assert_never_connects(&Authority::new().unwrap(), node_identity(&Authority::new().unwrap(), 1), 2);
 }
 
 #[test]
 fn another_cluster_under_the_same_authority_is_refused() {
     let home = Authority::new().unwrap();
-    never_connects(&home, home.issue_for(ClusterId([9; 16]), &Role::Node(1)).unwrap(), 2);
+    assert_never_connects(&home, home.issue_for(ClusterId([9; 16]), &Role::Node(1)).unwrap(), 2);
 }
 
 #[test]
 fn a_node_with_another_id_than_the_dialled_id_is_refused() {
     let home = Authority::new().unwrap();
-    assert!(never_connects(&home, node(&home, 1), 3).refused > 0);
+    assert!(assert_never_connects(&home, node_identity(&home, 1), 3).refused > 0);
 }
 
 #[test]
 fn a_client_of_another_authority_or_cluster_is_refused() {
     let runtime = runtime();
     let (home, foreign) = (Authority::new().unwrap(), Authority::new().unwrap());
-    let server = Plan::new(node(&home, 1), any_port(), &[]).start(&runtime);
-    let refused = connect(&runtime, client(&foreign, "eve"), server.addr).unwrap_err();
+    let server = TransportPlan::new(node_identity(&home, 1), any_port(), &[]).start(&runtime);
+    let refused = connect(&runtime, client_identity(&foreign, "eve"), server.addr).unwrap_err();
     let (theirs, ours) = (home.cluster().to_string(), foreign.cluster().to_string());
     assert!(refused.is_about_identity(), "{refused}");
-    for words in [&theirs, &ours, "`ConnectOptions::identity`", "RAFTMAP_DEV_DIR"] {
-        assert!(refused.to_string().contains(words), "{words}: {refused}");
+    for expected in [&theirs, &ours, "`ConnectOptions::identity`", "RAFTMAP_DEV_DIR"] {
+        assert!(refused.to_string().contains(expected), "{expected}: {refused}");
     }
     let lost = home.issue_for(ClusterId([9; 16]), &Role::Client("eve".into())).unwrap();
     let refused = connect(&runtime, lost, server.addr).unwrap_err();
     assert!(matches!(refused, ConnectError::Stranger { .. }), "{refused}");
-    assert!(connect(&runtime, client(&home, "alice"), server.addr).is_ok());
+    assert!(connect(&runtime, client_identity(&home, "alice"), server.addr).is_ok());
 }
 
 #[test]
@@ -342,9 +342,9 @@ fn a_node_starts_only_with_a_certificate_chain_that_its_peers_accept() {
 
     let [one, two] = [1, 2].map(|id| start(id, "node.raftmap", &middle.pem()).unwrap());
     let runtime = runtime();
-    let two = Plan::new(two, free_address(), &[]).start(&runtime);
-    let one = Plan::new(one, free_address(), &[(2, two.addr)]).start(&runtime);
-    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    let two = TransportPlan::new(two, free_address(), &[]).start(&runtime);
+    let one = TransportPlan::new(one, free_address(), &[(2, two.addr)]).start(&runtime);
+    assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
 }
 
 #[test]
@@ -362,9 +362,9 @@ fn only_a_member_with_an_old_certificate_blocks_dropping_the_old_authority() {
     let new = issue(2, "new").unwrap();
 
     let runtime = runtime();
-    let two = Plan::new(both, free_address(), &[(1, free_address())]).start(&runtime);
-    let one = Plan::new(old, free_address(), &[(2, two.addr)]).start(&runtime);
-    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    let two = TransportPlan::new(both, free_address(), &[(1, free_address())]).start(&runtime);
+    let one = TransportPlan::new(old, free_address(), &[(2, two.addr)]).start(&runtime);
+    assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
     assert!(two.peers.renew(&new).unwrap_err().to_string().contains("node 1"));
     two.peers.set([].into());
     two.peers.renew(&new).unwrap();

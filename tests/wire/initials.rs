@@ -12,14 +12,14 @@ use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::quic::{ClientConnection, Suite, Version};
 use support::{eventually_blocking, pause_blocking};
 
-use crate::bare::CLIENT;
-use crate::world::World;
+use crate::bare::CLIENT_ALPN;
+use crate::world::ServerFixture;
 
 /// Least size of a datagram that begins a connection (RFC 9000, 14.1).
-const DATAGRAM: usize = 1_200;
+const INITIAL_DATAGRAM_BYTES: usize = 1_200;
 const PADDING: u8 = 0;
 
-fn suite() -> Suite {
+fn quic_cipher_suite() -> Suite {
     TLS13_AES_128_GCM_SHA256.tls13().and_then(|suite| suite.quic_suite()).expect("it is one of QUIC's")
 }
 
@@ -29,26 +29,29 @@ fn varint(number: u64) -> [u8; 8] {
 }
 
 /// A first packet of a new client with these frames in it.
-fn packet(frames: &[u8]) -> Vec<u8> {
-    const NUMBER: [u8; 4] = [0; 4];
+fn initial_packet(frames: &[u8]) -> Vec<u8> {
+    const PACKET_NUMBER: [u8; 4] = [0; 4];
     static CLIENTS: AtomicU64 = AtomicU64::new(0);
     // The connection id from which the keys derive. To the server, each id is another client.
     let id = CLIENTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    let keys = suite().keys(&id, Side::Client, Version::V1);
+    let keys = quic_cipher_suite().keys(&id, Side::Client, Version::V1);
     let mut header = vec![0xc3, 0, 0, 0, 1, id.len() as u8];
     header.extend(id);
     // Our id and a token: none.
     header.extend([0, 0]);
     let tag = keys.local.packet.tag_len();
     let mut payload = frames.to_vec();
-    payload.resize(frames.len().max(DATAGRAM - header.len() - 2 - NUMBER.len() - tag), PADDING);
-    let length = (NUMBER.len() + payload.len() + tag) as u16;
+    payload.resize(
+        frames.len().max(INITIAL_DATAGRAM_BYTES - header.len() - 2 - PACKET_NUMBER.len() - tag),
+        PADDING,
+    );
+    let length = (PACKET_NUMBER.len() + payload.len() + tag) as u16;
     header.extend((length | 1 << 14).to_be_bytes());
     let number = header.len();
-    header.extend(NUMBER);
+    header.extend(PACKET_NUMBER);
     let sealed = keys.local.packet.encrypt_in_place(0, &header, &mut payload).expect("short enough");
     let mut packet = [header, payload, sealed.as_ref().to_vec()].concat();
-    let (front, sample) = packet.split_at_mut(number + NUMBER.len());
+    let (front, sample) = packet.split_at_mut(number + PACKET_NUMBER.len());
     let (first, rest) = front.split_first_mut().expect("a header");
     let sample = &sample[..keys.local.header.sample_len()];
     keys.local.header.encrypt_in_place(sample, first, &mut rest[number - 1..]).expect("long enough");
@@ -56,23 +59,23 @@ fn packet(frames: &[u8]) -> Vec<u8> {
 }
 
 /// A CRYPTO frame.
-fn crypto(offset: u64, bytes: &[u8]) -> Vec<u8> {
+fn crypto_frame(offset: u64, bytes: &[u8]) -> Vec<u8> {
     [&[6], &varint(offset)[..], &varint(bytes.len() as u64), bytes].concat()
 }
 
 /// One transport parameter.
-fn parameter(id: u64, value: &[u8]) -> Vec<u8> {
+fn transport_parameter(id: u64, value: &[u8]) -> Vec<u8> {
     [&varint(id)[..], &varint(value.len() as u64), value].concat()
 }
 
 /// The one required parameter: the client's connection id, which is empty.
-fn parameters() -> Vec<u8> {
-    parameter(0x0f, &[])
+fn minimal_transport_parameters() -> Vec<u8> {
+    transport_parameter(0x0f, &[])
 }
 
 /// A TLS ClientHello with these transport parameters.
-fn client_hello(world: &World, parameters: Vec<u8>) -> Vec<u8> {
-    let config = Arc::new(world.tls(world.shown("eve"), CLIENT));
+fn client_hello(world: &ServerFixture, parameters: Vec<u8>) -> Vec<u8> {
+    let config = Arc::new(world.tls_config(world.credentials_of("eve"), CLIENT_ALPN));
     let name = identity::SERVER_NAME.try_into().expect("a name");
     let mut client = ClientConnection::new(config, Version::V1, name, parameters).expect("sound");
     let mut hello = Vec::new();
@@ -81,13 +84,15 @@ fn client_hello(world: &World, parameters: Vec<u8>) -> Vec<u8> {
 }
 
 /// A server that has room for all handshakes, and gives up those that do not go on.
-fn impatient() -> World {
-    World::new(|plan| (plan.limits.handshakes, plan.limits.handshake) = (4_096, Limits::default().handshake))
+fn server_with_short_handshake_timeout() -> ServerFixture {
+    ServerFixture::new(|plan| {
+        (plan.limits.handshakes, plan.limits.handshake) = (4_096, Limits::default().handshake)
+    })
 }
 
 /// Sends it from an address of its own, and waits for an answer. Returns the socket, which does not block, with the answer in it.
 #[track_caller]
-fn answered(target: SocketAddr, packet: &[u8]) -> UdpSocket {
+fn send_and_await_response(target: SocketAddr, packet: &[u8]) -> UdpSocket {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("an address");
     socket.set_nonblocking(true).expect("settable");
     socket.send_to(packet, target).expect("sent");
@@ -104,21 +109,21 @@ fn send(target: SocketAddr, packets: &[Vec<u8>]) {
 
 /// Transport parameters that contradict RFC 9000, section 18.
 fn malformed_parameters() -> Vec<Vec<u8>> {
-    let with = |more: Vec<u8>| [parameters(), more].concat();
+    let with = |more: Vec<u8>| [minimal_transport_parameters(), more].concat();
     vec![
-        with(parameter(0x0f, &[])),                    // twice
-        parameter(0x0f, &[7; 21]),                     // longer than an id can be
-        parameter(0x0f, b"another"),                   // not the one in the packet
-        with(parameter(0x03, &varint(1_199))),         // payloads below the least
-        with(parameter(0x0a, &varint(21))),            // an exponent too large
-        with(parameter(0x0b, &varint(1 << 14))),       // a delay too long
-        with(parameter(0x0e, &varint(1))),             // fewer than two ids
-        with(parameter(0x08, &varint((1 << 60) + 1))), // more streams than there are
-        with(parameter(0x01, &[0x80, 1])),             // half a number
-        with(parameter(0x04, &[])),                    // no number
-        with(parameter(0x00, b"whatever")),            // what only a server says
-        with(parameter(0x02, &[0; 16])),
-        with(parameter(0x0d, &[1; 8])),
+        with(transport_parameter(0x0f, &[])),                    // twice
+        transport_parameter(0x0f, &[7; 21]),                     // longer than an id can be
+        transport_parameter(0x0f, b"another"),                   // not the one in the packet
+        with(transport_parameter(0x03, &varint(1_199))),         // payloads below the least
+        with(transport_parameter(0x0a, &varint(21))),            // an exponent too large
+        with(transport_parameter(0x0b, &varint(1 << 14))),       // a delay too long
+        with(transport_parameter(0x0e, &varint(1))),             // fewer than two ids
+        with(transport_parameter(0x08, &varint((1 << 60) + 1))), // more streams than there are
+        with(transport_parameter(0x01, &[0x80, 1])),             // half a number
+        with(transport_parameter(0x04, &[])),                    // no number
+        with(transport_parameter(0x00, b"whatever")),            // what only a server says
+        with(transport_parameter(0x02, &[0; 16])),
+        with(transport_parameter(0x0d, &[1; 8])),
         with(varint(0x05).to_vec()),                          // cut
         with([&varint(0x05)[..], &varint(1 << 61)].concat()), // longer than all there is
     ]
@@ -128,34 +133,38 @@ fn malformed_parameters() -> Vec<Vec<u8>> {
 /// 9000, 8.1), including retransmissions, plus the close packet, which quinn does not count.
 #[test]
 fn responses_to_initial_packets_stay_within_the_amplification_limit() {
-    const GOODBYE: usize = 64;
-    let world = impatient();
-    let hello = client_hello(&world, parameters());
+    const CLOSE_PACKET_BYTES: usize = 64;
+    let world = server_with_short_handshake_timeout();
+    let hello = client_hello(&world, minimal_transport_parameters());
     // Each from an address that never says anything again.
-    let sockets: Vec<UdpSocket> =
-        (0..40).map(|_| answered(world.server.addr, &packet(&crypto(0, &hello)))).collect();
+    let sockets: Vec<UdpSocket> = (0..40)
+        .map(|_| send_and_await_response(world.server.addr, &initial_packet(&crypto_frame(0, &hello))))
+        .collect();
     eventually_blocking("they are given up", || world.server.peers.stats().refused >= sockets.len() as u64);
     pause_blocking(Duration::from_millis(300));
     let mut answer = [0; 2_048];
     let all_answers =
         |socket: &UdpSocket| std::iter::from_fn(|| socket.recv(&mut answer).ok()).sum::<usize>();
     let answers: Vec<usize> = sockets.iter().map(all_answers).collect();
-    assert!(answers.iter().all(|bytes| (1..=3 * DATAGRAM + GOODBYE).contains(bytes)), "{answers:?}");
+    assert!(
+        answers.iter().all(|bytes| (1..=3 * INITIAL_DATAGRAM_BYTES + CLOSE_PACKET_BYTES).contains(bytes)),
+        "{answers:?}"
+    );
 }
 
 #[test]
 fn malformed_transport_parameters_are_refused() {
-    let world = World::new(|plan| plan.limits.handshakes = 4_096);
+    let world = ServerFixture::new(|plan| plan.limits.handshakes = 4_096);
     let target = world.server.addr;
-    let hello = |parameters| packet(&crypto(0, &client_hello(&world, parameters)));
-    answered(target, &hello(parameters()));
+    let hello = |parameters| initial_packet(&crypto_frame(0, &client_hello(&world, parameters)));
+    send_and_await_response(target, &hello(minimal_transport_parameters()));
     let refused = || world.server.peers.stats().refused;
     assert_eq!(refused(), 0, "nobody goes on with the sound one, and it has its time");
     for (number, parameters) in (1..).zip(malformed_parameters()) {
-        answered(target, &hello(parameters));
+        send_and_await_response(target, &hello(parameters));
         eventually_blocking("it is counted", || refused() == number);
     }
-    world.admits(|| world.shown("eve"));
+    world.assert_admits(|| world.credentials_of("eve"));
 }
 
 /// Frames that have no place in a first packet, or contradict themselves.
@@ -168,13 +177,13 @@ fn malformed_frames(hello: &[u8]) -> Vec<Vec<u8>> {
     let mut frames = vec![
         Vec::new(), // padding alone
         vec![1],    // a ping
-        crypto(0, b""),
-        crypto(1, hello), // behind a gap
-        crypto(most, b"x"),
-        crypto(most - 16, &[7; 32]),
-        crypto(16 * 1_024, b"x"),                          // beyond what is kept
-        [crypto(0, hello), crypto(10, &[9; 64])].concat(), // twice, and not the same
-        [crypto(front.len() as u64, back), crypto(0, front)].concat(),
+        crypto_frame(0, b""),
+        crypto_frame(1, hello), // behind a gap
+        crypto_frame(most, b"x"),
+        crypto_frame(most - 16, &[7; 32]),
+        crypto_frame(16 * 1_024, b"x"), // beyond what is kept
+        [crypto_frame(0, hello), crypto_frame(10, &[9; 64])].concat(), // twice, and not the same
+        [crypto_frame(front.len() as u64, back), crypto_frame(0, front)].concat(),
         [&[6][..], &varint(0), &varint(most), b"x"].concat(), // longer than the packet
         vec![6, 0],                                           // cut
         acknowledge(most, 0, 0, 0),                           // of what was never sent
@@ -186,23 +195,24 @@ fn malformed_frames(hello: &[u8]) -> Vec<Vec<u8>> {
         vec![0xff; 1_000],
     ];
     // Pieces with gaps between them, the last one first, each a byte.
-    frames.push((0..90).rev().flat_map(|at| crypto(at * 170, &[at as u8])).collect());
+    frames.push((0..90).rev().flat_map(|at| crypto_frame(at * 170, &[at as u8])).collect());
     frames
 }
 
 #[test]
 fn malformed_initial_packets_change_nothing() {
-    let world = impatient();
+    let world = server_with_short_handshake_timeout();
     let target = world.server.addr;
-    let hello = client_hello(&world, parameters());
-    let sound = packet(&crypto(0, &hello));
-    let mut packets: Vec<Vec<u8>> = malformed_frames(&hello).iter().map(|frames| packet(frames)).collect();
+    let hello = client_hello(&world, minimal_transport_parameters());
+    let sound = initial_packet(&crypto_frame(0, &hello));
+    let mut packets: Vec<Vec<u8>> =
+        malformed_frames(&hello).iter().map(|frames| initial_packet(frames)).collect();
     // The ClientHello with each byte corrupted in turn, and each truncation of it.
     for at in 0..hello.len() {
         let mut wrong = hello.clone();
         wrong[at] ^= 1 << (at % 8);
-        packets.push(packet(&crypto(0, &wrong)));
-        packets.push(packet(&crypto(0, &hello[..at])));
+        packets.push(initial_packet(&crypto_frame(0, &wrong)));
+        packets.push(initial_packet(&crypto_frame(0, &hello[..at])));
     }
     // Lengths in the header that are not so, which is seen before anything is opened.
     for at in [5, 14, 15, 16, 17] {
@@ -215,10 +225,10 @@ fn malformed_initial_packets_change_nothing() {
     for some in packets.chunks(50) {
         send(target, some);
         // The server has read them by then, so its socket does not overflow.
-        answered(target, &packet(&crypto(0, &hello)));
+        send_and_await_response(target, &initial_packet(&crypto_frame(0, &hello)));
     }
     // Hellos that are wrong are refused. Those that are cut are given up, as are the sound ones.
     let least = (packets.chunks(50).len() + 2 * hello.len() * 19 / 20) as u64;
     eventually_blocking("they are heard, and counted", || world.server.peers.stats().refused >= least);
-    world.admits(|| world.shown("eve"));
+    world.assert_admits(|| world.credentials_of("eve"));
 }

@@ -12,18 +12,18 @@ use crate::endpoints::*;
 #[test]
 fn frames_go_both_ways_in_order_and_by_class() {
     let runtime = runtime();
-    let (one, two) = pair(&runtime, |_, _| {});
+    let (one, two) = connected_pair(&runtime, |_, _| {});
     for i in 0..100_u8 {
-        assert!(one.peers.send(2, Class::Log, KIND + i, &[vec![i].into(), vec![i; 5000].into()]));
+        assert!(one.peers.send(2, Class::Log, TEST_FRAME_KIND + i, &[vec![i].into(), vec![i; 5000].into()]));
     }
     for i in 0..100_u8 {
-        let (peer, class, kind, payload) = two.frame();
-        assert_eq!((peer, class, kind, payload.len()), (1, Class::Log, KIND + i, 5001));
+        let (peer, class, kind, payload) = two.expect_frame();
+        assert_eq!((peer, class, kind, payload.len()), (1, Class::Log, TEST_FRAME_KIND + i, 5001));
         assert!(payload.iter().all(|byte| *byte == i));
     }
     assert!(two.peers.send(1, Class::Urgent, 255, &[]));
-    assert_eq!(one.frame(), (2, Class::Urgent, 255, Bytes::new()));
-    assert!(!one.peers.send(9, Class::Urgent, KIND, &[]), "node 9 is no peer");
+    assert_eq!(one.expect_frame(), (2, Class::Urgent, 255, Bytes::new()));
+    assert!(!one.peers.send(9, Class::Urgent, TEST_FRAME_KIND, &[]), "node 9 is no peer");
     assert_eq!(one.peers.stats().dropped_unconnected, 1);
 }
 
@@ -33,8 +33,8 @@ fn three_nodes_connect_in_any_start_order() {
     let authority = Authority::new().unwrap();
     let addrs: Vec<_> = (1..=3).map(|id| (id, free_address())).collect();
     let start = |id: u64| {
-        let plan = Plan::new(node(&authority, id), addrs[id as usize - 1].1, &addrs);
-        Plan { limits: Limits::default(), ..plan }.start(&runtime)
+        let plan = TransportPlan::new(node_identity(&authority, id), addrs[id as usize - 1].1, &addrs);
+        TransportPlan { limits: Limits::default(), ..plan }.start(&runtime)
     };
     let two = start(2);
     eventually_blocking("a dial has failed", || two.peers.stats().dials_failed > 0);
@@ -47,41 +47,42 @@ fn three_nodes_connect_in_any_start_order() {
 #[test]
 fn a_silent_peer_is_disconnected_after_the_idle_timeout() {
     let (authority, home, doomed) = (Authority::new().unwrap(), runtime(), runtime());
-    let two = Plan::new(node(&authority, 2), free_address(), &[]).start(&doomed);
-    let mut plan = Plan::new(node(&authority, 1), free_address(), &[(2, two.addr)]);
+    let two = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]).start(&doomed);
+    let mut plan = TransportPlan::new(node_identity(&authority, 1), free_address(), &[(2, two.addr)]);
     plan.limits.idle = Limits::default().idle;
     let one = plan.start(&home);
-    one.connected();
+    one.expect_connected();
     // As after SIGKILL: the socket is silent, and no connection is closed.
     drop(doomed);
-    assert_eq!(one.disconnected(), 2);
+    assert_eq!(one.expect_disconnected(), 2);
 }
 
 #[test]
 fn a_changed_hello_reconnects_the_peers_immediately() {
     let runtime = runtime();
-    let (one, two) = pair(&runtime, |_, _| {});
+    let (one, two) = connected_pair(&runtime, |_, _| {});
     for node in [&one, &two] {
         node.peers.meet_again();
-        assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
-        assert_eq!((one.connected().0, two.connected().0), (2, 1));
+        assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
+        assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
     }
 }
 
 #[test]
 fn a_newer_connection_replaces_the_older_one_at_once() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
-    let two = Plan::new(node(&authority, 2), free_address(), &[]).start(&runtime);
-    let start = || Plan::new(node(&authority, 1), free_address(), &[(2, two.addr)]).start(&runtime);
+    let two = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]).start(&runtime);
+    let start =
+        || TransportPlan::new(node_identity(&authority, 1), free_address(), &[(2, two.addr)]).start(&runtime);
     let old = start();
-    assert_eq!((two.connected().0, old.connected().0), (1, 2));
+    assert_eq!((two.expect_connected().0, old.expect_connected().0), (1, 2));
     old.refuse_hello(Some("not yet"));
     // Another process with the same identity, as after a restart elsewhere.
     let new = start();
-    assert_eq!((two.disconnected(), two.connected().0), (1, 1));
-    assert_eq!((old.disconnected(), new.connected().0), (2, 2));
-    assert!(new.peers.send(2, Class::Urgent, KIND, &["new".into()]));
-    assert_eq!(two.frame().3, "new");
+    assert_eq!((two.expect_disconnected(), two.expect_connected().0), (1, 1));
+    assert_eq!((old.expect_disconnected(), new.expect_connected().0), (2, 2));
+    assert!(new.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &["new".into()]));
+    assert_eq!(two.expect_frame().3, "new");
     assert_eq!(two.peers.stats().peer_replaced, 1);
     // The old process comes back: there are two of them, which is reported.
     old.refuse_hello(None);
@@ -94,7 +95,7 @@ fn the_transport_reports_that_its_runtime_has_ended() {
     let authority = Authority::new().unwrap();
     // Nothing runs on this one: its tasks are dropped before they have begun.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let one = Plan::new(node(&authority, 1), any_port(), &[]).start(&runtime);
+    let one = TransportPlan::new(node_identity(&authority, 1), any_port(), &[]).start(&runtime);
     drop(runtime);
     let reason = one.dead.recv_timeout(DEADLINE).unwrap();
     assert!(reason.contains("runtime"), "{reason}");
@@ -120,59 +121,63 @@ fn binding_waits_for_a_port_that_is_being_released() {
 fn a_peer_redials_after_a_refused_hello() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     for refusing in [0, 1] {
-        let nodes = [1, 2].map(|id| Plan::new(node(&authority, id), free_address(), &[]).start(&runtime));
+        let nodes = [1, 2]
+            .map(|id| TransportPlan::new(node_identity(&authority, id), free_address(), &[]).start(&runtime));
         nodes[refusing].refuse_hello(Some("another bootstrap"));
         nodes[0].peers.set([(2, vec![nodes[1].addr.to_string().into()])].into());
         eventually_blocking("two refusals", || nodes[refusing].peers.stats().refused > 1);
-        nodes.iter().for_each(|node| node.nothing_for(Duration::ZERO));
+        nodes.iter().for_each(|node| node.assert_no_event_for(Duration::ZERO));
         nodes[refusing].refuse_hello(None);
-        assert_eq!((nodes[0].connected().0, nodes[1].connected().0), (2, 1));
+        assert_eq!((nodes[0].expect_connected().0, nodes[1].expect_connected().0), (2, 1));
     }
 }
 
 #[test]
 fn a_full_send_queue_drops_frames_and_never_blocks() {
     let runtime = runtime();
-    let (one, two) = pair(&runtime, |_, plan| {
+    let (one, two) = connected_pair(&runtime, |_, plan| {
         plan.limits.log_queue = 4 << 20;
         plan.limits.log_frame = 1 << 20;
     });
     // No credit is released, because the events that hold it stay in the channel.
     let payload = Bytes::from(vec![1; 256 << 10]);
-    let fill =
-        || (0..400).filter(|_| one.peers.send(2, Class::Log, KIND, std::slice::from_ref(&payload))).count();
+    let fill = || {
+        (0..400)
+            .filter(|_| one.peers.send(2, Class::Log, TEST_FRAME_KIND, std::slice::from_ref(&payload)))
+            .count()
+    };
     let mut queued = fill();
     assert!(queued < 400, "100 MiB do not fit");
     assert_eq!(one.peers.stats().dropped_full, 400 - queued as u64);
     // 4 MiB of credit are enough for 15 frames with their headers.
-    let held: Vec<Event> = (0..15).map(|_| two.next()).collect();
+    let held: Vec<Event> = (0..15).map(|_| two.next_event()).collect();
     queued += fill();
-    two.nothing_for(Duration::from_millis(300));
+    two.assert_no_event_for(Duration::from_millis(300));
     // While the log is stuck for want of credit, votes and heartbeats go on.
-    assert!(one.peers.send(2, Class::Urgent, KIND, &["vote".into()]));
-    assert_eq!(two.frame().1, Class::Urgent);
+    assert!(one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &["vote".into()]));
+    assert_eq!(two.expect_frame().1, Class::Urgent);
     // Released, the rest comes.
     drop(held);
     for _ in 15..queued {
-        assert_eq!(two.frame().1, Class::Log);
+        assert_eq!(two.expect_frame().1, Class::Log);
     }
 }
 
 #[test]
 fn a_frame_over_its_class_limit_is_dropped() {
     let runtime = runtime();
-    let (one, _two) = pair(&runtime, |_, _| {});
+    let (one, _two) = connected_pair(&runtime, |_, _| {});
     let limit = Limits::default().urgent_frame;
-    assert!(one.peers.send(2, Class::Urgent, KIND, &[Bytes::from(vec![0; limit])]));
-    assert!(!one.peers.send(2, Class::Urgent, KIND, &[Bytes::from(vec![0; limit]), "1".into()]));
+    assert!(one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &[Bytes::from(vec![0; limit])]));
+    assert!(!one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &[Bytes::from(vec![0; limit]), "1".into()]));
     assert_eq!(one.peers.stats().dropped_full, 1);
 }
 
 #[test]
 fn a_panic_in_the_handler_is_reported() {
     let runtime = runtime();
-    let (one, two) = pair(&runtime, |_, _| {});
-    one.peers.send(2, Class::Log, KIND, &["panic".into()]);
+    let (one, two) = connected_pair(&runtime, |_, _| {});
+    one.peers.send(2, Class::Log, TEST_FRAME_KIND, &["panic".into()]);
     let reason = two.dead.recv_timeout(DEADLINE).unwrap();
     assert!(reason.contains("log reader"), "{reason}");
     assert!(one.dead.try_recv().is_err());
@@ -181,9 +186,9 @@ fn a_panic_in_the_handler_is_reported() {
 #[test]
 fn shutdown_closes_connections_gracefully_and_frees_the_port() {
     let runtime = runtime();
-    let (one, two) = pair(&runtime, |_, _| {});
+    let (one, two) = connected_pair(&runtime, |_, _| {});
     runtime.block_on(two.peers.shutdown());
-    assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
+    assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
     assert!(two.dead.try_recv().is_err(), "a wanted end is no death");
     let addr = two.addr;
     drop(two);
@@ -196,22 +201,23 @@ fn the_transport_refuses_to_start_with_contradictory_limits_or_a_wrong_certifica
     let authority = Authority::new().unwrap();
     let mut config = PeerConfig {
         listen: any_port(),
-        identity: client(&authority, "alice"),
+        identity: client_identity(&authority, "alice"),
         peers: [].into(),
         limits: Limits::default(),
     };
-    let node_handler = Plan::new(node(&authority, 1), any_port(), &[]).start(&runtime).node.clone();
+    let node_handler =
+        TransportPlan::new(node_identity(&authority, 1), any_port(), &[]).start(&runtime).node.clone();
     let start = |config: PeerConfig| {
         Peers::start(
             config,
             node_handler.clone(),
-            std::sync::Arc::new(Echo),
+            std::sync::Arc::new(EchoService),
             Box::new(|_| {}),
             runtime.handle(),
         )
     };
     assert!(matches!(start(config.clone()), Err(StartError::NotANode(Role::Client(_)))));
-    config.identity = node(&authority, 1);
+    config.identity = node_identity(&authority, 1);
     config.limits.keep_alive = Duration::from_secs(60);
     assert!(matches!(start(config.clone()), Err(StartError::Limits(_))));
     config.limits = Limits::default();
@@ -225,12 +231,14 @@ fn a_burst_far_beyond_the_socket_buffers_arrives_whole() {
     let (authority, home, first, second) =
         (Authority::new().unwrap(), runtime(), free_address(), free_address());
     let drowsy = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let mut plan = Plan::new(node(&authority, 2), second, &[]);
+    let mut plan = TransportPlan::new(node_identity(&authority, 2), second, &[]);
     plan.limits.socket_buffer = 16 << 10;
-    let (two, one) =
-        (plan.start(&drowsy), Plan::new(node(&authority, 1), first, &[(2, second)]).start(&home));
-    one.connected();
-    two.connected();
+    let (two, one) = (
+        plan.start(&drowsy),
+        TransportPlan::new(node_identity(&authority, 1), first, &[(2, second)]).start(&home),
+    );
+    one.expect_connected();
+    two.expect_connected();
     drowsy.spawn(async {
         loop {
             pause_blocking(Duration::from_millis(5));
@@ -239,14 +247,14 @@ fn a_burst_far_beyond_the_socket_buffers_arrives_whole() {
     });
     let frames = || (0..=255).map(|number| Bytes::from(vec![number; 16 << 10]));
     eventually_blocking("a burst overflows the socket's buffer", || {
-        frames().for_each(|frame| assert!(one.peers.send(2, Class::Log, KIND, &[frame])));
-        frames().for_each(|frame| assert!(two.frame().3 == frame));
-        has_dropped(second.port())
+        frames().for_each(|frame| assert!(one.peers.send(2, Class::Log, TEST_FRAME_KIND, &[frame])));
+        frames().for_each(|frame| assert!(two.expect_frame().3 == frame));
+        has_kernel_dropped_datagrams(second.port())
     });
 }
 
 /// Whether the system has dropped datagrams at this port of 127.0.0.1.
-fn has_dropped(port: u16) -> bool {
+fn has_kernel_dropped_datagrams(port: u16) -> bool {
     let sockets = std::fs::read_to_string("/proc/net/udp").expect("the system's list of sockets");
     let own = format!("{:08X}:{port:04X}", u32::from_ne_bytes([127, 0, 0, 1]));
     sockets.lines().any(|line| line.contains(&own) && line.split_whitespace().last() != Some("0"))

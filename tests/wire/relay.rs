@@ -5,52 +5,58 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_net::relay::{Counts, Relay, Weather};
-use support::{eventually, finishes, free_address, stays_pending};
+use support::{assert_stays_pending, eventually, free_address, within_deadline};
 use tokio::net::UdpSocket;
 
-const COUNT: u32 = 1_000;
+const DATAGRAMS: u32 = 1_000;
 /// Datagrams under way at once: more could be lost in buffers that are not the relay's.
-const BATCH: u32 = 100;
+const DATAGRAMS_IN_FLIGHT: u32 = 100;
 
-struct Road {
+struct RelayedPath {
     source: UdpSocket,
     target: UdpSocket,
     relay: Relay,
 }
 
-async fn road() -> Road {
+async fn relayed_path() -> RelayedPath {
     let (source, target) =
         (UdpSocket::bind(free_address()).await.unwrap(), UdpSocket::bind(free_address()).await.unwrap());
     let relay = Relay::bind(free_address(), target.local_addr().unwrap(), 7).await.unwrap();
-    Road { source, target, relay }
+    RelayedPath { source, target, relay }
 }
 
-impl Road {
+impl RelayedPath {
     /// Sends numbered datagrams to the target and gives the numbers that arrive, in their order.
-    async fn there(&self) -> Vec<u32> {
-        numbers(&self.source, self.relay.address(), &self.target, || self.relay.counts().0).await
+    async fn send_forward(&self) -> Vec<u32> {
+        send_numbered_datagrams(&self.source, self.relay.address(), &self.target, || self.relay.counts().0)
+            .await
     }
 
     /// The same from the target to the source, by the address under which the target knows it.
-    async fn back(&self, source: SocketAddr) -> Vec<u32> {
-        numbers(&self.target, source, &self.source, || self.relay.counts().1).await
+    async fn send_backward(&self, source: SocketAddr) -> Vec<u32> {
+        send_numbered_datagrams(&self.target, source, &self.source, || self.relay.counts().1).await
     }
 
     /// How the target knows the source.
-    async fn greet(&self) -> SocketAddr {
+    async fn source_address_at_target(&self) -> SocketAddr {
         self.source.send_to(b"hello", self.relay.address()).await.unwrap();
         let mut buffer = [0; 16];
-        let (length, from) = finishes(self.target.recv_from(&mut buffer)).await.unwrap();
+        let (length, from) = within_deadline(self.target.recv_from(&mut buffer)).await.unwrap();
         assert_eq!(&buffer[..length], b"hello");
         from
     }
 }
 
-async fn numbers(from: &UdpSocket, to: SocketAddr, at: &UdpSocket, counts: impl Fn() -> Counts) -> Vec<u32> {
+async fn send_numbered_datagrams(
+    from: &UdpSocket,
+    to: SocketAddr,
+    at: &UdpSocket,
+    counts: impl Fn() -> Counts,
+) -> Vec<u32> {
     let (before, mut numbers, mut buffer) = (counts(), Vec::new(), [0; 16]);
-    for sent in 1..=COUNT {
+    for sent in 1..=DATAGRAMS {
         from.send_to(&(sent - 1).to_le_bytes(), to).await.unwrap();
-        if !sent.is_multiple_of(BATCH) {
+        if !sent.is_multiple_of(DATAGRAMS_IN_FLIGHT) {
             continue;
         }
         // Waits by the relay's counters, and not for silence: a busy machine may pause in the middle.
@@ -68,12 +74,12 @@ async fn numbers(from: &UdpSocket, to: SocketAddr, at: &UdpSocket, counts: impl 
     numbers
 }
 
-fn distinct(numbers: &[u32]) -> usize {
+fn distinct_count(numbers: &[u32]) -> usize {
     numbers.iter().collect::<BTreeSet<_>>().len()
 }
 
 /// How many numbers arrived after a larger one.
-fn overtaken(numbers: &[u32]) -> usize {
+fn reordered_count(numbers: &[u32]) -> usize {
     let mut largest = 0;
     let is_late = |number: &&u32| {
         largest = largest.max(**number);
@@ -84,104 +90,104 @@ fn overtaken(numbers: &[u32]) -> usize {
 
 #[tokio::test]
 async fn a_relay_without_faults_forwards_in_order_from_one_address_for_each_source() {
-    let road = road().await;
-    let known = road.greet().await;
-    assert_eq!(road.there().await, (0..COUNT).collect::<Vec<_>>());
-    assert_eq!(road.back(known).await, (0..COUNT).collect::<Vec<_>>());
-    assert_eq!(road.greet().await, known);
+    let road = relayed_path().await;
+    let known = road.source_address_at_target().await;
+    assert_eq!(road.send_forward().await, (0..DATAGRAMS).collect::<Vec<_>>());
+    assert_eq!(road.send_backward(known).await, (0..DATAGRAMS).collect::<Vec<_>>());
+    assert_eq!(road.source_address_at_target().await, known);
     let (there, back) = road.relay.counts();
     assert_eq!((there.came, there.went, back.came, back.went), (1_002, 1_002, 1_000, 1_000));
 }
 
 #[tokio::test]
 async fn cutting_one_direction_of_the_relay_leaves_the_other_open() {
-    let road = road().await;
-    let known = road.greet().await;
+    let road = relayed_path().await;
+    let known = road.source_address_at_target().await;
     road.relay.set_there(Weather::CUT);
-    assert_eq!(road.there().await, [0_u32; 0]);
-    assert_eq!(road.back(known).await.len(), COUNT as usize);
-    assert_eq!(road.relay.counts().0.cut, u64::from(COUNT));
+    assert_eq!(road.send_forward().await, [0_u32; 0]);
+    assert_eq!(road.send_backward(known).await.len(), DATAGRAMS as usize);
+    assert_eq!(road.relay.counts().0.cut, u64::from(DATAGRAMS));
     road.relay.set_there(Weather::default());
     road.relay.set_back(Weather::CUT);
-    assert_eq!(road.there().await.len(), COUNT as usize);
-    assert_eq!(road.back(known).await, [0_u32; 0]);
+    assert_eq!(road.send_forward().await.len(), DATAGRAMS as usize);
+    assert_eq!(road.send_backward(known).await, [0_u32; 0]);
 }
 
 #[tokio::test]
 async fn the_relay_cuts_off_one_source_and_not_another() {
-    let road = road().await;
-    let known = road.greet().await;
+    let road = relayed_path().await;
+    let known = road.source_address_at_target().await;
     let source = road.source.local_addr().unwrap();
     road.relay.set_apart(source, Weather::CUT, Weather::default());
     assert_eq!(road.relay.weather_of(source), (Weather::CUT, Weather::default()));
-    assert_eq!(road.there().await, [0_u32; 0]);
-    assert_eq!(road.back(known).await.len(), COUNT as usize);
-    let other = Road { source: UdpSocket::bind(free_address()).await.unwrap(), ..road };
-    assert_eq!(other.there().await.len(), COUNT as usize);
-    assert_eq!(other.relay.counts().0.cut, u64::from(COUNT));
+    assert_eq!(road.send_forward().await, [0_u32; 0]);
+    assert_eq!(road.send_backward(known).await.len(), DATAGRAMS as usize);
+    let other = RelayedPath { source: UdpSocket::bind(free_address()).await.unwrap(), ..road };
+    assert_eq!(other.send_forward().await.len(), DATAGRAMS as usize);
+    assert_eq!(other.relay.counts().0.cut, u64::from(DATAGRAMS));
 }
 
 #[tokio::test]
 async fn datagrams_that_the_relay_drops_do_not_arrive() {
-    let road = road().await;
+    let road = relayed_path().await;
     road.relay.set_there(Weather { lost_per_mille: 100, ..Weather::default() });
-    let numbers = road.there().await;
+    let numbers = road.send_forward().await;
     let lost = road.relay.counts().0.lost;
-    assert!((50..150).contains(&lost), "{lost} of {COUNT}");
-    assert_eq!(numbers.len() as u64, u64::from(COUNT) - lost);
-    assert_eq!(overtaken(&numbers), 0);
+    assert!((50..150).contains(&lost), "{lost} of {DATAGRAMS}");
+    assert_eq!(numbers.len() as u64, u64::from(DATAGRAMS) - lost);
+    assert_eq!(reordered_count(&numbers), 0);
 }
 
 #[tokio::test]
 async fn datagrams_that_the_relay_duplicates_arrive_twice() {
-    let road = road().await;
+    let road = relayed_path().await;
     road.relay.set_there(Weather { doubled_per_mille: 100, ..Weather::default() });
-    let numbers = road.there().await;
+    let numbers = road.send_forward().await;
     let doubled = road.relay.counts().0.doubled;
-    assert!((50..150).contains(&doubled), "{doubled} of {COUNT}");
-    assert_eq!(numbers.len() as u64, u64::from(COUNT) + doubled);
-    assert_eq!(distinct(&numbers), COUNT as usize);
+    assert!((50..150).contains(&doubled), "{doubled} of {DATAGRAMS}");
+    assert_eq!(numbers.len() as u64, u64::from(DATAGRAMS) + doubled);
+    assert_eq!(distinct_count(&numbers), DATAGRAMS as usize);
 }
 
 #[tokio::test]
 async fn datagrams_that_the_relay_holds_back_are_reordered() {
-    let road = road().await;
+    let road = relayed_path().await;
     road.relay.set_there(Weather { held_per_mille: 100, ..Weather::default() });
-    let numbers = road.there().await;
+    let numbers = road.send_forward().await;
     let held = road.relay.counts().0.held as usize;
-    assert!((50..150).contains(&held), "{held} of {COUNT}");
-    assert!(overtaken(&numbers) > held / 4, "{} of {held}", overtaken(&numbers));
-    assert_eq!((numbers.len(), distinct(&numbers)), (COUNT as usize, COUNT as usize));
+    assert!((50..150).contains(&held), "{held} of {DATAGRAMS}");
+    assert!(reordered_count(&numbers) > held / 4, "{} of {held}", reordered_count(&numbers));
+    assert_eq!((numbers.len(), distinct_count(&numbers)), (DATAGRAMS as usize, DATAGRAMS as usize));
 }
 
 #[tokio::test]
 async fn datagrams_that_the_relay_delays_arrive_later_and_in_order() {
-    let road = road().await;
+    let road = relayed_path().await;
     let delay = Duration::from_millis(50);
     road.relay.set_there(Weather { delay, ..Weather::default() });
-    let numbers = road.there().await;
-    assert_eq!((numbers.len(), overtaken(&numbers)), (COUNT as usize, 0));
+    let numbers = road.send_forward().await;
+    assert_eq!((numbers.len(), reordered_count(&numbers)), (DATAGRAMS as usize, 0));
     road.relay.set_there(Weather { delay, jitter: delay, ..Weather::default() });
-    assert!(overtaken(&road.there().await) > 100);
+    assert!(reordered_count(&road.send_forward().await) > 100);
     road.relay.set_there(Weather { delay: Duration::from_secs(3_600), ..Weather::default() });
-    stays_pending(delay, road.greet()).await;
+    assert_stays_pending(delay, road.source_address_at_target()).await;
 }
 
 #[tokio::test]
 async fn the_relay_ignores_replies_that_do_not_come_from_its_target() {
-    let road = road().await;
-    let known = road.greet().await;
+    let road = relayed_path().await;
+    let known = road.source_address_at_target().await;
     let stranger = UdpSocket::bind(free_address()).await.unwrap();
     stranger.send_to(b"it is me", known).await.unwrap();
     road.target.send_to(b"me", known).await.unwrap();
     let mut buffer = [0; 16];
-    let (length, from) = finishes(road.source.recv_from(&mut buffer)).await.unwrap();
+    let (length, from) = within_deadline(road.source.recv_from(&mut buffer)).await.unwrap();
     assert_eq!((&buffer[..length], from), (&b"me"[..], road.relay.address()));
 }
 
 #[tokio::test]
 async fn the_relay_stops_when_dropped() {
-    let Road { source, target, relay } = road().await;
+    let RelayedPath { source, target, relay } = relayed_path().await;
     let address = relay.address();
     drop(relay);
     eventually("its address is free again", async || UdpSocket::bind(address).await).await;

@@ -13,10 +13,10 @@ mod failover;
 mod parts;
 mod watch;
 
-use raftmap_sim::seeds::{drawn, seeds};
+use raftmap_sim::seeds::{random_setup, run_seeds};
 
 /// The first worlds of `random_worlds` in `tests/sim.rs`, so a failure is replayed by that name.
 #[test]
 fn a_sample_of_random_simulations_keeps_all_invariants() {
-    seeds("random_worlds", 12, drawn).print();
+    run_seeds("random_worlds", 12, random_setup).print();
 }

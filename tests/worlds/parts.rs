@@ -4,34 +4,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use raftmap_sim::clocks::{Leap, once};
-use raftmap_sim::dice::Dice;
-use raftmap_sim::less::{HARMS, Less};
+use raftmap_sim::clocks::{ClockJump, check_at_most_one_campaign};
+use raftmap_sim::dice::Rng;
+use raftmap_sim::less::{BACKGROUND_FAULTS, Reduction};
 use raftmap_sim::marks;
-use raftmap_sim::net::{End, Links};
-use raftmap_sim::queue::Queue;
-use raftmap_sim::setup::{Net, Setup};
-use raftmap_sim::shrink::reason;
+use raftmap_sim::net::{LinkEnd, Links};
+use raftmap_sim::queue::EventQueue;
+use raftmap_sim::setup::{NetworkConditions, Setup};
+use raftmap_sim::shrink::failure_signature;
 use raftmap_sim::tally::Tally;
 use raftmap_sim::trace::Trace;
 
 #[test]
 fn the_event_queue_orders_by_time_and_then_by_insertion() {
-    let mut queue = Queue::new();
+    let mut queue = EventQueue::new();
     for (at, event) in [(5, 'a'), (3, 'b'), (5, 'c'), (0, 'd'), (3, 'e'), (5, 'f')] {
-        queue.put(Duration::from_secs(at), event);
+        queue.push(Duration::from_secs(at), event);
     }
-    assert_eq!(queue.due(), Some(Duration::ZERO));
+    assert_eq!(queue.next_due(), Some(Duration::ZERO));
     let popped: String = std::iter::from_fn(|| queue.pop()).map(|(_, event)| event).collect();
     assert_eq!(popped, "dbeacf");
 }
 
 /// Of so many messages on each of six directed links: how many were lost, and the mean delay of the others.
-fn roads(links: &mut Links) -> BTreeSet<(u32, Duration)> {
-    let ends = [End::Node(0), End::Node(1), End::Client(0)];
+fn loss_and_delay_by_link(links: &mut Links) -> BTreeSet<(u32, Duration)> {
+    let ends = [LinkEnd::Node(0), LinkEnd::Node(1), LinkEnd::Client(0)];
     let pairs = ends.iter().flat_map(|from| ends.iter().map(move |to| (*from, *to)));
     let road = |(from, to)| {
-        let taken: Vec<_> = (0..1_000).filter_map(|_| links.travel(Duration::ZERO, from, to)[0]).collect();
+        let taken: Vec<_> =
+            (0..1_000).filter_map(|_| links.draw_datagram_delays(Duration::ZERO, from, to)[0]).collect();
         let count = taken.len() as u32;
         (1_000 - count, taken.iter().sum::<Duration>() / count)
     };
@@ -41,87 +42,96 @@ fn roads(links: &mut Links) -> BTreeSet<(u32, Duration)> {
 #[test]
 fn each_direction_of_an_uneven_link_has_its_own_delay_and_loss_until_faults_end() {
     let millis = Duration::from_millis;
-    let net = |uneven| Net {
+    let net = |uneven| NetworkConditions {
         delay: millis(5),
         jitter: millis(0),
         loss: 100,
-        doubled: 0,
+        duplicated: 0,
         late: 0,
         broken: 0,
         uneven,
     };
-    let links = |uneven| Links::new(net(uneven), Dice::new(1, "net"), Dice::new(1, "each link"));
-    let even = roads(&mut links(false));
+    let links = |uneven| Links::new(net(uneven), Rng::new(1, "net"), Rng::new(1, "each link"));
+    let even = loss_and_delay_by_link(&mut links(false));
     assert!(even.iter().all(|(lost, delay)| (50..150).contains(lost) && *delay == millis(5)), "{even:?}");
     let mut links = links(true);
-    let uneven = roads(&mut links);
+    let uneven = loss_and_delay_by_link(&mut links);
     let delays: BTreeSet<_> = uneven.iter().map(|(_, delay)| *delay).collect();
     assert!(delays.len() == 6 && delays.iter().all(|delay| (millis(2)..=millis(10)).contains(delay)));
     let few_or_many = |lost: &u32| *lost < 50 || *lost > 150;
     assert!(uneven.iter().filter(|(lost, _)| few_or_many(lost)).count() >= 2, "{uneven:?}");
-    links.calm();
-    assert_eq!(roads(&mut links), BTreeSet::from([(0, millis(5))]));
+    links.end_faults();
+    assert_eq!(loss_and_delay_by_link(&mut links), BTreeSet::from([(0, millis(5))]));
 }
 
 #[test]
 fn each_kind_of_fault_can_be_removed_from_a_setup() {
-    let text = |setup: &Setup| format!("{:?}", Setup { less: Less::default(), ..setup.clone() });
-    for harm in HARMS {
-        let less = Less { without: [harm.to_owned()].into(), ..Less::default() };
-        let changed =
-            (0..400).map(Setup::draw).any(|setup| text(&less.clone().of(setup.clone())) != text(&setup));
+    let text = |setup: &Setup| format!("{:?}", Setup { reduction: Reduction::default(), ..setup.clone() });
+    for harm in BACKGROUND_FAULTS {
+        let reduction = Reduction { disabled_kinds: [harm.to_owned()].into(), ..Reduction::default() };
+        let changed = (0..400)
+            .map(Setup::draw)
+            .any(|setup| text(&reduction.clone().apply_to(setup.clone())) != text(&setup));
         assert!(changed, "{harm} is in no setup, or is not left out");
     }
 }
 
 #[test]
 fn the_checker_allows_only_one_campaign_for_each_clock_jump() {
-    let leap = |campaigns| once(Leap { life: 1, until: Duration::ZERO, campaigns });
+    let leap = |campaigns| {
+        check_at_most_one_campaign(ClockJump { process_number: 1, until: Duration::ZERO, campaigns })
+    };
     assert!(leap(1).is_ok() && leap(2).is_err());
 }
 
 #[test]
 fn failures_of_one_invariant_have_the_same_reason_whatever_their_numbers() {
-    assert_eq!(reason("two leaders in term 7: 1 and 2"), reason("two leaders in term 12: 3 and 1"));
-    assert_ne!(reason("voted twice in term 7: for 1 and for 2"), reason("two leaders in term 7: 1 and 2"));
+    assert_eq!(
+        failure_signature("two leaders in term 7: 1 and 2"),
+        failure_signature("two leaders in term 12: 3 and 1")
+    );
+    assert_ne!(
+        failure_signature("voted twice in term 7: for 1 and for 2"),
+        failure_signature("two leaders in term 7: 1 and 2")
+    );
 }
 
 #[test]
 fn every_field_of_a_traced_event_changes_the_trace_hash() {
     let hash = |note: &dyn Fn(&mut Trace)| {
         let mut trace = Trace::default();
-        trace.note(Duration::from_secs(1), 1, "first", 2, 3);
+        trace.record_event(Duration::from_secs(1), 1, "first", 2, 3);
         note(&mut trace);
         trace.hash()
     };
     let second = Duration::from_secs(2);
     let hashes: Vec<u64> = vec![
         hash(&|_| {}),
-        hash(&|trace| trace.note(second, 0, "a", 0, 0)),
-        hash(&|trace| trace.note(second, 0, "b", 0, 0)),
-        hash(&|trace| trace.note(second, 0, "a", 1, 0)),
-        hash(&|trace| trace.note(second, 0, "a", 0, 1)),
-        hash(&|trace| trace.note(second, 1, "a", 0, 0)),
-        hash(&|trace| trace.bytes(b"12345678")),
-        hash(&|trace| trace.bytes(b"12345678\0")),
-        hash(&|trace| trace.bytes(b"1234567")),
+        hash(&|trace| trace.record_event(second, 0, "a", 0, 0)),
+        hash(&|trace| trace.record_event(second, 0, "b", 0, 0)),
+        hash(&|trace| trace.record_event(second, 0, "a", 1, 0)),
+        hash(&|trace| trace.record_event(second, 0, "a", 0, 1)),
+        hash(&|trace| trace.record_event(second, 1, "a", 0, 0)),
+        hash(&|trace| trace.hash_bytes(b"12345678")),
+        hash(&|trace| trace.hash_bytes(b"12345678\0")),
+        hash(&|trace| trace.hash_bytes(b"1234567")),
     ];
     let different: BTreeSet<u64> = hashes.iter().copied().collect();
     assert_eq!(different.len(), hashes.len(), "{hashes:?}");
 }
 
 /// The sources of the simulator and of the product, without the list of marks.
-fn sources() -> String {
+fn simulated_sources() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    ["tests/sim/src", "src", "storage/src"].iter().map(|dir| texts(&root.join(dir))).collect()
+    ["tests/sim/src", "src", "storage/src"].iter().map(|dir| concatenated_sources(&root.join(dir))).collect()
 }
 
-fn texts(dir: &Path) -> String {
+fn concatenated_sources(dir: &Path) -> String {
     let mut texts = String::new();
     for entry in std::fs::read_dir(dir).expect("sources") {
         let path = entry.expect("one").path();
         if path.is_dir() {
-            texts += &self::texts(&path);
+            texts += &self::concatenated_sources(&path);
         } else if path.extension().is_some_and(|end| end == "rs") && !path.ends_with("marks.rs") {
             texts += &std::fs::read_to_string(path).expect("text");
         }
@@ -131,12 +141,12 @@ fn texts(dir: &Path) -> String {
 
 #[test]
 fn the_list_of_coverage_marks_matches_the_marks_in_the_source() {
-    for list in [marks::USUAL, marks::RARE] {
+    for list in [marks::COMMON_MARKS, marks::RARE_MARKS] {
         assert!(list.is_sorted_by(|one, next| one < next), "not sorted: {list:?}");
     }
     let listed: BTreeSet<&str> = marks::all().collect();
-    assert_eq!(listed.len(), marks::USUAL.len() + marks::RARE.len(), "in both lists");
-    let sources = sources();
+    assert_eq!(listed.len(), marks::COMMON_MARKS.len() + marks::RARE_MARKS.len(), "in both lists");
+    let sources = simulated_sources();
     let calls = ["sometimes(\"", "sometimes!(\""].into_iter().flat_map(|call| sources.split(call).skip(1));
     let calls = calls.filter_map(|rest| rest.split('"').next());
     let unlisted: BTreeSet<&str> = calls.filter(|name| !listed.contains(name)).collect();
@@ -151,35 +161,35 @@ fn an_unlisted_coverage_mark_panics() {
     Trace::default().sometimes("an unlisted mark");
 }
 
-fn tally() -> Tally {
-    let mut tally = Tally { next: 9, worlds: 5, time: Duration::from_secs(3), ..Tally::default() };
+fn sample_tally() -> Tally {
+    let mut tally = Tally { next_seed: 9, worlds: 5, time: Duration::from_secs(3), ..Tally::default() };
     tally.marks.insert("a leader was elected".into(), 4);
     tally.faults.insert("Crash".into(), 7);
-    tally.never.insert("loss".into(), 2);
+    tally.never_triggered.insert("loss".into(), 2);
     tally
 }
 
 #[test]
 fn a_tally_of_simulations_round_trips_through_its_file() {
-    let mut before = tally();
-    assert_eq!(before.begin(), 9);
+    let mut before = sample_tally();
+    assert_eq!(before.begin_next_seed(), 9);
     before.violations.insert(3, "two leaders in term 4".into());
-    before.ran_by("a1b2c3");
-    before.ran_by("a1b2c3");
-    assert!(before.write().contains("build 2 a1b2c3\n"));
-    assert_eq!(Tally::read(&before.write()), Ok(before));
-    assert!(Tally::read("next").is_err());
-    assert!(Tally::read("worlds many").is_err());
+    before.count_world_of_build("a1b2c3");
+    before.count_world_of_build("a1b2c3");
+    assert!(before.to_text().contains("build 2 a1b2c3\n"));
+    assert_eq!(Tally::parse(&before.to_text()), Ok(before));
+    assert!(Tally::parse("next").is_err());
+    assert!(Tally::parse("worlds many").is_err());
 }
 
 #[test]
 fn a_tally_fails_on_a_violation_too_many_vacuous_runs_or_an_unreached_coverage_mark() {
     let found = |change: fn(&mut Tally)| {
-        let mut tally = tally();
+        let mut tally = sample_tally();
         tally.marks.extend(marks::all().map(|name| (name.to_owned(), 1)));
         (tally.worlds, tally.vacuous) = (40_000, 4_000);
         change(&mut tally);
-        tally.faults_found().len()
+        tally.failure_reasons().len()
     };
     assert_eq!(found(|_| {}), 0);
     assert_eq!(found(|tally| drop(tally.violations.insert(1, "two leaders".into()))), 1);

@@ -4,14 +4,20 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::place::text_of;
+use super::place::latin1_text;
 
 /// Returns the output of each reduce command.
-pub(crate) fn run(dir: &Path, files: &[String], map: &str, reduce: &str, reducers: u32) -> Vec<String> {
+pub(crate) fn run_sequentially(
+    dir: &Path,
+    files: &[String],
+    map: &str,
+    reduce: &str,
+    reducers: u32,
+) -> Vec<String> {
     let mut parts = vec![Vec::new(); reducers as usize];
     for file in files {
         let content = std::fs::read(dir.join(file)).unwrap();
-        for line in sh(dir, map, file, &content).split_inclusive(|byte| *byte == b'\n') {
+        for line in run_shell(dir, map, file, &content).split_inclusive(|byte| *byte == b'\n') {
             let line = line.strip_suffix(b"\n").unwrap_or(line);
             let tab = line.iter().position(|byte| *byte == b'\t').unwrap_or(line.len());
             let (key, rest) = (line[..tab].to_vec(), line[tab..].to_vec());
@@ -25,12 +31,12 @@ pub(crate) fn run(dir: &Path, files: &[String], map: &str, reduce: &str, reducer
     let result = |mut part: Vec<(Vec<u8>, Vec<u8>)>| {
         part.sort();
         let lines = part.into_iter().flat_map(|(key, rest)| [key, rest, b"\n".to_vec()].concat());
-        text_of(&sh(dir, reduce, "", &lines.collect::<Vec<u8>>()))
+        latin1_text(&run_shell(dir, reduce, "", &lines.collect::<Vec<u8>>()))
     };
     parts.into_iter().map(result).collect()
 }
 
-fn sh(dir: &Path, command: &str, file: &str, input: &[u8]) -> Vec<u8> {
+fn run_shell(dir: &Path, command: &str, file: &str, input: &[u8]) -> Vec<u8> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).current_dir(dir).env("RAFTMAP_FILE", file);
     let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

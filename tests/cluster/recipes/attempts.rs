@@ -52,7 +52,7 @@ async fn a_lost_lock_fences_a_transaction_attempt_and_a_conflict_retries_it() {
 }
 
 /// Adds the same random step to an attempt and to a plain transaction.
-fn draw(random: &mut SplitMix64, t: &Attempt, plain: Transaction) -> Transaction {
+fn add_random_step(random: &mut SplitMix64, t: &Attempt, plain: Transaction) -> Transaction {
     let (key, value) = (["a", "b", "c"][(random.draw() % 3) as usize], (1 + random.draw() % 9).to_string());
     match random.draw() % 10 {
         0 => (t.put(key, &value), plain.put(key, &value)).1,
@@ -81,7 +81,7 @@ async fn a_transaction_closure_reads_and_writes_like_the_same_steps_in_a_plain_t
     for seed in 0..150 {
         let attempt = one.transact(|t| async move {
             let mut random = SplitMix64(seed);
-            let plain = (0..5).fold(Transaction::new(), |plain, _| draw(&mut random, &t, plain));
+            let plain = (0..5).fold(Transaction::new(), |plain, _| add_random_step(&mut random, &t, plain));
             Ok::<_, Error>((plain, t.get("b").await?, t.range(Keys::all()).await?))
         });
         let (plain, got, scanned) = attempt.await.unwrap();

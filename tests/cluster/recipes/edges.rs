@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftmap::{Error, Event, Keys, Scan, Transaction};
-use support::{Member, Nodes, eventually, finishes, stays_pending};
+use support::{Member, Nodes, assert_stays_pending, eventually, within_deadline};
 
 use super::HOUR;
 
@@ -17,7 +17,8 @@ async fn release_all_wakes_holders_and_ends_waiters() {
         eventually("the waiter", async || map.count(Keys::prefix("b/")).await.unwrap() == 2).await;
         lease.release_all().await.unwrap();
     };
-    let ((), waited, ()) = finishes(async { tokio::join!(held.lost(), lease.lock("b"), release) }).await;
+    let ((), waited, ()) =
+        within_deadline(async { tokio::join!(held.lost(), lease.lock("b"), release) }).await;
     assert!(matches!(waited, Err(Error::Released)), "{waited:?}");
     assert_eq!(held.valid_for(), Duration::ZERO);
     assert_eq!(map.scan(Scan::prefix("")).await.unwrap().pairs.len(), 1);
@@ -28,9 +29,9 @@ async fn a_lock_holder_learns_immediately_that_its_key_was_deleted() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let lock = map.lease(HOUR).await.unwrap().lock("jobs/report").await.unwrap();
-    stays_pending(Duration::from_millis(200), lock.lost()).await;
+    assert_stays_pending(Duration::from_millis(200), lock.lost()).await;
     assert_eq!(map.delete_all(Keys::prefix("jobs/")).await.unwrap(), 1);
-    finishes(lock.lost()).await;
+    within_deadline(lock.lost()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,7 +43,7 @@ async fn unrelated_keys_under_the_prefix_of_a_lock_do_not_hold_the_lock() {
     }
     assert_eq!(map.holder("jobs").await.unwrap(), None);
     let lease = map.lease(HOUR).await.unwrap();
-    let lock = finishes(lease.lock("jobs")).await.unwrap();
+    let lock = within_deadline(lease.lock("jobs")).await.unwrap();
     assert_eq!(map.holder("jobs").await.unwrap().unwrap().version, lock.token());
     assert!(lease.try_lock("jobs").await.unwrap().is_none());
     lock.release().await.unwrap();
@@ -62,7 +63,8 @@ async fn all_waiting_calls_end_when_the_only_node_shuts_down() {
         node.node.shutdown().await.unwrap();
     };
     let (locked, watched, followed, ()) =
-        finishes(async { tokio::join!(lease.lock("a"), watch.next(), follower.changed(), stop) }).await;
+        within_deadline(async { tokio::join!(lease.lock("a"), watch.next(), follower.changed(), stop) })
+            .await;
     for ended in [locked.map(drop), watched.map(drop), followed.map(drop)] {
         assert!(matches!(ended, Err(Error::Stopped)), "{ended:?}");
     }
@@ -88,7 +90,9 @@ async fn a_watch_gets_all_changes_of_one_large_entry() {
     }
     let mut watch = map.watch(Keys::prefix("long/"), None).await.unwrap();
     let _done = map.commit(Transaction::new().clear(Keys::prefix("long/"))).await.unwrap();
-    let Event::Changes { changes, .. } = finishes(watch.next()).await.unwrap() else { panic!("a gap") };
+    let Event::Changes { changes, .. } = within_deadline(watch.next()).await.unwrap() else {
+        panic!("a gap")
+    };
     assert_eq!(changes.len(), 1_000);
 }
 
@@ -105,7 +109,7 @@ async fn delete_all_removes_any_number_of_matching_keys_and_no_other_key() {
 }
 
 /// Moves the clock of the test's runtime, which `transact` reads. The node has a runtime of its own.
-async fn skip(time: Duration) {
+async fn advance_test_clock(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
@@ -117,7 +121,7 @@ async fn a_transaction_sends_no_commit_after_its_deadline() {
     let map = Member::open(dir.path()).await.node;
     let late = map.with_deadline(HOUR);
     let ended = late.transact(|t| async move {
-        skip(HOUR).await;
+        advance_test_clock(HOUR).await;
         t.put("late", "");
         Ok::<_, Error>(())
     });
@@ -134,7 +138,7 @@ async fn a_transaction_that_always_conflicts_fails_as_contended() {
     let spoiled = |t: raftmap::Attempt| async move {
         t.get("hot").await?;
         if map.add("hot", 1).await? == 3 {
-            skip(HOUR).await;
+            advance_test_clock(HOUR).await;
         }
         t.put("done", "");
         Ok::<_, Error>(())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftmap::{Clerk, Error, Event, Keys, Reads, Scan, Transaction};
-use support::{Nodes, finishes};
+use support::{Nodes, within_deadline};
 
 use super::HOUR;
 
@@ -27,7 +27,7 @@ async fn a_watch_misses_and_repeats_no_change_while_each_member_crashes_in_turn(
     }
     for watch in &mut watches {
         for count in 1..=6 {
-            let Event::Changes { changes, .. } = finishes(watch.next()).await.unwrap() else {
+            let Event::Changes { changes, .. } = within_deadline(watch.next()).await.unwrap() else {
                 panic!("a gap")
             };
             let values: Vec<_> = changes.into_iter().map(|change| change.now.unwrap().value).collect();
@@ -62,7 +62,7 @@ async fn a_mirror_of_many_pages_is_consistent_and_a_lagging_watch_reports_a_gap(
 
     let mut gaps = 0;
     while let Some(&next) = versions.first() {
-        match finishes(sleeping.next()).await.unwrap() {
+        match within_deadline(sleeping.next()).await.unwrap() {
             Event::Changes { index, .. } => assert_eq!(index, versions.remove(0)),
             Event::Gap { after, until } => {
                 assert!(after < next);
@@ -83,10 +83,10 @@ async fn draining_a_watch_up_to_an_index_keeps_the_later_changes() {
     let [first, second] = [map.put("k", "1").await.unwrap(), map.put("k", "2").await.unwrap()];
     let other = map.put("other", "").await.unwrap();
     for (until, next) in [(first, Some(first)), (first, None), (other, Some(second)), (other, None)] {
-        assert_eq!(index(finishes(watch.next_until(until)).await.unwrap()), next);
+        assert_eq!(index(within_deadline(watch.next_until(until)).await.unwrap()), next);
     }
     let third = map.put("k", "3").await.unwrap();
-    assert_eq!(index(finishes(watch.next()).await.ok()), Some(third));
+    assert_eq!(index(within_deadline(watch.next()).await.ok()), Some(third));
 }
 
 /// redis#7413: expiry events that arrive only when the key is accessed.
@@ -96,11 +96,13 @@ async fn a_watch_reports_an_expiry_without_other_traffic_and_ends_with_its_only_
     let map = Clerk::clone(&cluster[1]);
     let version = map.put_for("brief", "", Duration::from_millis(50)).await.unwrap();
     let mut watch = map.watch(Keys::prefix("b"), Some(version)).await.unwrap();
-    let Event::Changes { changes, .. } = finishes(watch.next()).await.unwrap() else { panic!("a gap") };
+    let Event::Changes { changes, .. } = within_deadline(watch.next()).await.unwrap() else {
+        panic!("a gap")
+    };
     assert!(changes[0].expired && changes[0].now.is_none());
     assert!(matches!(map.watch(Keys::prefix([0; 70_000]), None).await, Err(Error::TooLarge(_))));
     cluster.shutdown(1).await;
-    assert!(finishes(watch.next()).await.is_err());
+    assert!(within_deadline(watch.next()).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +113,7 @@ async fn a_client_scoped_to_a_prefix_reads_and_writes_no_key_outside_the_prefix(
     let _done = map.commit(Transaction::new().put("a", "before").put("b", "behind")).await.unwrap();
     let mut follower = own.mirror(all.clone()).await.unwrap();
     own.put("k", "1").await.unwrap();
-    assert_eq!(finishes(follower.changed()).await.unwrap().changes[0].key, "k");
+    assert_eq!(within_deadline(follower.changed()).await.unwrap().changes[0].key, "k");
     assert_eq!((own.add("k", 1).await.unwrap(), own.len().await.unwrap()), (2, 1));
     assert_eq!(own.scan(Scan::prefix("")).await.unwrap().pairs[0].key, "k");
     assert_eq!(own.get_many(["k"]).await.unwrap().1, [map.get(b"a\xFFk").await.unwrap()]);
@@ -128,7 +130,7 @@ async fn a_member_without_a_quorum_serves_only_reads_that_allow_stale_data() {
     let mut cluster = Nodes::start(2).await;
     let map = Clerk::clone(&cluster[1]);
     map.put("k", "v").await.unwrap();
-    cluster[1].ready().await;
+    cluster[1].wait_ready().await;
     cluster.crash(2);
     let brief = map.with_deadline(Duration::from_secs(1));
     // The first of these takes its whole deadline, so the last confirmation is then too old for the second.

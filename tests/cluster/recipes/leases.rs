@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use support::{Nodes, eventually, finishes, stays_pending};
+use support::{Nodes, assert_stays_pending, eventually, within_deadline};
 
 use super::HOUR;
 
@@ -17,7 +17,7 @@ async fn a_claim_is_exclusive_and_is_lost_to_another_write() {
 
     let replaced = lease.claim("other", "a").await.unwrap().unwrap();
     map.put("other", "b").await.unwrap();
-    finishes(replaced.lost()).await;
+    within_deadline(replaced.lost()).await;
     assert!(!replaced.is_held());
     replaced.release().await.unwrap();
     assert_eq!(map.get("other").await.unwrap().unwrap().value, "b");
@@ -30,18 +30,18 @@ async fn an_election_observer_follows_the_lock_holder_across_a_crash_and_ignores
     let lease = map.lease(HOUR).await.unwrap();
     let mut election = cluster.clerk().observe("primary").await.unwrap();
     let first = lease.campaign("primary", "a").await.unwrap();
-    assert_eq!(finishes(election.changed()).await.unwrap().unwrap().version, first.token());
+    assert_eq!(within_deadline(election.changed()).await.unwrap().unwrap().version, first.token());
 
     let second = tokio::spawn(async move { lease.campaign("primary", "b").await.unwrap() });
     eventually("the waiter", async || map.count(raftmap::Keys::prefix("primary/")).await.unwrap() == 2).await;
-    stays_pending(Duration::from_millis(300), election.changed()).await;
+    assert_stays_pending(Duration::from_millis(300), election.changed()).await;
     let handover = async {
         cluster.crash(cluster.leader().await);
         first.release().await.unwrap();
         second.await.unwrap()
     };
-    let (holder, second) = finishes(async { tokio::join!(election.changed(), handover) }).await;
+    let (holder, second) = within_deadline(async { tokio::join!(election.changed(), handover) }).await;
     assert_eq!(holder.unwrap().unwrap().value, "b");
     second.release().await.unwrap();
-    assert_eq!((finishes(election.changed()).await.unwrap(), election.holder()), (None, None));
+    assert_eq!((within_deadline(election.changed()).await.unwrap(), election.holder()), (None, None));
 }

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use raftmap::{Clerk, Error, Keys, Pair, Scan, Transacted, Transaction};
-use support::{DEADLINE, Nodes, eventually, finishes};
+use support::{DEADLINE, Nodes, eventually, within_deadline};
 
 use super::HOUR;
 
 /// Waits until so many stand in the line of `l`.
-async fn line(map: &Clerk, length: usize) -> Vec<Pair> {
+async fn wait_for_lock_queue(map: &Clerk, length: usize) -> Vec<Pair> {
     eventually(&format!("a line of {length}"), async || {
         let line = map.scan(Scan::prefix("l/")).await.unwrap().pairs;
         if line.len() == length { Ok(line) } else { Err(line) }
@@ -26,9 +26,9 @@ async fn a_lock_holder_whose_key_was_deleted_is_fenced_and_cannot_release_the_ne
     let lease = map.lease(HOUR).await.unwrap();
     let first = lease.lock("l").await.unwrap();
     let waiter = tokio::spawn(async move { lease.lock("l").await.unwrap() });
-    let before = line(&map, 2).await;
+    let before = wait_for_lock_queue(&map, 2).await;
     let _done = map.commit(Transaction::new().clear(Keys::prefix("l/"))).await.unwrap();
-    let second = finishes(waiter).await.unwrap();
+    let second = within_deadline(waiter).await.unwrap();
     assert!(second.token() > before[1].version, "it holds by a key that is gone");
     let late = map.commit(Transaction::new().when(first.held()).put("data", "")).await.unwrap();
     assert!(matches!(late, Transacted::Unmet { .. }));
@@ -44,10 +44,10 @@ async fn a_semaphore_permit_passes_to_a_waiter_when_any_holder_releases() {
     for leaves in [1, 0] {
         let lease = lease.clone();
         let waiter = tokio::spawn(async move { lease.permit("l", 2).await.unwrap() });
-        line(&cluster.clerk(), 3).await;
+        wait_for_lock_queue(&cluster.clerk(), 3).await;
         assert!(!waiter.is_finished());
         held.remove(leaves).release().await.unwrap();
-        held.push(finishes(waiter).await.unwrap());
+        held.push(within_deadline(waiter).await.unwrap());
     }
 }
 
@@ -68,9 +68,9 @@ async fn a_transaction_or_lock_whose_response_was_lost_is_applied_once() {
     cluster.spawn(2).await;
     let Err(Error::Unknown(pending)) = ended else { panic!("{ended:?}") };
     assert!(matches!(pending.transacted(DEADLINE).await.unwrap(), Transacted::Done { .. }));
-    let (lock, map) = (finishes(lock).await.unwrap().unwrap(), cluster.clerk());
+    let (lock, map) = (within_deadline(lock).await.unwrap().unwrap(), cluster.clerk());
     assert_eq!((runs.into_inner(), map.get("runs").await.unwrap().unwrap().value), (1, "1".into()));
-    assert_eq!(line(&map, 1).await[0].version, lock.token());
+    assert_eq!(wait_for_lock_queue(&map, 1).await[0].version, lock.token());
 }
 
 /// hazelcast#15405, kubernetes#65497: the keys of a dead process are never released.
@@ -91,10 +91,10 @@ async fn a_deleted_registration_is_restored_while_its_process_lives_and_expires_
     });
     let _held = held.await.unwrap();
     map.delete("l/web").await.unwrap();
-    assert_eq!(line(&map, 1).await[0].value, "here");
+    assert_eq!(wait_for_lock_queue(&map, 1).await[0].value, "here");
     process.shutdown_background();
-    line(&map, 0).await;
-    finishes(map.lease(HOUR).await.unwrap().lock("job")).await.unwrap();
+    wait_for_lock_queue(&map, 0).await;
+    within_deadline(map.lease(HOUR).await.unwrap().lock("job")).await.unwrap();
 }
 
 /// etcd#7826, pachyderm#2237: 128 steps are too few.
@@ -116,7 +116,7 @@ async fn release_all_frees_every_lock_of_a_lease() {
     let locks = [lease.lock("a").await.unwrap(), lease.lock("b").await.unwrap()];
     lease.release_all().await.unwrap();
     assert_eq!(cluster.clerk().len().await.unwrap(), 0);
-    finishes(locks[0].lost()).await;
+    within_deadline(locks[0].lost()).await;
 }
 
 /// kubernetes#64539: a renewal for each key.
@@ -155,5 +155,5 @@ async fn a_lock_call_cancelled_before_its_first_response_leaves_no_key() {
     drop(lock);
     map.put("later", "").await.unwrap();
     lease.release_all().await.unwrap();
-    line(&map, 0).await;
+    wait_for_lock_queue(&map, 0).await;
 }

@@ -11,7 +11,7 @@ mod typed;
 use std::time::Duration;
 
 use raftmap::{Attempt, Clerk, Error, Keys, Scan, Transacted, Transaction, Versioned};
-use support::{Nodes, finishes, pause, stays_pending};
+use support::{Nodes, assert_stays_pending, pause, within_deadline};
 
 /// A TTL that neither runs out nor is renewed during a test.
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -34,11 +34,13 @@ async fn concurrent_transactions_are_serializable() {
                 let sum = map.transact(|t| async move {
                     let (one, two, three) =
                         tokio::try_join!(t.get(ACCOUNTS[0]), t.get(ACCOUNTS[1]), t.get(ACCOUNTS[2]))?;
-                    Ok::<_, Error>([one, two, three].iter().map(|found| number(found.as_ref())).sum::<i64>())
+                    Ok::<_, Error>(
+                        [one, two, three].iter().map(|found| parse_balance(found.as_ref())).sum::<i64>(),
+                    )
                 });
                 assert_eq!(sum.await.unwrap(), 300, "reads at once saw two states");
                 let (_, found) = map.get_many(ACCOUNTS).await.unwrap();
-                assert_eq!(found.iter().map(|found| number(found.as_ref())).sum::<i64>(), 300);
+                assert_eq!(found.iter().map(|found| parse_balance(found.as_ref())).sum::<i64>(), 300);
             }
             let incarnation = format!("seats/{task}");
             let taken = map.transact(|t| {
@@ -71,7 +73,7 @@ async fn a_lock_has_one_holder_at_a_time_in_arrival_order() {
             let mut tokens = Vec::new();
             for _ in 0..3 {
                 let lock = lease.lock("counter").await.unwrap();
-                let count = number(map.get("count").await.unwrap().as_ref());
+                let count = parse_balance(map.get("count").await.unwrap().as_ref());
                 pause(Duration::from_millis(5)).await;
                 let put = Transaction::new().when(lock.held()).put("count", (count + 1).to_string());
                 assert!(matches!(map.commit(put).await.unwrap(), Transacted::Done { .. }));
@@ -83,7 +85,7 @@ async fn a_lock_has_one_holder_at_a_time_in_arrival_order() {
     }
     tasks.join_all().await;
     let map = &nodes[3];
-    assert_eq!(number(map.get("count").await.unwrap().as_ref()), 15);
+    assert_eq!(parse_balance(map.get("count").await.unwrap().as_ref()), 15);
     assert!(map.holder("counter").await.unwrap().is_none());
     // One lock's name may begin another's.
     let lease = map.lease(HOUR).await.unwrap();
@@ -103,7 +105,7 @@ async fn a_lock_is_held_until_its_key_is_gone_and_permits_are_counted() {
     // Another client deletes the lock key: the holder notices, and writes guarded by the lock fail.
     let page = nodes[3].scan(Scan::prefix("job/")).await.unwrap();
     nodes[3].delete(&page.pairs[0].key).await.unwrap();
-    finishes(lock.lost()).await;
+    within_deadline(lock.lost()).await;
     let late = Transaction::new().when(lock.held()).put("report", "late");
     assert!(matches!(nodes[1].commit(late).await.unwrap(), Transacted::Unmet { .. }));
 
@@ -111,22 +113,22 @@ async fn a_lock_is_held_until_its_key_is_gone_and_permits_are_counted() {
     let _second = mine.permit("pool", 2).await.unwrap();
     let third = mine.permit("pool", 2);
     tokio::pin!(third);
-    stays_pending(Duration::from_millis(300), &mut third).await;
+    assert_stays_pending(Duration::from_millis(300), &mut third).await;
     drop(first);
-    finishes(third).await.unwrap();
+    within_deadline(third).await.unwrap();
 }
 
 const ACCOUNTS: [&str; 3] = ["alice", "bob", "carol"];
 
-fn number(found: Option<&Versioned>) -> i64 {
+fn parse_balance(found: Option<&Versioned>) -> i64 {
     found.map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap())
 }
 
 async fn transfer(t: &Attempt, from: &str, to: &str) -> Result<(), Error> {
-    let (has, gets) = (number(t.get(from).await?.as_ref()), number(t.get(to).await?.as_ref()));
+    let (has, gets) = (parse_balance(t.get(from).await?.as_ref()), parse_balance(t.get(to).await?.as_ref()));
     assert!(has + gets <= 300, "they belong to one state");
     t.put(from, (has - 1).to_string());
     t.put(to, (gets + 1).to_string());
-    assert_eq!(number(t.get(to).await?.as_ref()), gets + 1, "an attempt reads its own writes");
+    assert_eq!(parse_balance(t.get(to).await?.as_ref()), gets + 1, "an attempt reads its own writes");
     Ok(())
 }

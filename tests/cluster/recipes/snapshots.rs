@@ -7,7 +7,7 @@ fn keys(pairs: Vec<Pair>) -> Vec<String> {
     pairs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into()).collect()
 }
 
-async fn held(member: &Member) -> u64 {
+async fn open_read_snapshot_count(member: &Member) -> u64 {
     member.node.metrics().await.unwrap().counters["map_read_snapshots_now"]
 }
 
@@ -41,7 +41,7 @@ async fn all_pages_of_a_read_snapshot_show_one_state_in_both_directions() {
 
     drop(snapshot);
     for node in cluster.running.values() {
-        eventually("the snapshot to be released", async || held(node).await == 0).await;
+        eventually("the snapshot to be released", async || open_read_snapshot_count(node).await == 0).await;
     }
 }
 
@@ -53,7 +53,7 @@ async fn a_read_snapshot_is_tied_to_its_member_and_ends_when_that_member_stops()
     let snapshot = map.snapshot().await.unwrap();
     let mut holder = 0;
     for (id, node) in &cluster.running {
-        holder += id * held(node).await;
+        holder += id * open_read_snapshot_count(node).await;
     }
     eventually("another leader", async || map.transfer_leadership(Some(holder % 3 + 1)).await).await;
     map.put("key", "new").await.unwrap();

@@ -3,7 +3,7 @@
 use futures_core::Stream;
 use raftmap::TypedError;
 use serde::{Deserialize, Serialize};
-use support::{Nodes, finishes};
+use support::{Nodes, within_deadline};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Reading {
@@ -25,11 +25,11 @@ async fn typed_keys_keep_their_order_and_an_undecodable_pair_is_named_in_the_err
     let keys = |pairs: Vec<(i32, Reading)>| pairs.into_iter().map(|(key, _)| key).collect::<Vec<_>>();
     assert_eq!(keys(readings.range(.., 9).await.unwrap()), [-1, 3, 256]);
     assert_eq!(keys(readings.range(0..=256, 1).await.unwrap()), [3]);
-    assert_eq!(finishes(follower.changed()).await.unwrap().len(), 3);
+    assert_eq!(within_deadline(follower.changed()).await.unwrap().len(), 3);
     assert_eq!(keys(follower.range(..=3).unwrap()), [-1, 3]);
     readings.delete(&256).await.unwrap();
     let next = std::future::poll_fn(|context| std::pin::Pin::new(&mut follower).poll_next(context));
-    let gone = finishes(next).await.unwrap().unwrap().remove(0).unwrap();
+    let gone = within_deadline(next).await.unwrap().unwrap().remove(0).unwrap();
     assert_eq!((gone.key, gone.now), (256, None));
 
     assert!(matches!(readings.put(&3, &Reading { degrees: f64::NAN }).await, Err(TypedError::Value { .. })));

@@ -8,39 +8,39 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::error::{Result, Scenery, Stop};
+use crate::error::{Result, ScriptError, SetupContext};
 
 /// The unit that a disk writes atomically.
-pub(crate) const SECTOR: u64 = 512;
+pub(crate) const SECTOR_BYTES: u64 = 512;
 
 const MAGIC: u64 = 0x006a_7366_7773_6872;
 const COUNT_OFFSET: u64 = 16;
-const FLUSH: u64 = 1;
-const DISCARD: u64 = 4;
+const FLUSH_FLAG: u64 = 1;
+const DISCARD_FLAG: u64 = 4;
 
 /// One entry.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Logged {
+pub(crate) struct BlockLogEntry {
     /// Where on the device, in bytes.
-    pub(crate) to: u64,
+    pub(crate) device_offset: u64,
     /// How many bytes; 0 for a bare flush.
     pub(crate) length: u64,
     /// Where its bytes stand in the log.
-    pub(crate) data: u64,
+    pub(crate) log_offset: u64,
     /// Everything logged before it is on the disk once it is done.
-    pub(crate) flush: bool,
+    pub(crate) is_flush: bool,
 }
 
 /// A log that is finished.
 #[derive(Debug)]
 pub(crate) struct BlockLog {
     file: File,
-    pub(crate) entries: Vec<Logged>,
+    pub(crate) entries: Vec<BlockLogEntry>,
 }
 
 /// The number of entries so far, while the device is in use. The device updates it before it completes a flush, so every write
 /// acknowledged after that flush is among these entries.
-pub(crate) fn count(log: &File) -> std::io::Result<u64> {
+pub(crate) fn read_entry_count(log: &File) -> std::io::Result<u64> {
     u64_at(log, COUNT_OFFSET)
 }
 
@@ -55,33 +55,40 @@ impl BlockLog {
         let file = File::open(path).or_broken("opening the block log")?;
         let header = |at| u64_at(&file, at).or_broken("reading the block log's header");
         if header(0)? != MAGIC {
-            return Err(Stop::Broken(format!("{} is no block log", path.display())));
+            return Err(ScriptError::SetupFailed(format!("{} is no block log", path.display())));
         }
         let total = header(COUNT_OFFSET)?;
         let mut entries = Vec::new();
-        let mut at = SECTOR;
+        let mut at = SECTOR_BYTES;
         for _ in 0..total {
             let field = |nth: u64| u64_at(&file, at + nth * 8).or_broken("reading the block log");
             let (sector, sectors, flags) = (field(0)?, field(1)?, field(2)?);
-            if flags & DISCARD != 0 {
-                return Err(Stop::Broken("the file system discarded blocks; format without discard".into()));
+            if flags & DISCARD_FLAG != 0 {
+                return Err(ScriptError::SetupFailed(
+                    "the file system discarded blocks; format without discard".into(),
+                ));
             }
-            let length = sectors * SECTOR;
-            let flush = flags & FLUSH != 0;
-            entries.push(Logged { to: sector * SECTOR, length, data: at + SECTOR, flush });
-            at += SECTOR + length;
+            let length = sectors * SECTOR_BYTES;
+            let flush = flags & FLUSH_FLAG != 0;
+            entries.push(BlockLogEntry {
+                device_offset: sector * SECTOR_BYTES,
+                length,
+                log_offset: at + SECTOR_BYTES,
+                is_flush: flush,
+            });
+            at += SECTOR_BYTES + length;
         }
         Ok(Self { file, entries })
     }
 
-    pub(crate) fn bytes(&self, entry: &Logged) -> Result<Vec<u8>> {
+    pub(crate) fn written_bytes(&self, entry: &BlockLogEntry) -> Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(entry.length).unwrap_or(usize::MAX)];
-        self.file.read_exact_at(&mut bytes, entry.data).or_broken("reading the block log")?;
+        self.file.read_exact_at(&mut bytes, entry.log_offset).or_broken("reading the block log")?;
         Ok(bytes)
     }
 
     /// How many of the first `cut` entries a flush among them covers.
-    pub(crate) fn flushed(&self, cut: usize) -> usize {
-        self.entries.iter().take(cut).rposition(|entry| entry.flush).map_or(0, |at| at + 1)
+    pub(crate) fn flushed_entry_count(&self, cut: usize) -> usize {
+        self.entries.iter().take(cut).rposition(|entry| entry.is_flush).map_or(0, |at| at + 1)
     }
 }

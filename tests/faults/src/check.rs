@@ -14,7 +14,7 @@ use raftmap::storage::types::{ClusterId, HardState, Index, NodeId, Position};
 use raftmap::storage::{self, Identity, OpenError, Options, Recovered};
 
 use crate::cluster::{LOG_BYTES, NODES, VALUE_BYTES};
-use crate::ledger::{Acked, Elected, Ledger, Moment};
+use crate::ledger::{AckedWrite, BlockLogPosition, Election, Ledger};
 
 /// Violations reported of one cut, at most.
 const REPORTED_MAX: usize = 8;
@@ -35,14 +35,16 @@ pub(crate) enum Violation {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(what) | Self::Regressed(what) | Self::Restart(what) => f.write_str(what),
-            Self::Lost(what) => write!(f, "LOST: {what}"),
+            Self::Refused(message) | Self::Regressed(message) | Self::Restart(message) => {
+                f.write_str(message)
+            }
+            Self::Lost(message) => write!(f, "LOST: {message}"),
         }
     }
 }
 
 /// One directory as recovery found it.
-struct Found {
+struct RecoveredNode {
     node: u64,
     recovered: Recovered,
     /// The map of the snapshot in force.
@@ -50,7 +52,7 @@ struct Found {
 }
 
 /// Every promise made up to `at`, held against the directories below `dir`. Empty is green.
-pub(crate) fn promises(dir: &Path, ledger: &Ledger, at: Moment) -> Vec<Violation> {
+pub(crate) fn find_violations_on_disk(dir: &Path, ledger: &Ledger, at: BlockLogPosition) -> Vec<Violation> {
     let mut broken = Vec::new();
     let mut nodes = Vec::new();
     for node in 1..=NODES {
@@ -60,60 +62,67 @@ pub(crate) fn promises(dir: &Path, ledger: &Ledger, at: Moment) -> Vec<Violation
         }
     }
     let acked = ledger.acked.iter().filter(|acked| acked.at <= at);
-    broken.extend(acked.filter_map(|acked| lost(&nodes, acked)).take(REPORTED_MAX).map(Violation::Lost));
+    broken.extend(
+        acked.filter_map(|acked| describe_lost_write(&nodes, acked)).take(REPORTED_MAX).map(Violation::Lost),
+    );
     let elected = ledger.elected.iter().filter(|elected| elected.at <= at);
-    broken.extend(elected.filter_map(|elected| forgotten(&nodes, elected)).map(Violation::Lost));
-    broken.extend(nodes.iter().flat_map(|found| regressed(found, ledger, at)).map(Violation::Regressed));
+    broken.extend(
+        elected.filter_map(|elected| describe_forgotten_election(&nodes, elected)).map(Violation::Lost),
+    );
+    broken.extend(
+        nodes.iter().flat_map(|found| describe_regressions(found, ledger, at)).map(Violation::Regressed),
+    );
     broken
 }
 
 /// Opens a directory as a node does. `verify` must agree with the result, both before and after.
-fn recover(dir: &Path, node: u64) -> Result<Found, String> {
+fn recover(dir: &Path, node: u64) -> Result<RecoveredNode, String> {
     let dir = dir.join(node.to_string());
-    let words = |error: OpenError| raftmap::chain(&error);
+    let describe = |error: OpenError| raftmap::chain(&error);
     let before = match storage::verify(OsFs, &dir, |_| {}) {
         Ok(summary) => Some((summary.last, summary.hard_state)),
         Err(OpenError::Empty { .. }) => None,
         Err(OpenError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(words(error)),
+        Err(error) => return Err(describe(error)),
     };
-    let identity = Identity { cluster: cluster()?, node: NodeId(node) };
+    let identity = Identity { cluster: development_cluster_id()?, node: NodeId(node) };
     let options = Options::new(Some(LOG_BYTES), 2 * VALUE_BYTES);
-    let (wal, recovered) = storage::open(OsFs, &dir, identity, options).map_err(words)?;
+    let (wal, recovered) = storage::open(OsFs, &dir, identity, options).map_err(describe)?;
     drop(wal);
     let opened = (recovered.last, recovered.hard_state);
     if before.is_some_and(|before| before != opened) {
         return Err(format!("verify saw {before:?}, opening found {opened:?}"));
     }
-    let after = storage::verify(OsFs, &dir, |_| {}).map_err(words)?;
+    let after = storage::verify(OsFs, &dir, |_| {}).map_err(describe)?;
     if (after.last, after.hard_state) != opened || after.tail_bytes != 0 {
         return Err(format!("opened as {opened:?}, and then verify sees {after:?}"));
     }
     let snapshot = recovered.snapshot.as_ref();
     let map = snapshot.map(|snapshot| jobs::map_of(&Reader::open(&OsFs, &dir, snapshot)?)).transpose();
     let map = map.map_err(|error| raftmap::chain(&error))?;
-    Ok(Found { node, recovered, map })
+    Ok(RecoveredNode { node, recovered, map })
 }
 
 /// The development identity's cluster, which nodes on loopback addresses belong to.
-fn cluster() -> Result<ClusterId, String> {
+fn development_cluster_id() -> Result<ClusterId, String> {
     let loopback = SocketAddr::from(([127, 0, 0, 1], 1));
     let certificate =
         Certificate::resolve(None, loopback, &Role::Node(1)).map_err(|error| error.to_string())?;
     Ok(ClusterId(certificate.cluster().0))
 }
 
-fn lost(nodes: &[Found], acked: &Acked) -> Option<String> {
-    let holders: Vec<u64> = nodes.iter().filter(|found| found.holds(acked)).map(|found| found.node).collect();
+fn describe_lost_write(nodes: &[RecoveredNode], acked: &AckedWrite) -> Option<String> {
+    let holders: Vec<u64> =
+        nodes.iter().filter(|found| found.holds_write(acked)).map(|found| found.node).collect();
     (holders.len() as u64 <= NODES / 2).then(|| {
-        let Acked { at, index, key, token, .. } = acked;
+        let AckedWrite { at, index, key, token, .. } = acked;
         format!("{token} of {key}, acknowledged at {at} as entry {index}, is on nodes {holders:?} alone")
     })
 }
 
 /// The votes that elected a leader must survive on a majority, unless a later term has replaced them.
-fn forgotten(nodes: &[Found], elected: &Elected) -> Option<String> {
-    let Elected { at, term, node } = *elected;
+fn describe_forgotten_election(nodes: &[RecoveredNode], elected: &Election) -> Option<String> {
+    let Election { at, term, node } = *elected;
     let keeps =
         |state: HardState| state.term.0 > term || state.term.0 == term && state.vote == Some(NodeId(node));
     let keepers = nodes.iter().filter(|found| keeps(found.recovered.hard_state)).count() as u64;
@@ -121,11 +130,11 @@ fn forgotten(nodes: &[Found], elected: &Elected) -> Option<String> {
         .then(|| format!("{keepers} members remember that node {node} was elected in term {term}, at {at}"))
 }
 
-impl Found {
-    fn holds(&self, acked: &Acked) -> bool {
+impl RecoveredNode {
+    fn holds_write(&self, acked: &AckedWrite) -> bool {
         let index = Index(acked.index);
         match &self.map {
-            Some(map) if index <= map.applied_index() => in_map(map, acked),
+            Some(map) if index <= map.applied_index() => map_has_write(map, acked),
             Some(_) | None => self.payload(index).is_some_and(|bytes| contains(&bytes, &acked.token)),
         }
     }
@@ -144,7 +153,7 @@ impl Found {
     }
 }
 
-fn in_map(map: &StateMachine, acked: &Acked) -> bool {
+fn map_has_write(map: &StateMachine, acked: &AckedWrite) -> bool {
     map.get(acked.key.as_bytes()).unwrap().is_some_and(|pair| match acked.replaced {
         true => pair.version >= acked.index,
         false => contains(&pair.value, &acked.token),
@@ -156,7 +165,7 @@ pub(crate) fn contains(bytes: &[u8], token: &str) -> bool {
 }
 
 /// Compares the member's durability reports with its disk.
-fn regressed(found: &Found, ledger: &Ledger, at: Moment) -> Vec<String> {
+fn describe_regressions(found: &RecoveredNode, ledger: &Ledger, at: BlockLogPosition) -> Vec<String> {
     let due = ledger.shown.iter().filter(|shown| shown.at <= at && shown.node == found.node);
     let (safe, snapshot) =
         due.fold((0, 0), |(safe, snapshot), shown| (safe.max(shown.safe), snapshot.max(shown.snapshot)));

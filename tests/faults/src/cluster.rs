@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use raftmap::{Clerk, ConnectOptions, Node, NodeConfig, StartError};
 
-use crate::error::{Result, Scenery, Stop};
-use crate::liar::{Liar, Lie};
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::liar::{SkippedSync, SyncSkippingFs};
 
 /// Members.
 pub(crate) const NODES: u64 = 3;
@@ -21,14 +21,14 @@ const START_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The members' directories and addresses, and the sync that their disks skip, if any.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct InProcessCluster {
     dir: PathBuf,
     addresses: BTreeMap<u64, SocketAddr>,
-    lie: Option<Lie>,
+    lie: Option<SkippedSync>,
 }
 
-impl Plan {
-    pub(crate) fn new(dir: &Path, lie: Option<Lie>) -> Result<Self> {
+impl InProcessCluster {
+    pub(crate) fn new(dir: &Path, lie: Option<SkippedSync>) -> Result<Self> {
         let addresses = raftmap::free_addresses(NODES).or_broken("finding free ports")?;
         Ok(Self { dir: dir.into(), addresses, lie })
     }
@@ -48,15 +48,15 @@ impl Plan {
         loop {
             let started = match self.lie {
                 None => Node::start(self.config(id)).await,
-                Some(lie) => Node::start_on(Liar(lie), self.config(id)).await,
+                Some(lie) => Node::start_on(SyncSkippingFs(lie), self.config(id)).await,
             };
             match started {
                 Ok(node) => return Ok(node),
-                Err(error) if error.is_storage() && !in_use(&error) => {
-                    return Err(Stop::Red(format!("node {id} does not start: {error}")));
+                Err(error) if error.is_storage() && !is_directory_in_use(&error) => {
+                    return Err(ScriptError::CheckFailed(format!("node {id} does not start: {error}")));
                 }
                 Err(error) if begin.elapsed() > START_DEADLINE => {
-                    return Err(Stop::Broken(format!("node {id} does not start: {error}")));
+                    return Err(ScriptError::SetupFailed(format!("node {id} does not start: {error}")));
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             }
@@ -79,6 +79,6 @@ impl Plan {
 }
 
 /// A node that is shutting down still holds the lock.
-fn in_use(error: &StartError) -> bool {
+fn is_directory_in_use(error: &StartError) -> bool {
     matches!(error, StartError::Storage(raftmap::storage::OpenError::InUse { .. }))
 }

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::block_log;
-use crate::error::{Result, Scenery, Stop};
+use crate::error::{Result, ScriptError, SetupContext};
 use crate::tools::{self, Tool};
 
 /// How long the storage daemon may take to show its device.
@@ -14,12 +14,12 @@ const EXPORT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// A file system that the cuts are made on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Kind {
+pub(crate) enum FileSystemKind {
     Ext4,
     Xfs,
 }
 
-impl Kind {
+impl FileSystemKind {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ext4 => "ext4",
@@ -27,7 +27,7 @@ impl Kind {
         }
     }
 
-    pub(crate) fn tool(self) -> Tool {
+    pub(crate) fn mkfs_tool(self) -> Tool {
         match self {
             Self::Ext4 => tools::MKFS_EXT4,
             Self::Xfs => tools::MKFS_XFS,
@@ -35,7 +35,7 @@ impl Kind {
     }
 
     /// The least that its mkfs makes in earnest.
-    fn bytes(self) -> u64 {
+    fn image_bytes_min(self) -> u64 {
         match self {
             Self::Ext4 => 192 << 20,
             Self::Xfs => 320 << 20,
@@ -56,46 +56,52 @@ impl Kind {
 
 /// An image of `bytes` with ext4 on it.
 pub(crate) fn make_ext4(image: &Path, bytes: u64) -> Result<()> {
-    make(image, bytes)?;
-    Kind::Ext4.format(&image.display().to_string())
+    create_empty_image(image, bytes)?;
+    FileSystemKind::Ext4.format(&image.display().to_string())
 }
 
 /// An image of `bytes` with btrfs on it, which writes nothing in place: even zeros that are written over want
 /// space.
 pub(crate) fn make_btrfs(image: &Path, bytes: u64) -> Result<()> {
-    make(image, bytes)?;
+    create_empty_image(image, bytes)?;
     tools::run("mkfs.btrfs", &["-q", "-f", "-m", "single", "-d", "single", &image.display().to_string()])
 }
 
-fn make(image: &Path, bytes: u64) -> Result<()> {
+fn create_empty_image(image: &Path, bytes: u64) -> Result<()> {
     File::create(image).and_then(|file| file.set_len(bytes)).or_broken("making a disk image")
 }
 
 /// Checks for the tools and devices that every power cut needs.
-pub(crate) fn need(kind: Kind) -> Result<()> {
-    tools::need(&[tools::STORAGE_DAEMON, tools::FUSE, tools::MOUNT, tools::SETPRIV, kind.tool()])?;
-    tools::need_device("/dev/fuse")?;
-    tools::need_device("/dev/loop-control")
+pub(crate) fn require_power_cut_tools(kind: FileSystemKind) -> Result<()> {
+    tools::require_root_and_tools(&[
+        tools::STORAGE_DAEMON,
+        tools::FUSE,
+        tools::MOUNT,
+        tools::SETPRIV,
+        kind.mkfs_tool(),
+    ])?;
+    tools::require_device("/dev/fuse")?;
+    tools::require_device("/dev/loop-control")
 }
 
 /// The logged device, mounted. Dropping it unmounts and ends the daemon.
 #[derive(Debug)]
-pub(crate) struct Logged {
+pub(crate) struct LoggedDevice {
     daemon: Child,
     mounted: Option<Mounted>,
-    work: PathBuf,
+    work_dir: PathBuf,
 }
 
-impl Logged {
+impl LoggedDevice {
     /// Begins the log of a device below `work` and mounts it: `left` as a cut left it, or a new one. The file
     /// of its first content stays beside it.
-    pub(crate) fn start(kind: Kind, left: Option<&Path>, work: &Path) -> Result<Self> {
+    pub(crate) fn start(kind: FileSystemKind, left: Option<&Path>, work: &Path) -> Result<Self> {
         let path = |name: &str| work.join(name).display().to_string();
         let image = path("disk.raw");
         match left {
             Some(left) => tools::run("cp", &["--sparse=always", &left.display().to_string(), &image])?,
             None => {
-                make(Path::new(&image), kind.bytes())?;
+                create_empty_image(Path::new(&image), kind.image_bytes_min())?;
                 kind.format(&image)?;
             }
         }
@@ -118,21 +124,21 @@ impl Logged {
             .stdin(Stdio::null())
             .spawn()
             .or_broken("starting qemu-storage-daemon")?;
-        let mut device = Self { daemon, mounted: None, work: work.into() };
-        device.wait_for_export(kind.bytes())?;
+        let mut device = Self { daemon, mounted: None, work_dir: work.into() };
+        device.wait_for_export(kind.image_bytes_min())?;
         device.mounted = Some(Mounted::mount(&work.join("export.img"), &work.join("live"))?);
         Ok(device)
     }
 
     fn wait_for_export(&mut self, bytes: u64) -> Result<()> {
         let begin = Instant::now();
-        let export = self.work.join("export.img");
+        let export = self.work_dir.join("export.img");
         while fs::metadata(&export).or_broken("looking at the export")?.len() != bytes {
             if let Some(status) = self.daemon.try_wait().or_broken("waiting for qemu-storage-daemon")? {
-                return Err(Stop::Broken(format!("qemu-storage-daemon ended: {status}")));
+                return Err(ScriptError::SetupFailed(format!("qemu-storage-daemon ended: {status}")));
             }
             if begin.elapsed() > EXPORT_DEADLINE {
-                return Err(Stop::Broken("qemu-storage-daemon shows no device".into()));
+                return Err(ScriptError::SetupFailed("qemu-storage-daemon shows no device".into()));
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -141,23 +147,24 @@ impl Logged {
 
     /// Where it is mounted.
     pub(crate) fn dir(&self) -> PathBuf {
-        self.work.join("live")
+        self.work_dir.join("live")
     }
 
-    /// The block log, for [`block_log::count`].
-    pub(crate) fn log(&self) -> Result<File> {
-        let file = File::open(self.work.join("log.raw")).or_broken("opening the block log")?;
-        block_log::count(&file).or_broken("reading the block log's count")?;
+    /// The block log, for [`block_log::read_entry_count`].
+    pub(crate) fn open_block_log(&self) -> Result<File> {
+        let file = File::open(self.work_dir.join("log.raw")).or_broken("opening the block log")?;
+        block_log::read_entry_count(&file).or_broken("reading the block log's count")?;
         Ok(file)
     }
 }
 
-impl Drop for Logged {
+impl Drop for LoggedDevice {
     fn drop(&mut self) {
         drop(self.mounted.take());
         let _ended = self.daemon.kill().and_then(|()| self.daemon.wait());
         // A killed daemon leaves its export mounted.
-        let _unmounted = tools::run("umount", &["-l", &self.work.join("export.img").display().to_string()]);
+        let _unmounted =
+            tools::run("umount", &["-l", &self.work_dir.join("export.img").display().to_string()]);
     }
 }
 
@@ -167,13 +174,13 @@ pub(crate) struct Mounted(PathBuf);
 
 impl Mounted {
     pub(crate) fn mount(image: &Path, at: &Path) -> Result<Self> {
-        Self::with(&["-o", "loop,noatime", &image.display().to_string()], at)
+        Self::mount_with_args(&["-o", "loop,noatime", &image.display().to_string()], at)
     }
 
     /// `mount` with these words ahead of the place.
-    pub(crate) fn with(words: &[&str], at: &Path) -> Result<Self> {
+    pub(crate) fn mount_with_args(args: &[&str], at: &Path) -> Result<Self> {
         fs::create_dir_all(at).or_broken("making a mount point")?;
-        tools::run("mount", &[words, &[&at.display().to_string()]].concat())?;
+        tools::run("mount", &[args, &[&at.display().to_string()]].concat())?;
         Ok(Self(at.into()))
     }
 }

@@ -5,52 +5,52 @@ use std::fmt;
 
 /// Why a script stopped.
 #[derive(Debug)]
-pub(crate) enum Stop {
+pub(crate) enum ScriptError {
     /// Something that it needs is not here: no verdict.
     Skipped(String),
     /// The scenery failed: no verdict either, and worth a look.
-    Broken(String),
+    SetupFailed(String),
     /// The check is red.
-    Red(String),
+    CheckFailed(String),
 }
 
-pub(crate) type Result<T> = std::result::Result<T, Stop>;
+pub(crate) type Result<T> = std::result::Result<T, ScriptError>;
 
-impl Stop {
+impl ScriptError {
     /// The reason, without the verdict.
-    pub(crate) fn words(&self) -> &str {
+    pub(crate) fn message(&self) -> &str {
         match self {
-            Self::Skipped(what) | Self::Broken(what) | Self::Red(what) => what,
+            Self::Skipped(message) | Self::SetupFailed(message) | Self::CheckFailed(message) => message,
         }
     }
 
     /// 1: red. 3: no verdict. 77: skipped, as automake has it.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            Self::Red(_) => 1,
-            Self::Broken(_) => 3,
+            Self::CheckFailed(_) => 1,
+            Self::SetupFailed(_) => 3,
             Self::Skipped(_) => 77,
         }
     }
 }
 
-impl fmt::Display for Stop {
+impl fmt::Display for ScriptError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Skipped(what) => write!(f, "skipped: {what}"),
-            Self::Broken(what) => write!(f, "no verdict: {what}"),
-            Self::Red(what) => write!(f, "RED: {what}"),
+            Self::Skipped(message) => write!(f, "skipped: {message}"),
+            Self::SetupFailed(message) => write!(f, "no verdict: {message}"),
+            Self::CheckFailed(message) => write!(f, "RED: {message}"),
         }
     }
 }
 
 /// Turns any error into a setup failure, with a description of the attempted step.
-pub(crate) trait Scenery<T> {
+pub(crate) trait SetupContext<T> {
     fn or_broken(self, doing: &str) -> Result<T>;
 }
 
-impl<T, E: fmt::Display> Scenery<T> for std::result::Result<T, E> {
+impl<T, E: fmt::Display> SetupContext<T> for std::result::Result<T, E> {
     fn or_broken(self, doing: &str) -> Result<T> {
-        self.map_err(|error| Stop::Broken(format!("{doing}: {error}")))
+        self.map_err(|error| ScriptError::SetupFailed(format!("{doing}: {error}")))
     }
 }

@@ -8,12 +8,18 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::block_log::BlockLog;
-use crate::error::{Result, Scenery, Stop};
-use crate::image::{Cut, Image};
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::image::{DiskImage, PowerCut};
 use crate::tools;
 
 /// Copies the recording in `work` and its ledger to `dir`, and adds a cut that failed with `message`.
-pub(crate) fn keep(dir: &Path, work: &Path, ledger: &impl Serialize, cut: &Cut, words: &str) -> Result<()> {
+pub(crate) fn save_failed_cut(
+    dir: &Path,
+    work: &Path,
+    ledger: &impl Serialize,
+    cut: &PowerCut,
+    message: &str,
+) -> Result<()> {
     fs::create_dir_all(dir).or_broken("keeping evidence")?;
     if !dir.join("ledger.json").exists() {
         for name in ["base.raw", "log.raw"] {
@@ -28,34 +34,37 @@ pub(crate) fn keep(dir: &Path, work: &Path, ledger: &impl Serialize, cut: &Cut, 
         .create(true)
         .open(dir.join("cuts.json"))
         .or_broken("keeping evidence")?;
-    let text = serde_json::to_string(&(cut, words)).or_broken("keeping evidence")?;
+    let text = serde_json::to_string(&(cut, message)).or_broken("keeping evidence")?;
     writeln!(file, "{text}").or_broken("keeping evidence")?;
     println!("  kept; again with: cargo faults replay {}", dir.display());
     Ok(())
 }
 
 /// The ledger that was kept in `dir`.
-pub(crate) fn ledger<L: DeserializeOwned>(dir: &Path) -> Result<L> {
+pub(crate) fn load_ledger<L: DeserializeOwned>(dir: &Path) -> Result<L> {
     let text = fs::read(dir.join("ledger.json")).or_broken("reading the ledger")?;
     serde_json::from_slice(&text).or_broken("reading the ledger")
 }
 
 /// Repeats the cuts that were kept in `dir`. `judge` describes what a cut broke; empty is green.
-pub(crate) fn replay(dir: &Path, judge: impl Fn(&Image, &BlockLog, &Cut) -> Result<String>) -> Result<()> {
-    tools::need(&[tools::MOUNT])?;
+pub(crate) fn replay(
+    dir: &Path,
+    judge: impl Fn(&DiskImage, &BlockLog, &PowerCut) -> Result<String>,
+) -> Result<()> {
+    tools::require_root_and_tools(&[tools::MOUNT])?;
     let log = BlockLog::read(&dir.join("log.raw"))?;
     let cuts = fs::read_to_string(dir.join("cuts.json")).or_broken("reading the cuts")?;
     let mut red = 0;
     for text in cuts.lines() {
-        let (cut, _): (Cut, String) = serde_json::from_str(text).or_broken("reading the cuts")?;
-        let mut image = Image::read(&dir.join("base.raw"))?;
-        image.advance(&log, Image::base(&log, &cut))?;
-        let words = judge(&image, &log, &cut)?;
-        println!("{cut:?}: {}", if words.is_empty() { "green" } else { &words });
-        red += usize::from(!words.is_empty());
+        let (cut, _): (PowerCut, String) = serde_json::from_str(text).or_broken("reading the cuts")?;
+        let mut image = DiskImage::read(&dir.join("base.raw"))?;
+        image.apply_log_until(&log, DiskImage::entries_needed_for(&log, &cut))?;
+        let message = judge(&image, &log, &cut)?;
+        println!("{cut:?}: {}", if message.is_empty() { "green" } else { &message });
+        red += usize::from(!message.is_empty());
     }
     match red {
         0 => Ok(()),
-        _ => Err(Stop::Red(format!("{red} cuts"))),
+        _ => Err(ScriptError::CheckFailed(format!("{red} cuts"))),
     }
 }

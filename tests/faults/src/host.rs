@@ -6,19 +6,19 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::error::{Result, Scenery, Stop};
-use crate::process::{Ended, Members, STORAGE};
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::process::{MemberLayout, ProcessExit, STORAGE_EXIT_CODE};
 use crate::tools;
-use crate::work::Work;
+use crate::work::CheckedWorkload;
 
-const CALL: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The memory that a member may use beyond its usage when it first serves.
 const SPARE_MEMORY: u64 = 6 << 20;
 
 /// The fault of the member's machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Trouble {
+pub(crate) enum HostFault {
     /// A memory limit that the map outgrows: the kernel kills the member
     Memory,
     /// The wall clock leaps a year ahead, then to a year ago
@@ -27,110 +27,118 @@ pub(crate) enum Trouble {
     Forbidden,
 }
 
-pub(crate) fn run(trouble: Trouble) -> Result<()> {
-    tools::need(&[])?;
+pub(crate) fn run(fault: HostFault) -> Result<()> {
+    tools::require_root_and_tools(&[])?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().or_broken("starting a runtime")?;
-    let place = tempfile::tempdir().or_broken("making a place")?;
+    let scratch = tempfile::tempdir().or_broken("making a place")?;
     runtime.block_on(async {
-        match trouble {
-            Trouble::Memory => memory(place.path()).await,
-            Trouble::Clock => clock(place.path()).await,
-            Trouble::Forbidden => forbidden(place.path()).await,
+        match fault {
+            HostFault::Memory => check_out_of_memory_kill(scratch.path()).await,
+            HostFault::Clock => check_wall_clock_jumps(scratch.path()).await,
+            HostFault::Forbidden => check_unreadable_files(scratch.path()).await,
         }
     })
 }
 
 /// A cgroup of our own, version 1 or 2.
-struct Group {
+struct MemoryCgroup {
     dir: PathBuf,
-    limit: &'static str,
-    used: &'static str,
+    limit_file: &'static str,
+    usage_file: &'static str,
 }
 
-impl Group {
-    fn make() -> Result<Self> {
+impl MemoryCgroup {
+    fn create() -> Result<Self> {
         let name = format!("raftmap-faults-{}", std::process::id());
         let (root, limit, used) = match Path::new("/sys/fs/cgroup/memory/memory.limit_in_bytes").exists() {
             true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes"),
             false => ("/sys/fs/cgroup", "memory.max", "memory.current"),
         };
-        let group = Self { dir: Path::new(root).join(name), limit, used };
+        let group = Self { dir: Path::new(root).join(name), limit_file: limit, usage_file: used };
         let made = fs::create_dir(&group.dir).is_ok() && group.dir.join(limit).exists();
-        made.then_some(group).ok_or(Stop::Skipped("the memory controller of cgroups is not to be had".into()))
+        made.then_some(group)
+            .ok_or(ScriptError::Skipped("the memory controller of cgroups is not to be had".into()))
     }
 
-    fn used(&self) -> Result<u64> {
-        let text = fs::read_to_string(self.dir.join(self.used)).or_broken("reading the memory in use")?;
+    fn used_bytes(&self) -> Result<u64> {
+        let text =
+            fs::read_to_string(self.dir.join(self.usage_file)).or_broken("reading the memory in use")?;
         text.trim().parse().or_broken("reading the memory in use")
     }
 
-    fn limit(&self, bytes: u64) -> Result<()> {
-        fs::write(self.dir.join(self.limit), bytes.to_string()).or_broken("limiting memory")
+    fn set_limit(&self, bytes: u64) -> Result<()> {
+        fs::write(self.dir.join(self.limit_file), bytes.to_string()).or_broken("limiting memory")
     }
 }
 
-impl Drop for Group {
+impl Drop for MemoryCgroup {
     fn drop(&mut self) {
         let _left = fs::remove_dir(&self.dir);
     }
 }
 
-async fn memory(place: &Path) -> Result<()> {
-    let group = Group::make()?;
-    let members = Members::below(place, 3)?;
+async fn check_out_of_memory_kill(scratch: &Path) -> Result<()> {
+    let group = MemoryCgroup::create()?;
+    let members = MemberLayout::on_loopback(scratch, 3)?;
     let enter = format!("echo $$ > {}/cgroup.procs; exec \"$@\"", group.dir.display());
     let prefix = ["sh", "-c", &enter, "sh"].map(String::from);
     let mut limited = members.start(1, &prefix)?;
     let mut others = vec![members.start(2, &[])?, members.start(3, &[])?];
-    let (clerk, mut work) = (members.clerk(CALL)?, Work::default());
-    if !work.write_some(&clerk, 20, &mut limited, PATIENCE).await {
-        return Err(Stop::Broken("the cluster does not serve before".into()));
+    let (clerk, mut work) = (members.clerk(CALL_TIMEOUT)?, CheckedWorkload::default());
+    if !work.write_until_acked(&clerk, 20, &mut limited, SCENARIO_TIMEOUT).await {
+        return Err(ScriptError::SetupFailed("the cluster does not serve before".into()));
     }
-    let limit = group.used()? + SPARE_MEMORY;
-    group.limit(limit)?;
+    let limit = group.used_bytes()? + SPARE_MEMORY;
+    group.set_limit(limit)?;
     let (begin, mut grown) = (Instant::now(), 0);
     let ended = loop {
         if clerk.put(format!("grown-{grown}"), vec![b'x'; 8_000]).await.is_ok() {
             grown += 1;
         }
-        match limited.ended() {
+        match limited.try_exit() {
             Some(ended) => break ended,
-            None if begin.elapsed() > PATIENCE * 2 => {
-                return Err(Stop::Broken(format!("{grown} large values did not exhaust {limit} bytes")));
+            None if begin.elapsed() > SCENARIO_TIMEOUT * 2 => {
+                return Err(ScriptError::SetupFailed(format!(
+                    "{grown} large values did not exhaust {limit} bytes"
+                )));
             }
             None => {}
         }
     };
-    if ended != Ended::Killed {
-        return Err(Stop::Red(format!("out of memory, the member ended with {ended:?}")));
+    if ended != ProcessExit::Killed {
+        return Err(ScriptError::CheckFailed(format!("out of memory, the member ended with {ended:?}")));
     }
     println!("memory: killed by the kernel at {limit} bytes, after {grown} large values");
-    let served = work.write_some(&clerk, 20, &mut others[0], PATIENCE).await;
+    let served = work.write_until_acked(&clerk, 20, &mut others[0], SCENARIO_TIMEOUT).await;
     if !served {
-        return Err(Stop::Red("two of three do not serve".into()));
+        return Err(ScriptError::CheckFailed("two of three do not serve".into()));
     }
-    work.reads_back(&clerk).await?;
+    work.check_read_back(&clerk).await?;
     for nth in 0..grown {
-        let found = clerk.get(format!("grown-{nth}")).await.map_err(|error| Stop::Red(error.to_string()))?;
+        let found = clerk
+            .get(format!("grown-{nth}"))
+            .await
+            .map_err(|error| ScriptError::CheckFailed(error.to_string()))?;
         if found.is_none() {
-            return Err(Stop::Red(format!("grown-{nth} was acknowledged, and is gone")));
+            return Err(ScriptError::CheckFailed(format!("grown-{nth} was acknowledged, and is gone")));
         }
     }
     others.clear();
-    work.survives(&members).await?;
+    work.check_after_restart(&members).await?;
     println!("memory: {} and {grown} acknowledged, none lost", work.acked);
     Ok(())
 }
 
-async fn forbidden(place: &Path) -> Result<()> {
-    tools::need(&[tools::SETPRIV])?;
-    let members = Members::below(place, 1)?;
+async fn check_unreadable_files(scratch: &Path) -> Result<()> {
+    tools::require_root_and_tools(&[tools::SETPRIV])?;
+    let members = MemberLayout::on_loopback(scratch, 1)?;
     // Without its capabilities, root is subject to file modes.
     let prefix = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"].map(String::from);
-    let (clerk, mut work, dir) = (members.clerk(CALL)?, Work::default(), &members.dirs[&1]);
-    if !work.write_some(&clerk, 40, &mut members.start(1, &prefix)?, PATIENCE).await {
-        return Err(Stop::Broken("the member does not serve before".into()));
+    let (clerk, mut work, dir) =
+        (members.clerk(CALL_TIMEOUT)?, CheckedWorkload::default(), &members.dirs[&1]);
+    if !work.write_until_acked(&clerk, 40, &mut members.start(1, &prefix)?, SCENARIO_TIMEOUT).await {
+        return Err(ScriptError::SetupFailed("the member does not serve before".into()));
     }
     let mode = |path: &Path, mode| {
         fs::set_permissions(path, fs::Permissions::from_mode(mode)).or_broken("setting a mode")
@@ -142,28 +150,31 @@ async fn forbidden(place: &Path) -> Result<()> {
         let paths: Vec<_> = if kind.is_empty() { vec![dir.clone()] } else { files.collect() };
         paths.iter().try_for_each(|path| mode(path, 0))?;
         let mut refused = members.start(1, &prefix)?;
-        let (ended, said) = (refused.wait(PATIENCE), refused.said()?);
-        let is_named = said.contains(&*dir.to_string_lossy()) && (kind == "LOCK" || said.contains(kind));
-        if ended != Some(Ended::Code(STORAGE))
+        let (ended, output) = (refused.wait(SCENARIO_TIMEOUT), refused.stderr()?);
+        let is_named = output.contains(&*dir.to_string_lossy()) && (kind == "LOCK" || output.contains(kind));
+        if ended != Some(ProcessExit::Code(STORAGE_EXIT_CODE))
             || !is_named
-            || !said.contains("ermission denied")
-            || said.contains("damaged")
+            || !output.contains("ermission denied")
+            || output.contains("damaged")
         {
-            return Err(Stop::Red(format!("without {paths:?} it ends with {ended:?}: {said}")));
+            return Err(ScriptError::CheckFailed(format!(
+                "without {paths:?} it ends with {ended:?}: {output}"
+            )));
         }
-        print!("{said}");
+        print!("{output}");
         paths.iter().try_for_each(|path| mode(path, 0o700))?;
     }
-    work.survives(&members).await
+    work.check_after_restart(&members).await
 }
 
-async fn clock(place: &Path) -> Result<()> {
+async fn check_wall_clock_jumps(scratch: &Path) -> Result<()> {
     let library = fs::read_dir("/usr/lib").or_broken("looking for libfaketime")?.flatten();
     let library =
         library.map(|entry| entry.path().join("faketime/libfaketime.so.1")).find(|path| path.exists());
-    let library = library.ok_or(Stop::Skipped("needs libfaketime.so.1 (Debian package faketime)".into()))?;
-    let members = Members::below(place, 3)?;
-    let offset = place.join("offset");
+    let library =
+        library.ok_or(ScriptError::Skipped("needs libfaketime.so.1 (Debian package faketime)".into()))?;
+    let members = MemberLayout::on_loopback(scratch, 3)?;
+    let offset = scratch.join("offset");
     fs::write(&offset, "+0d\n").or_broken("setting the clock")?;
     let prefix = [
         "env".to_owned(),
@@ -174,32 +185,36 @@ async fn clock(place: &Path) -> Result<()> {
     ];
     let mut leaping = members.start(1, &prefix)?;
     let mut others = vec![members.start(2, &[])?, members.start(3, &[])?];
-    let (clerk, mut work) = (members.clerk(CALL)?, Work::default());
+    let (clerk, mut work) = (members.clerk(CALL_TIMEOUT)?, CheckedWorkload::default());
     for leap in ["+0d", "+365d", "-365d", "+0d"] {
         fs::write(&offset, format!("{leap}\n")).or_broken("setting the clock")?;
-        probe(&prefix, leap)?;
-        if !work.write_some(&clerk, 40, &mut leaping, PATIENCE).await {
-            return Err(Stop::Red(format!("the cluster does not serve with one clock at {leap}")));
+        check_clock_is_shifted(&prefix, leap)?;
+        if !work.write_until_acked(&clerk, 40, &mut leaping, SCENARIO_TIMEOUT).await {
+            return Err(ScriptError::CheckFailed(format!(
+                "the cluster does not serve with one clock at {leap}"
+            )));
         }
-        work.reads_back(&clerk).await?;
+        work.check_read_back(&clerk).await?;
     }
     // It starts, and joins, with a clock that is off.
     leaping.kill();
     fs::write(&offset, "-365d\n").or_broken("setting the clock")?;
     let mut leaping = members.start(1, &prefix)?;
     others.truncate(1);
-    if !work.write_some(&clerk, 20, &mut leaping, PATIENCE).await {
-        return Err(Stop::Red("the cluster does not serve with a member started a year ago".into()));
+    if !work.write_until_acked(&clerk, 20, &mut leaping, SCENARIO_TIMEOUT).await {
+        return Err(ScriptError::CheckFailed(
+            "the cluster does not serve with a member started a year ago".into(),
+        ));
     }
     drop(leaping);
     others.clear();
-    work.survives(&members).await?;
+    work.check_after_restart(&members).await?;
     println!("clock: {} acknowledged, none lost, {} calls failed", work.acked, work.failed);
     Ok(())
 }
 
 /// Whether the clock leaps at all.
-fn probe(prefix: &[String], leap: &str) -> Result<()> {
+fn check_clock_is_shifted(prefix: &[String], leap: &str) -> Result<()> {
     let output = std::process::Command::new(&prefix[0]).args(&prefix[1..]).args(["date", "+%s"]).output();
     let text = String::from_utf8_lossy(&output.or_broken("starting date")?.stdout).into_owned();
     let shown: i64 = text.trim().parse().or_broken("reading the leapt clock")?;
@@ -207,6 +222,8 @@ fn probe(prefix: &[String], leap: &str) -> Result<()> {
     let days = (shown - i64::try_from(now).unwrap_or(0) + 43_200).div_euclid(86_400);
     match leap.trim_end_matches('d').parse::<i64>() {
         Ok(wanted) if days == wanted => Ok(()),
-        Ok(_) | Err(_) => Err(Stop::Broken(format!("the clock is off by {days} days, not {leap}"))),
+        Ok(_) | Err(_) => {
+            Err(ScriptError::SetupFailed(format!("the clock is off by {days} days, not {leap}")))
+        }
     }
 }

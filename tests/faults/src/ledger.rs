@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use crate::block_log;
 
 /// A count of block log entries.
-pub(crate) type Moment = u64;
+pub(crate) type BlockLogPosition = u64;
 
 /// A write that was acknowledged.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Acked {
-    pub(crate) at: Moment,
+pub(crate) struct AckedWrite {
+    pub(crate) at: BlockLogPosition,
     pub(crate) index: u64,
     pub(crate) key: String,
     pub(crate) token: String,
@@ -25,16 +25,16 @@ pub(crate) struct Acked {
 
 /// A member that began to lead: a majority had given it their votes, or moved on.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Elected {
-    pub(crate) at: Moment,
+pub(crate) struct Election {
+    pub(crate) at: BlockLogPosition,
     pub(crate) term: u64,
     pub(crate) node: u64,
 }
 
 /// A member's report of its durable state.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Shown {
-    pub(crate) at: Moment,
+pub(crate) struct DurabilityReport {
+    pub(crate) at: BlockLogPosition,
     pub(crate) node: u64,
     /// Both committed and safe on its disk: never cut off again.
     pub(crate) safe: u64,
@@ -45,26 +45,26 @@ pub(crate) struct Shown {
 /// All promises of one recording.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Ledger {
-    pub(crate) acked: Vec<Acked>,
-    pub(crate) elected: Vec<Elected>,
-    pub(crate) shown: Vec<Shown>,
+    pub(crate) acked: Vec<AckedWrite>,
+    pub(crate) elected: Vec<Election>,
+    pub(crate) shown: Vec<DurabilityReport>,
     /// Tokens of calls without an outcome: executed once or never.
     pub(crate) unknown: BTreeSet<String>,
     /// Tokens of calls that were refused, and when: never executed.
-    pub(crate) refused: BTreeMap<String, Moment>,
+    pub(crate) refused: BTreeMap<String, BlockLogPosition>,
     pub(crate) crashes: u64,
     /// Segments that members made of purged ones.
     pub(crate) recycled: u64,
     /// How many recordings came before this one on the same device.
     pub(crate) generation: u64,
     /// Entries of the block log when the load ended.
-    pub(crate) end: Moment,
+    pub(crate) end: BlockLogPosition,
 }
 
 impl Ledger {
     /// The records that must still hold after a cut at `at`, moved to position 0. Writes that were acknowledged later become
     /// unknown.
-    pub(crate) fn after(mut self, at: Moment) -> Self {
+    pub(crate) fn after_power_cut(mut self, at: BlockLogPosition) -> Self {
         let later = self.acked.iter().filter(|acked| acked.at > at).map(|acked| acked.token.clone());
         self.unknown.extend(later);
         self.acked.retain(|acked| acked.at <= at);
@@ -79,41 +79,41 @@ impl Ledger {
     }
 
     /// When writes were acknowledged in this recording, without the inherited ones.
-    pub(crate) fn acked_here(&self) -> Vec<Moment> {
+    pub(crate) fn new_acknowledgement_positions(&self) -> Vec<BlockLogPosition> {
         self.acked.iter().map(|acked| acked.at).filter(|at| *at > 0).collect()
     }
 
     /// When there were elections in this recording.
-    pub(crate) fn elected_here(&self) -> Vec<Moment> {
+    pub(crate) fn new_election_positions(&self) -> Vec<BlockLogPosition> {
         self.elected.iter().map(|elected| elected.at).filter(|at| *at > 0).collect()
     }
 }
 
 /// A ledger that many write.
 #[derive(Clone, Debug)]
-pub(crate) struct Book {
+pub(crate) struct SharedLedger {
     ledger: Arc<Mutex<Ledger>>,
     log: Arc<File>,
 }
 
-impl Book {
+impl SharedLedger {
     /// Continues `ledger`.
     pub(crate) fn new(log: File, ledger: Ledger) -> Self {
         Self { ledger: Arc::new(Mutex::new(ledger)), log: Arc::new(log) }
     }
 
-    pub(crate) fn open(&self) -> MutexGuard<'_, Ledger> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The current position. If the log cannot be read, the record is placed after every cut, and such a run does not count.
-    pub(crate) fn now(&self) -> Moment {
-        block_log::count(&self.log).unwrap_or(Moment::MAX)
+    pub(crate) fn now(&self) -> BlockLogPosition {
+        block_log::read_entry_count(&self.log).unwrap_or(BlockLogPosition::MAX)
     }
 
-    pub(crate) fn close(&self) -> Ledger {
+    pub(crate) fn finish(&self) -> Ledger {
         let now = self.now();
-        let mut ledger = self.open().clone();
+        let mut ledger = self.lock().clone();
         ledger.end = now;
         ledger
     }

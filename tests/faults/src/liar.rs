@@ -11,7 +11,7 @@ use raftmap::storage::os::{OsFile, OsFs, OsTemp};
 
 /// The sync that is reported as done and skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Lie {
+pub(crate) enum SkippedSync {
     /// No fdatasync of any file.
     LazyFsync,
     /// No sync of any directory.
@@ -20,7 +20,7 @@ pub(crate) enum Lie {
     NoVoteSync,
 }
 
-impl Lie {
+impl SkippedSync {
     pub(crate) const ALL: [Self; 3] = [Self::LazyFsync, Self::NoDirFsync, Self::NoVoteSync];
 
     pub(crate) fn name(self) -> &'static str {
@@ -34,34 +34,38 @@ impl Lie {
 
 /// The operating system's files under one lie.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Liar(pub(crate) Lie);
+pub(crate) struct SyncSkippingFs(pub(crate) SkippedSync);
 
 /// The kind of data written to a file since its last sync, real or skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Unsynced {
+enum UnsyncedWrites {
     Nothing,
     VotesAlone,
     Anything,
 }
 
 #[derive(Debug)]
-pub(crate) struct LiarFile<F> {
+pub(crate) struct SyncSkippingFile<F> {
     inner: F,
-    lie: Lie,
-    unsynced: Mutex<Unsynced>,
+    lie: SkippedSync,
+    unsynced: Mutex<UnsyncedWrites>,
 }
 
-impl<F: File> LiarFile<F> {
-    fn new(inner: F, lie: Lie) -> Self {
+impl<F: File> SyncSkippingFile<F> {
+    fn new(inner: F, lie: SkippedSync) -> Self {
         // An earlier process may have written anything.
-        Self { inner, lie, unsynced: Mutex::new(Unsynced::Anything) }
+        Self { inner, lie, unsynced: Mutex::new(UnsyncedWrites::Anything) }
     }
 
-    fn wrote(&self, buf: &[u8]) {
+    fn record_write(&self, buf: &[u8]) {
         let mut unsynced = self.unsynced.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         *unsynced = match *unsynced {
-            Unsynced::Nothing | Unsynced::VotesAlone if votes_alone(buf) => Unsynced::VotesAlone,
-            Unsynced::Nothing | Unsynced::VotesAlone | Unsynced::Anything => Unsynced::Anything,
+            UnsyncedWrites::Nothing | UnsyncedWrites::VotesAlone if has_only_hard_state_frames(buf) => {
+                UnsyncedWrites::VotesAlone
+            }
+            UnsyncedWrites::Nothing | UnsyncedWrites::VotesAlone | UnsyncedWrites::Anything => {
+                UnsyncedWrites::Anything
+            }
         };
     }
 }
@@ -72,7 +76,7 @@ const SYNCED: u8 = 6;
 const FRAME_HEADER: usize = 40;
 
 /// Whether `buf` holds only HARDSTATE and SYNCED frames, with zeros to the end of their page.
-fn votes_alone(mut buf: &[u8]) -> bool {
+fn has_only_hard_state_frames(mut buf: &[u8]) -> bool {
     while let Some(header) = buf.get(..FRAME_HEADER).filter(|header| header[0] != 0) {
         if header[0] != HARDSTATE && header[0] != SYNCED {
             return false;
@@ -83,7 +87,7 @@ fn votes_alone(mut buf: &[u8]) -> bool {
     buf.iter().all(|byte| *byte == 0)
 }
 
-impl<F: File> File for LiarFile<F> {
+impl<F: File> File for SyncSkippingFile<F> {
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }
@@ -94,17 +98,17 @@ impl<F: File> File for LiarFile<F> {
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
         let written = self.inner.write_at(buf, offset)?;
-        self.wrote(buf);
+        self.record_write(buf);
         Ok(written)
     }
 
     fn sync_data(&self) -> io::Result<()> {
         let mut unsynced = self.unsynced.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let was = std::mem::replace(&mut *unsynced, Unsynced::Nothing);
+        let was = std::mem::replace(&mut *unsynced, UnsyncedWrites::Nothing);
         match self.lie {
-            Lie::LazyFsync => Ok(()),
-            Lie::NoVoteSync if was == Unsynced::VotesAlone => Ok(()),
-            Lie::NoVoteSync | Lie::NoDirFsync => self.inner.sync_data(),
+            SkippedSync::LazyFsync => Ok(()),
+            SkippedSync::NoVoteSync if was == UnsyncedWrites::VotesAlone => Ok(()),
+            SkippedSync::NoVoteSync | SkippedSync::NoDirFsync => self.inner.sync_data(),
         }
     }
 
@@ -113,15 +117,15 @@ impl<F: File> File for LiarFile<F> {
     }
 }
 
-impl Fs for Liar {
-    type File = LiarFile<OsFile>;
-    type Temp = LiarFile<OsTemp>;
+impl Fs for SyncSkippingFs {
+    type File = SyncSkippingFile<OsFile>;
+    type Temp = SyncSkippingFile<OsTemp>;
     type Lock = <OsFs as Fs>::Lock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         match self.0 {
-            Lie::NoDirFsync => std::fs::create_dir_all(dir),
-            Lie::LazyFsync | Lie::NoVoteSync => OsFs.create_dir_all(dir),
+            SkippedSync::NoDirFsync => std::fs::create_dir_all(dir),
+            SkippedSync::LazyFsync | SkippedSync::NoVoteSync => OsFs.create_dir_all(dir),
         }
     }
 
@@ -130,19 +134,19 @@ impl Fs for Liar {
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
-        Ok(LiarFile::new(OsFs.open(path, writable)?, self.0))
+        Ok(SyncSkippingFile::new(OsFs.open(path, writable)?, self.0))
     }
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
-        Ok(LiarFile::new(OsFs.temp(dir)?, self.0))
+        Ok(SyncSkippingFile::new(OsFs.temp(dir)?, self.0))
     }
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
-        Ok(LiarFile::new(OsFs.persist(temp.inner, to)?, self.0))
+        Ok(SyncSkippingFile::new(OsFs.persist(temp.inner, to)?, self.0))
     }
 
     fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
-        Ok(LiarFile::new(OsFs.retire(path)?, self.0))
+        Ok(SyncSkippingFile::new(OsFs.retire(path)?, self.0))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -151,8 +155,8 @@ impl Fs for Liar {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         match self.0 {
-            Lie::NoDirFsync => Ok(()),
-            Lie::LazyFsync | Lie::NoVoteSync => OsFs.sync_dir(dir),
+            SkippedSync::NoDirFsync => Ok(()),
+            SkippedSync::LazyFsync | SkippedSync::NoVoteSync => OsFs.sync_dir(dir),
         }
     }
 

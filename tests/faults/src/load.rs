@@ -11,10 +11,10 @@ use bytes::Bytes;
 use raftmap::{Command, Error, Node};
 use tokio::sync::Mutex;
 
-use crate::cluster::{NODES, Plan};
-use crate::error::{Result, Scenery};
-use crate::ledger::{Acked, Book, Ledger, Shown};
-use crate::liar::Lie;
+use crate::cluster::{InProcessCluster, NODES};
+use crate::error::{Result, SetupContext};
+use crate::ledger::{AckedWrite, DurabilityReport, Ledger, SharedLedger};
+use crate::liar::SkippedSync;
 use crate::random::Random;
 use crate::witness;
 
@@ -23,45 +23,61 @@ const CLIENTS: u64 = 5;
 const TOKENS_PER_KEY: u64 = 40;
 /// Longest padding of an appended token and of a stored one: a key's whole collection stays below the largest
 /// value.
-const PADDING: (u64, u64) = (150, 6_000);
+const PADDING_BYTES_MAX: (u64, u64) = (150, 6_000);
 const CALL_DEADLINE: Duration = Duration::from_millis(1_500);
-const POLL: Duration = Duration::from_millis(8);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(8);
 
 /// On a busy machine the load goes on for so many times longer, until it counts.
-const LONGER: u32 = 10;
+const EXTENSION_FACTOR_MAX: u32 = 10;
 
 /// Whether so much happened that cuts of it say something.
-pub(crate) fn enough(ledger: &Ledger) -> bool {
+pub(crate) fn has_enough_activity(ledger: &Ledger) -> bool {
     let snapshots = ledger.shown.iter().filter(|shown| shown.at > 0 && shown.snapshot > 0);
-    ledger.acked_here().len() >= 300 && ledger.elected_here().len() >= 3 && snapshots.count() > 0
+    ledger.new_acknowledgement_positions().len() >= 300
+        && ledger.new_election_positions().len() >= 3
+        && snapshots.count() > 0
 }
 
 type Nodes = Arc<Mutex<BTreeMap<u64, Node>>>;
 
 /// Runs the load for `time` on the directories below `dir`.
-pub(crate) fn run(dir: &Path, lie: Option<Lie>, seed: u64, time: Duration, book: &Book) -> Result<Ledger> {
+pub(crate) fn run(
+    dir: &Path,
+    lie: Option<SkippedSync>,
+    seed: u64,
+    time: Duration,
+    book: &SharedLedger,
+) -> Result<Ledger> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().or_broken("starting a runtime")?;
-    witness::write_into(Some(book.clone()));
-    let ended = runtime.block_on(all(dir, lie, seed, time, book));
-    witness::write_into(None);
+    witness::record_elections_in(Some(book.clone()));
+    let ended = runtime.block_on(run_clients_and_crashes(dir, lie, seed, time, book));
+    witness::record_elections_in(None);
     runtime.shutdown_timeout(Duration::from_secs(5));
     ended?;
-    Ok(book.close())
+    Ok(book.finish())
 }
 
-async fn all(dir: &Path, lie: Option<Lie>, seed: u64, time: Duration, book: &Book) -> Result<()> {
-    let plan = Plan::new(dir, lie)?;
+async fn run_clients_and_crashes(
+    dir: &Path,
+    lie: Option<SkippedSync>,
+    seed: u64,
+    time: Duration,
+    book: &SharedLedger,
+) -> Result<()> {
+    let plan = InProcessCluster::new(dir, lie)?;
     let nodes: Nodes = Arc::new(Mutex::new(plan.start_all().await?));
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
     for client in 0..CLIENTS {
         let (clerk, book, stop) = (plan.clerk(CALL_DEADLINE)?, book.clone(), stop.clone());
         let random = Random::new(seed ^ (client + 1) << 32);
-        tasks.push(tokio::spawn(async move { write(client, clerk, random, &book, &stop).await }));
+        tasks.push(tokio::spawn(
+            async move { write_until_stopped(client, clerk, random, &book, &stop).await },
+        ));
     }
     let (watched, log, end) = (nodes.clone(), book.clone(), stop.clone());
-    tasks.push(tokio::spawn(async move { watch(&watched, &log, &end).await }));
+    tasks.push(tokio::spawn(async move { poll_durability_reports(&watched, &log, &end).await }));
 
     let crashed = crash_and_restart(&plan, &nodes, Random::new(seed), time, book).await;
     stop.store(true, Ordering::Relaxed);
@@ -74,16 +90,23 @@ async fn all(dir: &Path, lie: Option<Lie>, seed: u64, time: Duration, book: &Boo
 }
 
 /// One client, which writes one token in each call.
-async fn write(client: u64, clerk: raftmap::Clerk, mut random: Random, book: &Book, stop: &AtomicBool) {
-    let (mut number, generation) = (0, book.open().generation);
+async fn write_until_stopped(
+    client: u64,
+    clerk: raftmap::Clerk,
+    mut random: Random,
+    book: &SharedLedger,
+    stop: &AtomicBool,
+) {
+    let (mut number, generation) = (0, book.lock().generation);
     while !stop.load(Ordering::Relaxed) {
         number += 1;
         let replaced = random.below(10) < 3;
         let (key, padding) = match replaced {
-            true => (format!("put-{client}-{}", random.below(6)), random.below(PADDING.1)),
-            false => {
-                (format!("app-{generation}-{client}-{}", number / TOKENS_PER_KEY), random.below(PADDING.0))
-            }
+            true => (format!("put-{client}-{}", random.below(6)), random.below(PADDING_BYTES_MAX.1)),
+            false => (
+                format!("app-{generation}-{client}-{}", number / TOKENS_PER_KEY),
+                random.below(PADDING_BYTES_MAX.0),
+            ),
         };
         let token = format!("<{generation}.{client}.{number}>");
         let value = Bytes::from(format!("{token}{}", "x".repeat(usize::try_from(padding).unwrap_or(0))));
@@ -94,9 +117,9 @@ async fn write(client: u64, clerk: raftmap::Clerk, mut random: Random, book: &Bo
         };
         let outcome = clerk.write(command).await;
         let at = book.now();
-        let mut ledger = book.open();
+        let mut ledger = book.lock();
         match outcome {
-            Ok(written) => ledger.acked.push(Acked { at, index: written.index, key, token, replaced }),
+            Ok(written) => ledger.acked.push(AckedWrite { at, index: written.index, key, token, replaced }),
             Err(Error::Unknown(_)) => _ = ledger.unknown.insert(token),
             Err(_) => _ = ledger.refused.insert(token, at),
         }
@@ -104,37 +127,39 @@ async fn write(client: u64, clerk: raftmap::Clerk, mut random: Random, book: &Bo
 }
 
 /// Asks every member, again and again, how much of its log is safe, and how many segments it has recycled.
-async fn watch(nodes: &Nodes, book: &Book, stop: &AtomicBool) {
+async fn poll_durability_reports(nodes: &Nodes, book: &SharedLedger, stop: &AtomicBool) {
     let mut recycled = BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {
         for (&node, running) in &*nodes.lock().await {
             if let Ok(status) = running.node_status().await {
                 let safe = status.durable.min(status.committed).0;
                 let at = book.now();
-                book.open().shown.push(Shown { at, node, safe, snapshot: status.snapshot.0 });
+                book.lock().shown.push(DurabilityReport { at, node, safe, snapshot: status.snapshot.0 });
             }
             if let Ok(metrics) = running.metrics().await {
                 let now = metrics.counters.get("log_segments_recycled").copied().unwrap_or(0);
                 // The counter begins anew with each start.
-                book.open().recycled += now.saturating_sub(recycled.insert(node, now).unwrap_or(0));
+                book.lock().recycled += now.saturating_sub(recycled.insert(node, now).unwrap_or(0));
             }
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(STATUS_POLL_INTERVAL).await;
     }
 }
 
 /// Ends members as a kill would and starts them again: mostly the leader, sometimes a follower for long
 /// enough that it needs a snapshot, sometimes all.
 async fn crash_and_restart(
-    plan: &Plan,
+    plan: &InProcessCluster,
     nodes: &Nodes,
     mut random: Random,
     time: Duration,
-    book: &Book,
+    book: &SharedLedger,
 ) -> Result<()> {
     let begin = Instant::now();
     tokio::time::sleep(Duration::from_millis(700)).await;
-    while begin.elapsed() < time || !enough(&book.open()) && begin.elapsed() < time * LONGER {
+    while begin.elapsed() < time
+        || !has_enough_activity(&book.lock()) && begin.elapsed() < time * EXTENSION_FACTOR_MAX
+    {
         tokio::time::sleep(Duration::from_millis(250 + random.below(500))).await;
         let leader = leader(nodes).await.unwrap_or(1);
         let (victims, down) = match random.below(10) {
@@ -146,7 +171,7 @@ async fn crash_and_restart(
             let mut nodes = nodes.lock().await;
             victims.iter().filter_map(|id| nodes.remove(id)).collect()
         };
-        book.open().crashes += ended.len() as u64;
+        book.lock().crashes += ended.len() as u64;
         tokio::task::block_in_place(|| ended.into_iter().for_each(Node::crash));
         tokio::time::sleep(Duration::from_millis(down)).await;
         for id in victims {

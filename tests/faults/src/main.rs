@@ -32,7 +32,7 @@ use std::process::{Command, ExitCode};
 
 use clap::Parser;
 
-use crate::error::{Result, Scenery};
+use crate::error::{Result, SetupContext};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -40,20 +40,20 @@ use crate::error::{Result, Scenery};
 )]
 enum Script {
     /// Cut the power of a cluster on a real file system, again and again
-    PowerCut(power_cut::Asked),
+    PowerCut(power_cut::PowerCutArgs),
     /// Cut the power of a map that has outgrown its memory, while it writes, merges and unlinks tables
-    Tables(tables::Asked),
+    Tables(tables::TablesArgs),
     /// Make the red cuts of kept evidence again
     Replay {
         /// A directory saved by `power-cut` or `tables`
         dir: PathBuf,
     },
     /// Kill and fail at the n-th system call, for every n
-    Sweep(sweep::Asked),
+    Sweep(sweep::SweepArgs),
     /// One member's disk fails while it runs
     Disk {
         #[arg(value_enum)]
-        failure: disk::Failure,
+        failure: disk::DiskFailure,
     },
     /// Each member in a network namespace of its own, and the network between them fails
     Net {
@@ -67,17 +67,17 @@ enum Script {
     /// One member's directory lies where disks are not as usual
     Place {
         #[arg(value_enum)]
-        oddity: place::Oddity,
+        oddity: place::UnusualLocation,
     },
     /// A member needs entries that the leader's disk does not give back as it should
     Older {
         #[arg(value_enum)]
-        reading: older::Reading,
+        reading: older::ReadFault,
     },
     /// One member's machine is unkind
     Host {
         #[arg(value_enum)]
-        trouble: host::Trouble,
+        fault: host::HostFault,
     },
     /// More is asked of three members than they can give; for a release build
     Strain {
@@ -87,12 +87,12 @@ enum Script {
 }
 
 /// Set in the process that has mounts of its own.
-const INSIDE: &str = "RAFTMAP_FAULTS_INSIDE";
+const IN_NAMESPACE_VARIABLE: &str = "RAFTMAP_FAULTS_INSIDE";
 
 fn main() -> ExitCode {
     let script = Script::parse();
-    let ended = match std::env::var_os(INSIDE) {
-        None => return alone(&script),
+    let ended = match std::env::var_os(IN_NAMESPACE_VARIABLE) {
+        None => return rerun_in_private_namespaces(&script),
         Some(_) => run(&script),
     };
     match ended {
@@ -106,28 +106,28 @@ fn main() -> ExitCode {
 
 fn run(script: &Script) -> Result<()> {
     match script {
-        Script::PowerCut(asked) => power_cut::run(asked),
-        Script::Tables(asked) => tables::run(asked),
-        Script::Replay { dir } => match evidence::ledger(dir) {
+        Script::PowerCut(args) => power_cut::run(args),
+        Script::Tables(args) => tables::run(args),
+        Script::Replay { dir } => match evidence::load_ledger(dir) {
             Ok(of_tables) => tables::replay(dir, &of_tables),
             Err(_) => power_cut::replay(dir),
         },
-        Script::Sweep(asked) => sweep::run(asked),
+        Script::Sweep(args) => sweep::run(args),
         Script::Disk { failure } => disk::run(*failure),
         Script::Net { only, seconds } => net::run(only.as_deref(), *seconds),
         Script::Place { oddity } => place::run(*oddity),
         Script::Older { reading } => older::run(*reading),
-        Script::Host { trouble } => host::run(*trouble),
+        Script::Host { fault } => host::run(*fault),
         Script::Strain { strain } => strain::run(*strain),
     }
 }
 
 /// Runs this program again where mounts, and for some the network, are private: however it ends, nothing of
 /// them stays.
-fn alone(script: &Script) -> ExitCode {
+fn rerun_in_private_namespaces(script: &Script) -> ExitCode {
     let network = matches!(script, Script::Net { .. }).then_some("--net");
     let again = || -> Result<u8> {
-        tools::need(&[("unshare", "util-linux")])?;
+        tools::require_root_and_tools(&[("unshare", "util-linux")])?;
         let program = std::env::current_exe().or_broken("finding this program")?;
         let status = Command::new("unshare")
             .args(["--mount", "--propagation", "private"])
@@ -135,7 +135,7 @@ fn alone(script: &Script) -> ExitCode {
             .arg("--")
             .arg(program)
             .args(std::env::args_os().skip(1))
-            .env(INSIDE, "1")
+            .env(IN_NAMESPACE_VARIABLE, "1")
             .status()
             .or_broken("starting unshare")?;
         Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(3))

@@ -8,19 +8,19 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::error::{Result, Scenery, Stop};
-use crate::process::{self, Members, Process};
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::process::{self, MemberLayout, MemberProcess};
 use crate::tools;
-use crate::work::{self, Work};
+use crate::work::{self, CheckedWorkload};
 
 const NODES: u64 = 3;
 const PORT: u16 = 7000;
-const CALL: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 /// Writes that must go through while the fault lasts: in each scenario a majority can hear each other.
-const THROUGH_MIN: u64 = 5;
+const WRITES_DURING_FAULT_MIN: u64 = 5;
 /// After a fault of any length all members are abreast within this.
-const BACK: Duration = Duration::from_secs(5);
+const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A fault of the network. The commands are run in the namespaces of members: `L` the leader, `A` and `B` the
 /// others.
@@ -30,7 +30,7 @@ struct Scenario {
     commands: &'static [(&'static str, &'static str)],
 }
 
-const CHAIN: &str = "nft add table ip f; nft add chain ip f in '{ type filter hook input priority 0; }'; \
+const CREATE_NFT_CHAINS: &str = "nft add table ip f; nft add chain ip f in '{ type filter hook input priority 0; }'; \
                      nft add chain ip f out '{ type filter hook output priority 0; }'";
 
 /// In a command `$L`, `$A` and `$B` are addresses; the chains `in` and `out` are there. Drops stand on input:
@@ -91,26 +91,31 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 pub(crate) fn run(only: Option<&str>, seconds: u64) -> Result<()> {
-    tools::need(&[("ip", "iproute2"), ("tc", "iproute2"), ("nft", "nftables"), tools::MOUNT])?;
-    let place = tempfile::tempdir().or_broken("making a place")?;
-    let members = build(place.path())?;
+    tools::require_root_and_tools(&[
+        ("ip", "iproute2"),
+        ("tc", "iproute2"),
+        ("nft", "nftables"),
+        tools::MOUNT,
+    ])?;
+    let scratch = tempfile::tempdir().or_broken("making a place")?;
+    let members = create_network_and_identities(scratch.path())?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().or_broken("starting a runtime")?;
-    runtime.block_on(all(&members, only, Duration::from_secs(seconds)))
+    runtime.block_on(run_scenarios(&members, only, Duration::from_secs(seconds)))
 }
 
 // ---- The network ----
 
-fn sh(words: &str) -> Result<()> {
-    tools::run("sh", &["-c", words])
+fn sh(args: &str) -> Result<()> {
+    tools::run("sh", &["-c", args])
 }
 
 /// Bridge, namespaces, identities. This process is in a network namespace of its own already.
-fn build(place: &Path) -> Result<Members> {
+fn create_network_and_identities(scratch: &Path) -> Result<MemberLayout> {
     sh("ip link set lo up; mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns")?;
     sh("ip link add br0 type bridge && ip addr add 10.77.0.254/24 dev br0 && ip link set br0 up")?;
-    let program = process::program()?.display().to_string();
-    let at = |name: &str| place.join(name).display().to_string();
+    let program = process::raftmap_program()?.display().to_string();
+    let at = |name: &str| scratch.join(name).display().to_string();
     tools::run(&program, &["cert", "new-cluster", "--out", &at("cluster")])?;
     let client = ["cert", "client", "--cluster", &at("cluster"), "--name", "faults", "--out", &at("client")];
     tools::run(&program, &client)?;
@@ -129,49 +134,52 @@ fn build(place: &Path) -> Result<Members> {
              ip -n m{id} link set lo up && ip -n m{id} link set eth0 gso_max_segs 1 && \
              ip -n m{id} addr add 10.77.0.{id}/24 dev eth0 && ip -n m{id} link set eth0 up"
         ))?;
-        dirs.insert(id, place.join(number));
+        dirs.insert(id, scratch.join(number));
         addresses
             .insert(id, SocketAddr::from((Ipv4Addr::new(10, 77, 0, u8::try_from(id).unwrap_or(0)), PORT)));
     }
-    Ok(Members { dirs, addresses, identities: Some(place.into()), log_bytes: process::LOG_BYTES })
+    Ok(MemberLayout { dirs, addresses, identities: Some(scratch.into()), log_bytes: process::LOG_BYTES })
 }
 
 /// Runs a shell command in the namespace of `id`, and returns its output.
-fn inside(id: u64, words: &str) -> Result<String> {
+fn run_in_namespace(id: u64, args: &str) -> Result<String> {
     let output = Command::new("ip")
-        .args(["netns", "exec", &format!("m{id}"), "sh", "-c", words])
+        .args(["netns", "exec", &format!("m{id}"), "sh", "-c", args])
         .stdin(Stdio::null())
         .output()
         .or_broken("starting ip")?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(Stop::Broken(format!("`{words}`: {}", String::from_utf8_lossy(&output.stderr).trim()))),
+        false => Err(ScriptError::SetupFailed(format!(
+            "`{args}`: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        ))),
     }
 }
 
-fn apply(scenario: &Scenario, leader: u64) -> Result<()> {
+fn apply_scenario(scenario: &Scenario, leader: u64) -> Result<()> {
     let roles: BTreeMap<char, u64> =
         "LAB".chars().zip([leader, leader % NODES + 1, (leader + 1) % NODES + 1]).collect();
-    roles.values().try_for_each(|id| inside(*id, CHAIN).map(drop))?;
-    for (who, words) in scenario.commands {
-        let mut words = (*words).to_owned();
+    roles.values().try_for_each(|id| run_in_namespace(*id, CREATE_NFT_CHAINS).map(drop))?;
+    for (name, args) in scenario.commands {
+        let mut args = (*args).to_owned();
         for (role, id) in &roles {
-            words = words.replace(&format!("${role}"), &format!("10.77.0.{id}"));
+            args = args.replace(&format!("${role}"), &format!("10.77.0.{id}"));
         }
-        for role in who.chars() {
-            inside(roles[&role], &words)?;
+        for role in name.chars() {
+            run_in_namespace(roles[&role], &args)?;
         }
     }
     Ok(())
 }
 
 /// Takes all faults away. Packets that the rules or the queue have hit.
-fn heal() -> Result<u64> {
+fn remove_faults_and_count_hits() -> Result<u64> {
     let mut hit = 0;
     for id in 1..=NODES {
-        let rules = inside(id, "nft list table ip f; tc -s qdisc show dev eth0")?;
-        hit += numbers_behind(&rules, "counter packets ") + numbers_behind(&rules, "overlimits ");
-        inside(
+        let rules = run_in_namespace(id, "nft list table ip f; tc -s qdisc show dev eth0")?;
+        hit += sum_numbers_after(&rules, "counter packets ") + sum_numbers_after(&rules, "overlimits ");
+        run_in_namespace(
             id,
             "nft delete table ip f; ip link set eth0 mtu 1500; tc qdisc del dev eth0 root 2>/dev/null; true",
         )?;
@@ -179,72 +187,85 @@ fn heal() -> Result<u64> {
     Ok(hit)
 }
 
-fn numbers_behind(text: &str, word: &str) -> u64 {
+fn sum_numbers_after(text: &str, word: &str) -> u64 {
     let behind = text.split(word).skip(1).filter_map(|rest| rest.split_whitespace().next());
     behind.filter_map(|number| number.parse::<u64>().ok()).sum()
 }
 
 // ---- The members ----
 
-async fn all(members: &Members, only: Option<&str>, time: Duration) -> Result<()> {
+async fn run_scenarios(members: &MemberLayout, only: Option<&str>, time: Duration) -> Result<()> {
     let mut processes = BTreeMap::new();
     for id in 1..=NODES {
         let prefix = ["ip", "netns", "exec", &format!("m{id}")].map(String::from);
         processes.insert(id, members.start(id, &prefix)?);
     }
-    let mut work = Work::default();
-    let clerk = members.clerk(CALL)?;
+    let mut work = CheckedWorkload::default();
+    let clerk = members.clerk(CALL_TIMEOUT)?;
     if !write_until(&mut work, &clerk, 20, &mut processes).await? {
-        return Err(Stop::Broken("the members do not serve before anything was done to them".into()));
+        return Err(ScriptError::SetupFailed(
+            "the members do not serve before anything was done to them".into(),
+        ));
     }
     let mut ran = 0;
     for scenario in SCENARIOS.iter().filter(|scenario| only.is_none_or(|only| only == scenario.name)) {
-        one(scenario, members, &mut work, &mut processes, time).await?;
+        run_scenario(scenario, members, &mut work, &mut processes, time).await?;
         ran += 1;
     }
     if ran == 0 {
-        return Err(Stop::Broken("there is no such scenario".into()));
+        return Err(ScriptError::SetupFailed("there is no such scenario".into()));
     }
-    same_map(members).await?;
+    wait_for_equal_digests(members).await?;
     processes.clear();
     members.dirs.values().try_for_each(|dir| work::verify(dir))?;
     println!("{} acknowledged, none lost, none twice; {} calls without", work.acked, work.failed);
     Ok(())
 }
 
-async fn one(
+async fn run_scenario(
     scenario: &Scenario,
-    members: &Members,
-    work: &mut Work,
-    processes: &mut BTreeMap<u64, Process>,
+    members: &MemberLayout,
+    work: &mut CheckedWorkload,
+    processes: &mut BTreeMap<u64, MemberProcess>,
     time: Duration,
 ) -> Result<()> {
-    let clerk = members.clerk(CALL)?;
-    apply(scenario, members.leader().await?)?;
+    let clerk = members.clerk(CALL_TIMEOUT)?;
+    apply_scenario(scenario, members.leader().await?)?;
     let (begin, before) = (Instant::now(), work.acked);
     // A busy machine gets more time, as far as it has nothing to show.
-    while begin.elapsed() < time || work.acked < before + THROUGH_MIN && begin.elapsed() < PATIENCE {
+    while begin.elapsed() < time
+        || work.acked < before + WRITES_DURING_FAULT_MIN && begin.elapsed() < SCENARIO_TIMEOUT
+    {
         let _counted = work.write(&clerk).await;
         tokio::time::sleep(time / 2_000).await;
     }
     let (through, lasted) = (work.acked - before, begin.elapsed().as_secs_f64());
-    let hit = heal()?;
+    let hit = remove_faults_and_count_hits()?;
     let healed = Instant::now();
     if hit == 0 {
-        return Err(Stop::Broken(format!("{}: the rules never met a packet", scenario.name)));
+        return Err(ScriptError::SetupFailed(format!("{}: the rules never met a packet", scenario.name)));
     }
-    if through < THROUGH_MIN {
-        return Err(Stop::Red(format!("{}: {through} writes went through in {PATIENCE:?}", scenario.name)));
+    if through < WRITES_DURING_FAULT_MIN {
+        return Err(ScriptError::CheckFailed(format!(
+            "{}: {through} writes went through in {SCENARIO_TIMEOUT:?}",
+            scenario.name
+        )));
     }
-    same_map(members).await?;
+    wait_for_equal_digests(members).await?;
     let equal = healed.elapsed();
-    if equal > BACK {
-        return Err(Stop::Red(format!("{}: the maps were equal {equal:.1?} after its end", scenario.name)));
+    if equal > CONVERGENCE_TIME_MAX {
+        return Err(ScriptError::CheckFailed(format!(
+            "{}: the maps were equal {equal:.1?} after its end",
+            scenario.name
+        )));
     }
     if !write_until(work, &clerk, 20, processes).await? {
-        return Err(Stop::Red(format!("{}: not served within {PATIENCE:?} of its end", scenario.name)));
+        return Err(ScriptError::CheckFailed(format!(
+            "{}: not served within {SCENARIO_TIMEOUT:?} of its end",
+            scenario.name
+        )));
     }
-    work.reads_back(&clerk).await?;
+    work.check_read_back(&clerk).await?;
     println!(
         "{:<10} {:<4} {hit:>6} packets hit, {through:>5} writes in its {lasted:.1} s, maps equal {equal:.1?} and 20 more {:.1} s after",
         scenario.name,
@@ -255,34 +276,34 @@ async fn one(
 }
 
 async fn write_until(
-    work: &mut Work,
+    work: &mut CheckedWorkload,
     clerk: &raftmap::Clerk,
     count: u64,
-    processes: &mut BTreeMap<u64, Process>,
+    processes: &mut BTreeMap<u64, MemberProcess>,
 ) -> Result<bool> {
-    let first = processes.get_mut(&1).ok_or(Stop::Broken("no first member".into()))?;
-    let did = work.write_some(clerk, count, first, PATIENCE).await;
-    match processes.iter_mut().find_map(|(id, process)| Some((id, process.ended()?))) {
-        Some((id, ended)) => Err(Stop::Red(format!("member {id} ended with {ended:?}"))),
+    let first = processes.get_mut(&1).ok_or(ScriptError::SetupFailed("no first member".into()))?;
+    let did = work.write_until_acked(clerk, count, first, SCENARIO_TIMEOUT).await;
+    match processes.iter_mut().find_map(|(id, process)| Some((id, process.try_exit()?))) {
+        Some((id, ended)) => Err(ScriptError::CheckFailed(format!("member {id} ended with {ended:?}"))),
         None => Ok(did),
     }
 }
 
 /// All members come to one map.
-async fn same_map(members: &Members) -> Result<()> {
+async fn wait_for_equal_digests(members: &MemberLayout) -> Result<()> {
     let begin = Instant::now();
-    while begin.elapsed() < PATIENCE {
+    while begin.elapsed() < SCENARIO_TIMEOUT {
         let mut digests = Vec::new();
         for address in members.addresses.values() {
-            digests.extend(raftmap::admin::digest(*address, &members.options(), CALL).await.ok());
+            digests.extend(raftmap::admin::digest(*address, &members.options(), CALL_TIMEOUT).await.ok());
         }
         if digests.len() as u64 == NODES && digests.iter().all(|digest| digest.0 == digests[0].0) {
             return match digests.iter().all(|digest| digest.1 == digests[0].1) {
                 true => Ok(()),
-                false => Err(Stop::Red(format!("maps differ at entry {}", digests[0].0))),
+                false => Err(ScriptError::CheckFailed(format!("maps differ at entry {}", digests[0].0))),
             };
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    Err(Stop::Red("the members do not come to one map".into()))
+    Err(ScriptError::CheckFailed("the members do not come to one map".into()))
 }

@@ -12,11 +12,11 @@ use tempfile::TempDir;
 
 use crate::block_log::BlockLog;
 use crate::check::Violation;
-use crate::device::{self, Kind, Logged, Mounted};
-use crate::error::{Result, Scenery, Stop};
-use crate::image::{Cut, Image, Tear};
-use crate::ledger::{Book, Ledger, Moment};
-use crate::liar::Lie;
+use crate::device::{self, FileSystemKind, LoggedDevice, Mounted};
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::image::{DiskImage, PowerCut, UnflushedWrites};
+use crate::ledger::{BlockLogPosition, Ledger, SharedLedger};
+use crate::liar::SkippedSync;
 use crate::random::Random;
 use crate::{check, evidence, load, restart, witness};
 
@@ -27,18 +27,18 @@ const CUTS_PER_CONTROL: u64 = 60;
 /// Recordings that a control is given until it loses something.
 const RECORDINGS_PER_CONTROL: u64 = 10;
 /// The number of a negative control's failing cuts that are printed.
-const RED_TOLD: u64 = 2;
+const CONTROL_FAILURES_PRINTED: u64 = 2;
 /// Every so many cuts the cluster is started again.
-const RESTART_EVERY: u64 = 10;
+const CUTS_PER_RESTART: u64 = 10;
 /// A recording that used fewer segments of the log does not count.
 const SEGMENTS_MIN: u64 = 4;
 
 /// The arguments of `power-cut`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Asked {
+pub(crate) struct PowerCutArgs {
     /// The file system
     #[arg(long, value_enum, default_value = "ext4")]
-    fs: Kind,
+    fs: FileSystemKind,
     /// Cuts of the honest disk
     #[arg(long, default_value_t = 200)]
     cuts: u64,
@@ -71,20 +71,20 @@ pub(crate) enum Control {
     NoVoteSync,
 }
 
-impl Asked {
-    fn lies(&self) -> Vec<Lie> {
+impl PowerCutArgs {
+    fn skipped_syncs(&self) -> Vec<SkippedSync> {
         match self.control {
-            None => Lie::ALL.into(),
+            None => SkippedSync::ALL.into(),
             Some(Control::None) => vec![],
-            Some(Control::LazyFsync) => vec![Lie::LazyFsync],
-            Some(Control::NoDirFsync) => vec![Lie::NoDirFsync],
-            Some(Control::NoVoteSync) => vec![Lie::NoVoteSync],
+            Some(Control::LazyFsync) => vec![SkippedSync::LazyFsync],
+            Some(Control::NoDirFsync) => vec![SkippedSync::NoDirFsync],
+            Some(Control::NoVoteSync) => vec![SkippedSync::NoVoteSync],
         }
     }
 }
 
 /// The device after a cut, on which the next recording begins, so that the power fails again during recovery.
-struct Left {
+struct CutDevice {
     image: PathBuf,
     ledger: Ledger,
     /// Goes with it.
@@ -142,57 +142,62 @@ impl Tally {
 }
 
 /// Runs what is asked for.
-pub(crate) fn run(asked: &Asked) -> Result<()> {
-    device::need(asked.fs)?;
+pub(crate) fn run(args: &PowerCutArgs) -> Result<()> {
+    device::require_power_cut_tools(args.fs)?;
     witness::install();
     let mut sum = Tally::default();
-    let (mut seed, mut left) = (asked.seed, None);
-    while sum.cuts < asked.cuts {
-        let cuts = CUTS_PER_RECORDING.min(asked.cuts - sum.cuts);
-        let tally = one_recording(asked, None, seed, cuts, &mut left)?;
-        println!("{}", line(&tally));
-        note(asked, &tally)?;
+    let (mut seed, mut left) = (args.seed, None);
+    while sum.cuts < args.cuts {
+        let cuts = CUTS_PER_RECORDING.min(args.cuts - sum.cuts);
+        let tally = record_and_check_cuts(args, None, seed, cuts, &mut left)?;
+        println!("{}", format_tally(&tally));
+        append_tally(args, &tally)?;
         sum.add(&tally);
         if tally.red > 0 {
-            return Err(Stop::Red(format!("{} of {} cuts, seed {seed}", tally.red, tally.cuts)));
+            return Err(ScriptError::CheckFailed(format!(
+                "{} of {} cuts, seed {seed}",
+                tally.red, tally.cuts
+            )));
         }
         seed += 1;
     }
     if sum.cuts > 0 && sum.recycled == 0 {
-        return Err(Stop::Broken("no segment was recycled: ask for more --seconds or --cuts".into()));
+        return Err(ScriptError::SetupFailed(
+            "no segment was recycled: ask for more --seconds or --cuts".into(),
+        ));
     }
-    for lie in asked.lies() {
-        control(asked, lie)?;
+    for lie in args.skipped_syncs() {
+        run_negative_control(args, lie)?;
     }
     println!(
         "{} cuts on {}, 0 red, {} acknowledged writes found again",
         sum.cuts,
-        asked.fs.name(),
+        args.fs.name(),
         sum.checked
     );
-    totals(asked)
+    print_totals(args)
 }
 
 /// A lie must be found out.
-fn control(asked: &Asked, lie: Lie) -> Result<()> {
+fn run_negative_control(args: &PowerCutArgs, lie: SkippedSync) -> Result<()> {
     let mut sum = Tally::default();
     for nth in 0..RECORDINGS_PER_CONTROL {
-        let tally = one_recording(asked, Some(lie), asked.seed + nth, CUTS_PER_CONTROL, &mut None)?;
-        println!("{}", line(&tally));
-        note(asked, &tally)?;
+        let tally = record_and_check_cuts(args, Some(lie), args.seed + nth, CUTS_PER_CONTROL, &mut None)?;
+        println!("{}", format_tally(&tally));
+        append_tally(args, &tally)?;
         sum.add(&tally);
         if sum.lost > 0 {
             return Ok(());
         }
     }
-    Err(Stop::Red(format!(
+    Err(ScriptError::CheckFailed(format!(
         "the control {} lost nothing in {} cuts: the cuts prove nothing",
         lie.name(),
         sum.cuts
     )))
 }
 
-fn line(tally: &Tally) -> String {
+fn format_tally(tally: &Tally) -> String {
     let Tally { fs, control, seed, cuts, subsets, red, lost, restarts, acked, elected, crashes, .. } = tally;
     format!(
         "{fs} {control} seed {seed}: {red} of {cuts} cuts red, {lost} with a loss ({subsets} subsets, {} second, {restarts} restarts); \
@@ -202,8 +207,8 @@ fn line(tally: &Tally) -> String {
     )
 }
 
-fn note(asked: &Asked, tally: &Tally) -> Result<()> {
-    let Some(path) = &asked.tally else { return Ok(()) };
+fn append_tally(args: &PowerCutArgs, tally: &Tally) -> Result<()> {
+    let Some(path) = &args.tally else { return Ok(()) };
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder).or_broken("making the tally's folder")?;
     }
@@ -213,8 +218,8 @@ fn note(asked: &Asked, tally: &Tally) -> Result<()> {
 }
 
 /// The sums of the whole tally, this run and those before it.
-fn totals(asked: &Asked) -> Result<()> {
-    let Some(path) = &asked.tally else { return Ok(()) };
+fn print_totals(args: &PowerCutArgs) -> Result<()> {
+    let Some(path) = &args.tally else { return Ok(()) };
     let text = fs::read_to_string(path).or_broken("reading the tally")?;
     let mut sums = std::collections::BTreeMap::<(String, String), Tally>::new();
     for tally in text.lines().filter_map(|line| serde_json::from_str::<Tally>(line).ok()) {
@@ -230,37 +235,38 @@ fn totals(asked: &Asked) -> Result<()> {
 }
 
 /// A directory in memory if possible, because there are many cuts and the images are large.
-pub(crate) fn place() -> Result<TempDir> {
+pub(crate) fn create_scratch_dir() -> Result<TempDir> {
     let memory = Path::new("/dev/shm");
-    let place = if memory.is_dir() { memory } else { Path::new("/tmp") };
-    tempfile::Builder::new().prefix("raftmap-faults-").tempdir_in(place).or_broken("making a place")
+    let scratch = if memory.is_dir() { memory } else { Path::new("/tmp") };
+    tempfile::Builder::new().prefix("raftmap-faults-").tempdir_in(scratch).or_broken("making a place")
 }
 
 /// One recording and its cuts. It begins on the device in `left` if there is one, and otherwise stores its middle cut there.
-fn one_recording(
-    asked: &Asked,
-    lie: Option<Lie>,
+fn record_and_check_cuts(
+    args: &PowerCutArgs,
+    lie: Option<SkippedSync>,
     seed: u64,
     cuts: u64,
-    left: &mut Option<Left>,
+    left: &mut Option<CutDevice>,
 ) -> Result<Tally> {
     let begin = Instant::now();
-    let work = place()?;
+    let work = create_scratch_dir()?;
     let second = left.take();
-    let (ledger, segments, snapshots) = record(asked, lie, seed, second.as_ref(), work.path())?;
+    let (ledger, segments, snapshots) = record_load(args, lie, seed, second.as_ref(), work.path())?;
     let log = BlockLog::read(&work.path().join("log.raw"))?;
-    if !load::enough(&ledger) || segments < SEGMENTS_MIN {
-        let (acked, elected) = (ledger.acked_here().len(), ledger.elected_here().len());
-        return Err(Stop::Broken(format!(
+    if !load::has_enough_activity(&ledger) || segments < SEGMENTS_MIN {
+        let (acked, elected) =
+            (ledger.new_acknowledgement_positions().len(), ledger.new_election_positions().len());
+        return Err(ScriptError::SetupFailed(format!(
             "too little happened to count: {acked} writes, {elected} elections, {segments} segments, {snapshots} snapshots"
         )));
     }
     let mut tally = Tally {
-        fs: asked.fs.name().into(),
-        control: lie.map_or("none", Lie::name).into(),
+        fs: args.fs.name().into(),
+        control: lie.map_or("none", SkippedSync::name).into(),
         seed,
-        acked: ledger.acked_here().len() as u64,
-        elected: ledger.elected_here().len() as u64,
+        acked: ledger.new_acknowledgement_positions().len() as u64,
+        elected: ledger.new_election_positions().len() as u64,
         crashes: ledger.crashes,
         recycled: ledger.recycled,
         segments,
@@ -268,55 +274,61 @@ fn one_recording(
         block_writes: log.entries.iter().filter(|entry| entry.length > 0).count() as u64,
         ..Tally::default()
     };
-    let mut image = Image::read(&work.path().join("base.raw"))?;
-    for (nth, cut) in (1..).zip(draw(asked, lie, &ledger, &log, seed, cuts)) {
-        image.advance(&log, Image::base(&log, &cut))?;
-        let restarts = lie.is_none() && nth % RESTART_EVERY == 0;
-        let broken = one_cut(&image, &log, &cut, &ledger, work.path(), restarts)?;
+    let mut image = DiskImage::read(&work.path().join("base.raw"))?;
+    for (nth, cut) in (1..).zip(draw_cuts(args, lie, &ledger, &log, seed, cuts)) {
+        image.apply_log_until(&log, DiskImage::entries_needed_for(&log, &cut))?;
+        let restarts = lie.is_none() && nth % CUTS_PER_RESTART == 0;
+        let broken = check_cut(&image, &log, &cut, &ledger, work.path(), restarts)?;
         tally.cuts += 1;
-        tally.subsets += u64::from(cut.tear == Tear::Subset);
+        tally.subsets += u64::from(cut.tear == UnflushedWrites::Subset);
         tally.second += u64::from(second.is_some());
         if second.is_none() && nth == cuts.div_ceil(2) {
-            *left = Some(leave(&image, &log, &cut, &ledger)?);
+            *left = Some(save_cut_device(&image, &log, &cut, &ledger)?);
         }
         tally.restarts += u64::from(restarts);
-        tally.checked += ledger.acked.iter().filter(|acked| acked.at <= cut.at as Moment).count() as u64;
+        tally.checked +=
+            ledger.acked.iter().filter(|acked| acked.at <= cut.at as BlockLogPosition).count() as u64;
         if broken.is_empty() {
             continue;
         }
         tally.red += 1;
         tally.lost += u64::from(broken.iter().any(|broken| matches!(broken, Violation::Lost(_))));
-        if lie.is_none() || tally.red <= RED_TOLD {
-            println!("  {} {} {cut:?}: {}", asked.fs.name(), tally.control, words(&broken));
+        if lie.is_none() || tally.red <= CONTROL_FAILURES_PRINTED {
+            println!("  {} {} {cut:?}: {}", args.fs.name(), tally.control, join_violations(&broken));
         }
         if lie.is_none() {
-            let dir = asked.keep.join(format!("{}-{seed}", asked.fs.name()));
-            evidence::keep(&dir, work.path(), &ledger, &cut, &words(&broken))?;
+            let dir = args.keep.join(format!("{}-{seed}", args.fs.name()));
+            evidence::save_failed_cut(&dir, work.path(), &ledger, &cut, &join_violations(&broken))?;
         }
     }
     tally.seconds = begin.elapsed().as_secs_f64();
     Ok(tally)
 }
 
-fn leave(image: &Image, log: &BlockLog, cut: &Cut, ledger: &Ledger) -> Result<Left> {
-    let place = place()?;
-    let path = place.path().join("left.raw");
+fn save_cut_device(image: &DiskImage, log: &BlockLog, cut: &PowerCut, ledger: &Ledger) -> Result<CutDevice> {
+    let scratch = create_scratch_dir()?;
+    let path = scratch.path().join("left.raw");
     image.write_cut(log, cut, &path)?;
-    Ok(Left { image: path, ledger: ledger.clone().after(cut.at as Moment), _place: place })
+    Ok(CutDevice {
+        image: path,
+        ledger: ledger.clone().after_power_cut(cut.at as BlockLogPosition),
+        _place: scratch,
+    })
 }
 
 /// Runs the load on a logged device below `work`. The ledger, the highest segment and the number of snapshots
 /// made.
-fn record(
-    asked: &Asked,
-    lie: Option<Lie>,
+fn record_load(
+    args: &PowerCutArgs,
+    lie: Option<SkippedSync>,
     seed: u64,
-    left: Option<&Left>,
+    left: Option<&CutDevice>,
     work: &Path,
 ) -> Result<(Ledger, u64, u64)> {
-    let device = Logged::start(asked.fs, left.map(|left| left.image.as_path()), work)?;
-    let book = Book::new(device.log()?, left.map(|left| left.ledger.clone()).unwrap_or_default());
-    let ledger = load::run(&device.dir(), lie, seed, Duration::from_secs(asked.seconds), &book)?;
+    let device = LoggedDevice::start(args.fs, left.map(|left| left.image.as_path()), work)?;
+    let book =
+        SharedLedger::new(device.open_block_log()?, left.map(|left| left.ledger.clone()).unwrap_or_default());
+    let ledger = load::run(&device.dir(), lie, seed, Duration::from_secs(args.seconds), &book)?;
     let names = fs::read_dir(device.dir().join("1")).or_broken("listing a member's directory")?;
     let names = names.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let ids = names.filter_map(|name| name.strip_prefix("seg-")?.strip_suffix(".wal").map(str::to_owned));
@@ -331,29 +343,41 @@ fn record(
 }
 
 /// Draws the cuts, sorted by the number of log entries that each needs applied to the image.
-fn draw(asked: &Asked, lie: Option<Lie>, ledger: &Ledger, log: &BlockLog, seed: u64, cuts: u64) -> Vec<Cut> {
+fn draw_cuts(
+    args: &PowerCutArgs,
+    lie: Option<SkippedSync>,
+    ledger: &Ledger,
+    log: &BlockLog,
+    seed: u64,
+    cuts: u64,
+) -> Vec<PowerCut> {
     let mut random = Random::new(seed ^ 0x0c07);
     let end = ledger.end.min(log.entries.len() as u64);
-    let mut drawn: Vec<Cut> = moments(ledger, end, cuts, &mut random)
+    let mut drawn: Vec<PowerCut> = draw_cut_positions(ledger, end, cuts, &mut random)
         .into_iter()
         .map(|at| {
             let tear = match random.below(10) {
-                0..3 => Tear::Ordered,
-                3..5 => Tear::Torn,
-                _ if asked.ordered || lie.is_some() => Tear::Ordered,
-                _ => Tear::Subset,
+                0..3 => UnflushedWrites::Ordered,
+                3..5 => UnflushedWrites::Torn,
+                _ if args.ordered || lie.is_some() => UnflushedWrites::Ordered,
+                _ => UnflushedWrites::Subset,
             };
-            Cut { at: usize::try_from(at.min(end)).unwrap_or(usize::MAX), tear, seed: random.next() }
+            PowerCut { at: usize::try_from(at.min(end)).unwrap_or(usize::MAX), tear, seed: random.next() }
         })
         .collect();
-    drawn.sort_by_key(|cut| Image::base(log, cut));
+    drawn.sort_by_key(|cut| DiskImage::entries_needed_for(log, cut));
     drawn
 }
 
 /// When to cut: a third anywhere, a third at an acknowledgement, and a third at an election; half of the latter a few writes
 /// later. Inherited records are not targeted, because they all lie at position 0.
-fn moments(ledger: &Ledger, end: Moment, cuts: u64, random: &mut Random) -> Vec<Moment> {
-    let (acked, elected) = (ledger.acked_here(), ledger.elected_here());
+fn draw_cut_positions(
+    ledger: &Ledger,
+    end: BlockLogPosition,
+    cuts: u64,
+    random: &mut Random,
+) -> Vec<BlockLogPosition> {
+    let (acked, elected) = (ledger.new_acknowledgement_positions(), ledger.new_election_positions());
     let moment = |nth| {
         let promise = match nth % 3 {
             0 => None,
@@ -368,59 +392,66 @@ fn moments(ledger: &Ledger, end: Moment, cuts: u64, random: &mut Random) -> Vec<
     (0..cuts).map(moment).collect()
 }
 
-/// Mounts the device at `place` as `cut` left it.
-pub(crate) fn mount_cut(image: &Image, log: &BlockLog, cut: &Cut, place: &Path) -> Result<Mounted> {
-    let path = place.with_file_name(format!("cut-{}-{:x}.raw", cut.at, cut.seed));
+/// Mounts the device at `scratch` as `cut` left it.
+pub(crate) fn mount_cut(
+    image: &DiskImage,
+    log: &BlockLog,
+    cut: &PowerCut,
+    scratch: &Path,
+) -> Result<Mounted> {
+    let path = scratch.with_file_name(format!("cut-{}-{:x}.raw", cut.at, cut.seed));
     image.write_cut(log, cut, &path)?;
-    let mounted = Mounted::mount(&path, place)?;
+    let mounted = Mounted::mount(&path, scratch)?;
     // The loop device keeps the unlinked file until the unmount.
     fs::remove_file(&path).or_broken("removing an image")?;
     Ok(mounted)
 }
 
 /// Makes one cut and says what it broke.
-fn one_cut(
-    image: &Image,
+fn check_cut(
+    image: &DiskImage,
     log: &BlockLog,
-    cut: &Cut,
+    cut: &PowerCut,
     ledger: &Ledger,
     work: &Path,
     restarts: bool,
 ) -> Result<Vec<Violation>> {
-    let place = work.join("cut");
-    let mounted = mount_cut(image, log, cut, &place)?;
-    let at = cut.at as Moment;
-    let mut broken = check::promises(&place, ledger, at);
+    let scratch = work.join("cut");
+    let mounted = mount_cut(image, log, cut, &scratch)?;
+    let at = cut.at as BlockLogPosition;
+    let mut broken = check::find_violations_on_disk(&scratch, ledger, at);
     if restarts && broken.is_empty() {
-        broken = restart::promises(&place, ledger, at)?;
+        broken = restart::find_violations_after_restart(&scratch, ledger, at)?;
     }
     drop(mounted);
     Ok(broken)
 }
 
-fn words(broken: &[Violation]) -> String {
+fn join_violations(broken: &[Violation]) -> String {
     broken.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
 /// Makes the red cuts of kept evidence again.
 pub(crate) fn replay(dir: &Path) -> Result<()> {
-    let ledger: Ledger = evidence::ledger(dir)?;
-    evidence::replay(dir, |image, log, cut| Ok(words(&one_cut(image, log, cut, &ledger, dir, true)?)))
+    let ledger: Ledger = evidence::load_ledger(dir)?;
+    evidence::replay(dir, |image, log, cut| {
+        Ok(join_violations(&check_cut(image, log, cut, &ledger, dir, true)?))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger::Elected;
+    use crate::ledger::Election;
 
     #[test]
     fn power_cuts_are_placed_at_the_elections_of_the_current_recording() {
-        let elected = |at| Elected { at, term: at, node: 1 };
+        let elected = |at| Election { at, term: at, node: 1 };
         let before = Ledger { elected: (1..100).map(elected).collect(), ..Ledger::default() };
-        let mut ledger = before.after(50);
+        let mut ledger = before.after_power_cut(50);
         ledger.elected.push(elected(1_000));
-        let drawn = moments(&ledger, 2_000, 300, &mut Random::new(1));
-        let at_elections: Vec<Moment> = drawn.into_iter().skip(2).step_by(3).collect();
+        let drawn = draw_cut_positions(&ledger, 2_000, 300, &mut Random::new(1));
+        let at_elections: Vec<BlockLogPosition> = drawn.into_iter().skip(2).step_by(3).collect();
         assert!(at_elections.iter().all(|at| (1_000..1_006).contains(at)), "{at_elections:?}");
     }
 }

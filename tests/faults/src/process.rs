@@ -13,17 +13,17 @@ use raftmap::{Clerk, ConnectOptions, NodeConfig};
 
 use crate::cluster::VALUE_BYTES;
 use crate::device::Mounted;
-use crate::error::{Result, Scenery, Stop};
+use crate::error::{Result, ScriptError, SetupContext};
 
 /// The log's bound of these members: with it, segments take 72 KiB, and some fifteen large values bring a
 /// snapshot.
 pub(crate) const LOG_BYTES: u64 = 64 * 1024;
 /// The command's exit code for a storage failure.
-pub(crate) const STORAGE: i32 = 5;
+pub(crate) const STORAGE_EXIT_CODE: i32 = 5;
 
 /// The members' directories, addresses and certificates.
 #[derive(Clone, Debug)]
-pub(crate) struct Members {
+pub(crate) struct MemberLayout {
     pub(crate) dirs: BTreeMap<u64, PathBuf>,
     pub(crate) addresses: BTreeMap<u64, SocketAddr>,
     /// Below it `node-1`, … and `client`; `None` on loopback.
@@ -32,9 +32,9 @@ pub(crate) struct Members {
     pub(crate) log_bytes: u64,
 }
 
-impl Members {
+impl MemberLayout {
     /// `count` members on loopback, with directories below `dir`.
-    pub(crate) fn below(dir: &Path, count: u64) -> Result<Self> {
+    pub(crate) fn on_loopback(dir: &Path, count: u64) -> Result<Self> {
         let addresses = raftmap::free_addresses(count).or_broken("finding free ports")?;
         let dirs = addresses.keys().map(|id| (*id, dir.join(id.to_string()))).collect();
         Ok(Self { dirs, addresses, identities: None, log_bytes: LOG_BYTES })
@@ -42,13 +42,13 @@ impl Members {
 
     /// The same, each on a disk of its own that `make` formats. Directories are one below the disks' roots.
     pub(crate) fn on_disks(
-        place: &Path,
+        scratch: &Path,
         count: u64,
         make: impl Fn(&Path) -> Result<()>,
     ) -> Result<(Self, Vec<Mounted>)> {
-        let (mut members, mut disks) = (Self::below(place, count)?, Vec::new());
+        let (mut members, mut disks) = (Self::on_loopback(scratch, count)?, Vec::new());
         for (id, dir) in &mut members.dirs {
-            let (image, at) = (place.join(format!("{id}.raw")), place.join(format!("disk-{id}")));
+            let (image, at) = (scratch.join(format!("{id}.raw")), scratch.join(format!("disk-{id}")));
             make(&image)?;
             disks.push(Mounted::mount(&image, &at)?);
             *dir = at.join("data");
@@ -66,32 +66,32 @@ impl Members {
     }
 
     /// Starts member `id` under `prefix`, which must become the command itself in the end.
-    pub(crate) fn start(&self, id: u64, prefix: &[String]) -> Result<Process> {
+    pub(crate) fn start(&self, id: u64, prefix: &[String]) -> Result<MemberProcess> {
         let peers: Vec<String> =
             self.addresses.iter().map(|(id, address)| format!("{id}={address}")).collect();
-        let program = program()?.display().to_string();
-        let mut words = prefix.to_vec();
-        words.extend([program, "serve".into(), "--exit-with-stdin".into()]);
-        words.extend(["--id".into(), id.to_string(), "--dir".into(), self.dirs[&id].display().to_string()]);
-        words.extend(["--listen".into(), self.addresses[&id].to_string(), "--peers".into(), peers.join(",")]);
-        words.extend(["--max-raft-state".into(), self.log_bytes.to_string()]);
-        words.extend(["--limit-value".into(), VALUE_BYTES.to_string()]);
+        let program = raftmap_program()?.display().to_string();
+        let mut args = prefix.to_vec();
+        args.extend([program, "serve".into(), "--exit-with-stdin".into()]);
+        args.extend(["--id".into(), id.to_string(), "--dir".into(), self.dirs[&id].display().to_string()]);
+        args.extend(["--listen".into(), self.addresses[&id].to_string(), "--peers".into(), peers.join(",")]);
+        args.extend(["--max-raft-state".into(), self.log_bytes.to_string()]);
+        args.extend(["--limit-value".into(), VALUE_BYTES.to_string()]);
         if let Some(dir) = &self.identities {
-            words.extend(["--identity".into(), dir.join(format!("node-{id}")).display().to_string()]);
+            args.extend(["--identity".into(), dir.join(format!("node-{id}")).display().to_string()]);
         }
-        let said = tempfile::tempfile().or_broken("creating a file for a member's stderr")?;
-        let stderr = said.try_clone().or_broken("creating a file for a member's stderr")?;
-        let child = Command::new(&words[0])
-            .args(&words[1..])
+        let output = tempfile::tempfile().or_broken("creating a file for a member's stderr")?;
+        let stderr = output.try_clone().or_broken("creating a file for a member's stderr")?;
+        let child = Command::new(&args[0])
+            .args(&args[1..])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(stderr)
             .spawn()
-            .or_broken(&format!("starting {}", words[0]))?;
-        Ok(Process { child, said })
+            .or_broken(&format!("starting {}", args[0]))?;
+        Ok(MemberProcess { child, stderr_file: output })
     }
 
-    pub(crate) fn start_all(&self) -> Result<BTreeMap<u64, Process>> {
+    pub(crate) fn start_all(&self) -> Result<BTreeMap<u64, MemberProcess>> {
         self.addresses.keys().map(|id| Ok((*id, self.start(*id, &[])?))).collect()
     }
 
@@ -116,17 +116,17 @@ impl Members {
                 leaders.insert(status.term, status.id.0);
             }
         }
-        leaders.pop_last().map(|(_, id)| id).ok_or(Stop::Broken("there is no leader".into()))
+        leaders.pop_last().map(|(_, id)| id).ok_or(ScriptError::SetupFailed("there is no leader".into()))
     }
 }
 
-pub(crate) fn program() -> Result<PathBuf> {
+pub(crate) fn raftmap_program() -> Result<PathBuf> {
     let own = std::env::current_exe().or_broken("finding this program")?;
     // Cargo keeps examples, which this program is, in a folder beside the commands.
     let program = own.parent().unwrap_or(&own).with_file_name("raftmap");
     match program.is_file() {
         true => Ok(program),
-        false => Err(Stop::Skipped(format!(
+        false => Err(ScriptError::Skipped(format!(
             "needs {}: `cargo build --bin raftmap`, with --release where this was built so",
             program.display()
         ))),
@@ -135,20 +135,20 @@ pub(crate) fn program() -> Result<PathBuf> {
 
 /// A running member. It goes with this value.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct MemberProcess {
     child: Child,
     /// Its stderr, outside of its own disk, in a file without a name.
-    said: File,
+    stderr_file: File,
 }
 
 /// How a member ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum ProcessExit {
     Killed,
     Code(i32),
 }
 
-impl Ended {
+impl ProcessExit {
     fn of(status: ExitStatus) -> Self {
         match (status.code(), status.signal()) {
             (Some(code), _) => Self::Code(code),
@@ -157,19 +157,19 @@ impl Ended {
     }
 }
 
-impl Process {
+impl MemberProcess {
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    pub(crate) fn ended(&mut self) -> Option<Ended> {
-        self.child.try_wait().ok().flatten().map(Ended::of)
+    pub(crate) fn try_exit(&mut self) -> Option<ProcessExit> {
+        self.child.try_wait().ok().flatten().map(ProcessExit::of)
     }
 
-    pub(crate) fn wait(&mut self, patience: Duration) -> Option<Ended> {
+    pub(crate) fn wait(&mut self, timeout: Duration) -> Option<ProcessExit> {
         let begin = Instant::now();
-        while begin.elapsed() < patience {
-            if let Some(ended) = self.ended() {
+        while begin.elapsed() < timeout {
+            if let Some(ended) = self.try_exit() {
                 return Some(ended);
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -178,11 +178,11 @@ impl Process {
     }
 
     /// Its stderr so far.
-    pub(crate) fn said(&self) -> Result<String> {
-        let length = self.said.metadata().or_broken("reading a member's stderr")?.len();
+    pub(crate) fn stderr(&self) -> Result<String> {
+        let length = self.stderr_file.metadata().or_broken("reading a member's stderr")?.len();
         let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
         // Where the member writes next is this file's position, too.
-        self.said.read_exact_at(&mut bytes, 0).or_broken("reading a member's stderr")?;
+        self.stderr_file.read_exact_at(&mut bytes, 0).or_broken("reading a member's stderr")?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
@@ -196,17 +196,17 @@ impl Process {
     }
 
     /// MiB that are resident and no file's.
-    pub(crate) fn memory(&self) -> Result<u64> {
+    pub(crate) fn anonymous_rss_mib(&self) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
             .or_broken("reading a member's memory")?;
         let kib = status
             .lines()
             .find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse::<u64>().ok());
-        kib.map(|kib| kib >> 10).ok_or(Stop::Red("a member has ended".into()))
+        kib.map(|kib| kib >> 10).ok_or(ScriptError::CheckFailed("a member has ended".into()))
     }
 
     /// The thread of that name.
-    pub(crate) fn thread(&self, name: &str) -> Option<u32> {
+    pub(crate) fn thread_id(&self, name: &str) -> Option<u32> {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", self.pid())).ok()?;
         tasks.flatten().find_map(|task| {
             let comm = std::fs::read_to_string(task.path().join("comm")).ok()?;
@@ -215,7 +215,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for MemberProcess {
     fn drop(&mut self) {
         self.kill();
     }

@@ -9,43 +9,49 @@ use bytes::Bytes;
 use raftmap::{Clerk, Keys, Node, Pair, Scan};
 
 use crate::check::{Violation, contains};
-use crate::cluster::Plan;
-use crate::error::{Result, Scenery, Stop};
-use crate::ledger::{Ledger, Moment};
+use crate::cluster::InProcessCluster;
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::ledger::{BlockLogPosition, Ledger};
 
-const READY: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Restarts the cluster on the directories below `dir`, and returns the violations.
-pub(crate) fn promises(dir: &Path, ledger: &Ledger, at: Moment) -> Result<Vec<Violation>> {
+pub(crate) fn find_violations_after_restart(
+    dir: &Path,
+    ledger: &Ledger,
+    at: BlockLogPosition,
+) -> Result<Vec<Violation>> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().or_broken("starting a runtime")?;
     let outcome = runtime.block_on(async {
-        let plan = Plan::new(dir, None)?;
+        let plan = InProcessCluster::new(dir, None)?;
         let nodes = plan.start_all().await?;
-        let outcome = serves(&plan, &nodes, ledger, at).await;
+        let outcome = check_restarted_cluster(&plan, &nodes, ledger, at).await;
         tokio::task::block_in_place(|| nodes.into_values().for_each(Node::crash));
         outcome
     });
     runtime.shutdown_timeout(Duration::from_secs(5));
     match outcome {
         Ok(broken) => Ok(broken.into_iter().map(Violation::Restart).collect()),
-        Err(Stop::Red(what)) => Ok(vec![Violation::Restart(what)]),
+        Err(ScriptError::CheckFailed(message)) => Ok(vec![Violation::Restart(message)]),
         Err(other) => Err(other),
     }
 }
 
-async fn serves(
-    plan: &Plan,
+async fn check_restarted_cluster(
+    plan: &InProcessCluster,
     nodes: &BTreeMap<u64, Node>,
     ledger: &Ledger,
-    at: Moment,
+    at: BlockLogPosition,
 ) -> Result<Vec<String>> {
-    let clerk = plan.clerk(READY)?;
-    let red = |what: &str, error: raftmap::Error| Stop::Red(format!("after a restart {what}: {error}"));
+    let clerk = plan.clerk(READY_TIMEOUT)?;
+    let red = |message: &str, error: raftmap::Error| {
+        ScriptError::CheckFailed(format!("after a restart {message}: {error}"))
+    };
     clerk.put("after the cut", "it serves").await.map_err(|error| red("a put fails", error))?;
     let map = read_all(&clerk).await.map_err(|error| red("a scan fails", error))?;
-    let mut broken = reads_back(&map, ledger, at);
-    broken.extend(same_map(nodes).await);
+    let mut broken = find_read_back_violations(&map, ledger, at);
+    broken.extend(find_digest_mismatch(nodes).await);
     Ok(broken)
 }
 
@@ -62,7 +68,11 @@ async fn read_all(clerk: &Clerk) -> raftmap::Result<BTreeMap<Bytes, Pair>> {
     }
 }
 
-fn reads_back(map: &BTreeMap<Bytes, Pair>, ledger: &Ledger, at: Moment) -> Vec<String> {
+fn find_read_back_violations(
+    map: &BTreeMap<Bytes, Pair>,
+    ledger: &Ledger,
+    at: BlockLogPosition,
+) -> Vec<String> {
     let mut broken = Vec::new();
     for acked in ledger.acked.iter().filter(|acked| acked.at <= at) {
         let pair = map.get(acked.key.as_bytes());
@@ -98,7 +108,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// All members, at one applied index, have one digest.
-async fn same_map(nodes: &BTreeMap<u64, Node>) -> Option<String> {
+async fn find_digest_mismatch(nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let begin = Instant::now();
     loop {
         let mut digests = Vec::new();
@@ -111,7 +121,7 @@ async fn same_map(nodes: &BTreeMap<u64, Node>) -> Option<String> {
             let same = digests.iter().all(|digest| digest.1 == digests[0].1);
             return (!same).then(|| format!("maps differ at entry {}", digests[0].0));
         }
-        if begin.elapsed() > READY {
+        if begin.elapsed() > READY_TIMEOUT {
             return Some(format!("members do not come to one applied index: {digests:?}"));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -121,15 +131,15 @@ async fn same_map(nodes: &BTreeMap<u64, Node>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger::Acked;
+    use crate::ledger::AckedWrite;
 
     fn pair(key: &'static str, value: &'static str, version: u64) -> (Bytes, Pair) {
         let key = Bytes::from_static(key.as_bytes());
         (key.clone(), Pair { key, value: Bytes::from_static(value.as_bytes()), version })
     }
 
-    fn acked(key: &str, token: &str, index: u64, replaced: bool) -> Acked {
-        Acked { at: 5, index, key: key.into(), token: token.into(), replaced }
+    fn acked(key: &str, token: &str, index: u64, replaced: bool) -> AckedWrite {
+        AckedWrite { at: 5, index, key: key.into(), token: token.into(), replaced }
     }
 
     #[test]
@@ -139,16 +149,17 @@ mod tests {
             refused: [("<0.1.3>".into(), 5)].into(),
             ..Ledger::default()
         };
-        let told = |app, put, version, at| {
-            reads_back(&[pair("app", app, 3), pair("put", put, version)].into(), &ledger, at).join("; ")
+        let reported = |app, put, version, at| {
+            find_read_back_violations(&[pair("app", app, 3), pair("put", put, version)].into(), &ledger, at)
+                .join("; ")
         };
-        assert_eq!(told("<0.1.1>xx", "<0.1.2>", 4, 5), "");
-        assert_eq!(told("<0.1.1>xx", "<0.1.9>", 6, 5), "", "stored over");
-        assert_eq!(told("<0.1.1>xx", "<0.1.2>", 3, 5), "<0.1.2> of put does not read back");
-        assert_eq!(told("xx", "<0.1.2>", 4, 5), "<0.1.1> of app does not read back");
-        assert_eq!(told("", "", 0, 4), "", "not promised yet");
-        assert_eq!(told("<0.1.1>x<0.1.1>", "<0.1.2>", 4, 5), "<0.1.1> of app is there twice");
-        assert_eq!(told("<0.1.1><0.1.3>", "<0.1.2>", 4, 5), "<0.1.3> of app was refused, and is there");
-        assert_eq!(told("<0.1.1><0.1.3>", "<0.1.2>", 4, 4), "", "refused behind the cut");
+        assert_eq!(reported("<0.1.1>xx", "<0.1.2>", 4, 5), "");
+        assert_eq!(reported("<0.1.1>xx", "<0.1.9>", 6, 5), "", "stored over");
+        assert_eq!(reported("<0.1.1>xx", "<0.1.2>", 3, 5), "<0.1.2> of put does not read back");
+        assert_eq!(reported("xx", "<0.1.2>", 4, 5), "<0.1.1> of app does not read back");
+        assert_eq!(reported("", "", 0, 4), "", "not promised yet");
+        assert_eq!(reported("<0.1.1>x<0.1.1>", "<0.1.2>", 4, 5), "<0.1.1> of app is there twice");
+        assert_eq!(reported("<0.1.1><0.1.3>", "<0.1.2>", 4, 5), "<0.1.3> of app was refused, and is there");
+        assert_eq!(reported("<0.1.1><0.1.3>", "<0.1.2>", 4, 4), "", "refused behind the cut");
     }
 }

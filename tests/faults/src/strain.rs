@@ -9,12 +9,12 @@ use raftmap::{Clerk, Error, NodeStatus, admin};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::error::{Result, Scenery, Stop};
-use crate::process::{Members, Process};
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::process::{MemberLayout, MemberProcess};
 use crate::tools;
-use crate::work::Work;
+use crate::work::CheckedWorkload;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
 static VALUE: [u8; 8_000] = [b'x'; 8_000];
 
@@ -33,39 +33,39 @@ pub(crate) enum Strain {
     Laggard,
 }
 
-struct Cluster {
-    members: Members,
-    processes: BTreeMap<u64, Process>,
+struct StrainedCluster {
+    members: MemberLayout,
+    processes: BTreeMap<u64, MemberProcess>,
     clerk: Clerk,
-    work: Work,
+    work: CheckedWorkload,
 }
 
 pub(crate) fn run(strain: Strain) -> Result<()> {
-    tools::need(&[("taskset", "util-linux"), ("kill", "procps")])?;
+    tools::require_root_and_tools(&[("taskset", "util-linux"), ("kill", "procps")])?;
     let runtime = tokio::runtime::Runtime::new().or_broken("starting a runtime")?;
-    let place = tempfile::tempdir().or_broken("making a place")?;
-    let mut members = Members::below(place.path(), 3)?;
+    let scratch = tempfile::tempdir().or_broken("making a place")?;
+    let mut members = MemberLayout::on_loopback(scratch.path(), 3)?;
     if strain != Strain::Restarts {
         members.log_bytes = raftmap::MAX_RAFT_STATE_DEFAULT;
     }
     runtime.block_on(async {
-        let (processes, clerk) = (members.start_all()?, members.clerk(PATIENCE)?);
-        let mut cluster = Cluster { members, processes, clerk, work: Work::default() };
+        let (processes, clerk) = (members.start_all()?, members.clerk(SCENARIO_TIMEOUT)?);
+        let mut cluster = StrainedCluster { members, processes, clerk, work: CheckedWorkload::default() };
         cluster.write(20).await?;
         match strain {
-            Strain::Starved => starved(&mut cluster).await,
-            Strain::Restarts => restarts(&mut cluster).await,
-            Strain::Overload => overload(&cluster).await,
-            Strain::Herd => herd(&mut cluster).await,
-            Strain::Laggard => laggard(&cluster).await,
+            Strain::Starved => check_cpu_starvation(&mut cluster).await,
+            Strain::Restarts => check_thousand_restarts(&mut cluster).await,
+            Strain::Overload => check_write_overload(&cluster).await,
+            Strain::Herd => check_mass_reconnect(&mut cluster).await,
+            Strain::Laggard => check_slow_follower(&cluster).await,
         }?;
-        cluster.work.reads_back(&cluster.clerk).await
+        cluster.work.check_read_back(&cluster.clerk).await
     })
 }
 
-async fn starved(cluster: &mut Cluster) -> Result<()> {
+async fn check_cpu_starvation(cluster: &mut StrainedCluster) -> Result<()> {
     static BUSY: AtomicBool = AtomicBool::new(true);
-    cluster.pin("0")?;
+    cluster.pin_to_processors("0")?;
     let (before, begun) = (cluster.status(1).await?.term.0, Instant::now());
     for _ in 0..50 {
         std::thread::spawn(|| {
@@ -79,39 +79,44 @@ async fn starved(cluster: &mut Cluster) -> Result<()> {
     }
     BUSY.store(false, Ordering::Relaxed);
     let (terms, writes) = (cluster.status(1).await?.term.0 - before, cluster.work.acked - 20);
-    holds(terms <= 10 && writes >= 10, format!("{writes} writes and {terms} new terms in 20 s"))
+    check_and_print(terms <= 10 && writes >= 10, format!("{writes} writes and {terms} new terms in 20 s"))
 }
 
-async fn restarts(cluster: &mut Cluster) -> Result<()> {
+async fn check_thousand_restarts(cluster: &mut StrainedCluster) -> Result<()> {
     cluster.clerk = cluster.clerk.with_deadline(raftmap::DEFAULT_DEADLINE);
     for id in (1..=3).cycle().take(1_000) {
-        let mut process = cluster.processes.remove(&id).ok_or(Stop::Broken("no such member".into()))?;
+        let mut process =
+            cluster.processes.remove(&id).ok_or(ScriptError::SetupFailed("no such member".into()))?;
         process.signal("TERM")?;
         cluster.write(3).await?;
-        process.wait(PATIENCE).ok_or(Stop::Red(format!("member {id} does not stop")))?;
+        process
+            .wait(SCENARIO_TIMEOUT)
+            .ok_or(ScriptError::CheckFailed(format!("member {id} does not stop")))?;
         cluster.processes.insert(id, cluster.members.start(id, &[])?);
         cluster.write(3).await?;
-        cluster.caught_up(id).await?;
+        cluster.wait_caught_up(id).await?;
     }
     println!("1000 restarts, {} writes, none failed", cluster.work.acked);
     Ok(())
 }
 
-async fn overload(cluster: &Cluster) -> Result<()> {
+async fn check_write_overload(cluster: &StrainedCluster) -> Result<()> {
     let (clerks, leader) = (cluster.clerks(100, raftmap::DEFAULT_DEADLINE)?, cluster.members.leader().await?);
-    let (before, _) = flood(&clerks, 200, 5 * SECOND).await?;
-    let ((during, told), memory) = cluster.peak(leader, flood(&clerks, 10_000, 15 * SECOND)).await?;
-    let ((after, failed), kept) = cluster.peak(leader, flood(&clerks, 200, 5 * SECOND)).await?;
-    holds(
+    let (before, _) = measure_put_rate(&clerks, 200, 5 * SECOND).await?;
+    let ((during, reported), memory) =
+        cluster.with_peak_memory(leader, measure_put_rate(&clerks, 10_000, 15 * SECOND)).await?;
+    let ((after, failed), kept) =
+        cluster.with_peak_memory(leader, measure_put_rate(&clerks, 200, 5 * SECOND)).await?;
+    check_and_print(
         memory.max(kept) < 200,
-        format!("the leader took {memory} MiB, and {kept} afterwards; {told} calls failed"),
+        format!("the leader took {memory} MiB, and {kept} afterwards; {reported} calls failed"),
     )?;
     let hasty = clerks[0].with_deadline(SECOND / 10);
     let put = |clerk: Clerk| async move { clerk.put("flood", &VALUE[..]).await };
     let ended = vec![hasty; 10_000].into_iter().map(put).collect::<JoinSet<_>>().join_all().await;
     let busy = ended.iter().filter(|put| matches!(put, Err(Error::Busy { .. }))).count();
-    holds(busy > 0, format!("{busy} of 10000 concurrent calls were refused as busy"))?;
-    holds(
+    check_and_print(busy > 0, format!("{busy} of 10000 concurrent calls were refused as busy"))?;
+    check_and_print(
         during > before / 2.0 && after > before / 2.0 && failed == 0,
         format!(
             "puts a second: {before:.0} before, {during:.0} meanwhile, {after:.0} afterwards with {failed} errors"
@@ -119,19 +124,19 @@ async fn overload(cluster: &Cluster) -> Result<()> {
     )
 }
 
-async fn herd(cluster: &mut Cluster) -> Result<()> {
-    cluster.pin("1")?;
+async fn check_mass_reconnect(cluster: &mut StrainedCluster) -> Result<()> {
+    cluster.pin_to_processors("1")?;
     // Clerks of one runtime share a socket and connections: one large application, and 250 small ones.
-    let mut clerks = cluster.clerks(2_000, PATIENCE)?;
+    let mut clerks = cluster.clerks(2_000, SCENARIO_TIMEOUT)?;
     for _ in 0..250 {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let _within = Box::leak(Box::new(runtime.or_broken("starting a runtime")?)).enter();
-        clerks.extend(cluster.clerks(8, PATIENCE)?);
+        clerks.extend(cluster.clerks(8, SCENARIO_TIMEOUT)?);
     }
     let all = async || {
         let add = |clerk: Clerk| async move { clerk.add("herd", 1).await };
         let added = clerks.iter().cloned().map(add).collect::<JoinSet<_>>().join_all().await;
-        added.into_iter().try_fold(0, |most, sum| Ok(sum.map_err(red)?.max(most)))
+        added.into_iter().try_fold(0, |most, sum| Ok(sum.map_err(call_failed)?.max(most)))
     };
     let begun = Instant::now();
     all().await?;
@@ -139,16 +144,16 @@ async fn herd(cluster: &mut Cluster) -> Result<()> {
     let (before, begun) = (cluster.status(1).await?.term.0, Instant::now());
     cluster.processes.clear();
     cluster.processes = cluster.members.start_all()?;
-    cluster.pin("1")?;
+    cluster.pin_to_processors("1")?;
     let (sum, took) = (all().await?, begun.elapsed());
     let terms = cluster.status(1).await?.term.0 - before;
-    holds(
+    check_and_print(
         sum == 8_000 && terms <= 5 && took < 30 * SECOND,
         format!("{sum} of 8000 counted, {took:.1?} after the kill, in {terms} new terms"),
     )
 }
 
-async fn laggard(cluster: &Cluster) -> Result<()> {
+async fn check_slow_follower(cluster: &StrainedCluster) -> Result<()> {
     let leader = cluster.members.leader().await?;
     let slow = leader % 3 + 1;
     let limp = async || -> Result<()> {
@@ -160,69 +165,72 @@ async fn laggard(cluster: &Cluster) -> Result<()> {
             sleep(SECOND / 100).await;
         }
     };
-    let meanwhile = async |puts, keys| tokio::select! { ended = limp() => ended, put = put(&cluster.clerk, puts, keys) => put };
-    let ((), memory) = cluster.peak(leader, meanwhile(64_000, 100)).await?;
-    holds(
+    let meanwhile = async |puts, keys| tokio::select! { ended = limp() => ended, put = put_large_values(&cluster.clerk, puts, keys) => put };
+    let ((), memory) = cluster.with_peak_memory(leader, meanwhile(64_000, 100)).await?;
+    check_and_print(
         memory < 150,
         format!("the leader took {memory} MiB while 488 MiB were written past a slow follower"),
     )?;
 
     cluster.processes[&slow].signal("STOP")?;
-    put(&cluster.clerk, 48_000, 32_000).await?;
+    put_large_values(&cluster.clerk, 48_000, 32_000).await?;
     // Its connection ends, and any transfer with it.
     sleep(3 * SECOND).await;
-    let (before, latest) = (cluster.processes[&leader].memory()?, cluster.status(leader).await?.snapshot);
+    let (before, latest) =
+        (cluster.processes[&leader].anonymous_rss_mib()?, cluster.status(leader).await?.snapshot);
     cluster.processes[&slow].signal("CONT")?;
-    let (((), receiver), sender) = cluster.peak(leader, cluster.peak(slow, cluster.caught_up(slow))).await?;
+    let (((), receiver), sender) = cluster
+        .with_peak_memory(leader, cluster.with_peak_memory(slow, cluster.wait_caught_up(slow)))
+        .await?;
     let (taken, sender) = (cluster.status(slow).await?.snapshot, sender.saturating_sub(before));
-    holds(
+    check_and_print(
         taken == latest && sender < 64 && receiver < 244 * 3 / 2,
         format!("snapshot {taken} of 244 MiB cost its sender {sender} MiB, and its receiver took {receiver}"),
     )
 }
 
 /// So many large values under so many keys.
-async fn put(clerk: &Clerk, puts: usize, keys: usize) -> Result<()> {
+async fn put_large_values(clerk: &Clerk, puts: usize, keys: usize) -> Result<()> {
     for first in (0..puts).step_by(100) {
         let put = |number: usize| {
             let clerk = clerk.clone();
             async move { clerk.put((number % keys).to_string(), VALUE).await }
         };
         let ended = (first..first + 100).map(put).collect::<JoinSet<_>>().join_all().await;
-        ended.into_iter().try_for_each(|put| put.map(drop).map_err(red))?;
+        ended.into_iter().try_for_each(|put| put.map(drop).map_err(call_failed))?;
     }
     Ok(())
 }
 
 /// Puts a second of so many writers, and the calls that failed as they may under load.
-async fn flood(clerks: &[Clerk], writers: usize, time: Duration) -> Result<(f64, u32)> {
+async fn measure_put_rate(clerks: &[Clerk], writers: usize, time: Duration) -> Result<(f64, u32)> {
     let begun = Instant::now();
     let write = |clerk: Clerk| async move {
-        let (mut done, mut told) = (0, 0);
+        let (mut done, mut reported) = (0, 0);
         while begun.elapsed() < time {
             match clerk.put("flood", &VALUE[..]).await {
                 Ok(_) => done += 1,
                 Err(Error::Busy { .. } | Error::Unknown(_) | Error::NoAnswer { .. } | Error::NoLeader) => {
-                    told += 1
+                    reported += 1
                 }
-                Err(error) => return Err(red(error)),
+                Err(error) => return Err(call_failed(error)),
             }
         }
-        Ok((done, told))
+        Ok((done, reported))
     };
-    let (mut done, mut told) = (0, 0);
+    let (mut done, mut reported) = (0, 0);
     for writer in
         clerks.iter().cycle().take(writers).cloned().map(write).collect::<JoinSet<_>>().join_all().await
     {
         let counts: (u32, u32) = writer?;
-        (done, told) = (done + counts.0, told + counts.1);
+        (done, reported) = (done + counts.0, reported + counts.1);
     }
-    Ok((f64::from(done) / begun.elapsed().as_secs_f64(), told))
+    Ok((f64::from(done) / begun.elapsed().as_secs_f64(), reported))
 }
 
-impl Cluster {
+impl StrainedCluster {
     /// The members get the first processor, and this process the one that is named.
-    fn pin(&self, own: &str) -> Result<()> {
+    fn pin_to_processors(&self, own: &str) -> Result<()> {
         let pin = |processor, pid: u32| {
             tools::run("taskset", &["--all-tasks", "--cpu-list", "--pid", processor, &pid.to_string()])
         };
@@ -236,20 +244,22 @@ impl Cluster {
 
     async fn write(&mut self, count: u64) -> Result<()> {
         for _ in 0..count {
-            self.work.write(&self.clerk).await.map_err(red)?;
+            self.work.write(&self.clerk).await.map_err(call_failed)?;
         }
         Ok(())
     }
 
     async fn status(&self, id: u64) -> Result<NodeStatus> {
-        admin::status(self.members.addresses[&id], &self.members.options(), PATIENCE).await.map_err(red)
+        admin::status(self.members.addresses[&id], &self.members.options(), SCENARIO_TIMEOUT)
+            .await
+            .map_err(call_failed)
     }
 
-    async fn caught_up(&self, id: u64) -> Result<()> {
-        let (wanted, begun) = (self.clerk.put("mark", "").await.map_err(red)?, Instant::now());
+    async fn wait_caught_up(&self, id: u64) -> Result<()> {
+        let (wanted, begun) = (self.clerk.put("mark", "").await.map_err(call_failed)?, Instant::now());
         while !self.status(id).await.is_ok_and(|status| status.applied.0 >= wanted) {
-            if begun.elapsed() > PATIENCE {
-                return Err(Stop::Red(format!("member {id} does not catch up")));
+            if begun.elapsed() > SCENARIO_TIMEOUT {
+                return Err(ScriptError::CheckFailed(format!("member {id} does not catch up")));
             }
             sleep(SECOND / 20).await;
         }
@@ -257,10 +267,10 @@ impl Cluster {
     }
 
     /// The result of `work`, and the member's peak memory in MiB meanwhile.
-    async fn peak<T>(&self, id: u64, work: impl Future<Output = Result<T>>) -> Result<(T, u64)> {
+    async fn with_peak_memory<T>(&self, id: u64, work: impl Future<Output = Result<T>>) -> Result<(T, u64)> {
         let (mut work, mut most) = (std::pin::pin!(work), 0);
         loop {
-            most = most.max(self.processes[&id].memory()?);
+            most = most.max(self.processes[&id].anonymous_rss_mib()?);
             if let Ok(done) = tokio::time::timeout(SECOND / 50, &mut work).await {
                 return Ok((done?, most));
             }
@@ -268,13 +278,13 @@ impl Cluster {
     }
 }
 
-fn red(error: Error) -> Stop {
-    Stop::Red(format!("a call fails: {error}"))
+fn call_failed(error: Error) -> ScriptError {
+    ScriptError::CheckFailed(format!("a call fails: {error}"))
 }
 
-fn holds(is_so: bool, found: String) -> Result<()> {
+fn check_and_print(is_so: bool, found: String) -> Result<()> {
     if !is_so {
-        return Err(Stop::Red(found));
+        return Err(ScriptError::CheckFailed(found));
     }
     println!("{found}");
     Ok(())

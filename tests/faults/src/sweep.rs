@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use raftmap::storage::{self, Finding};
 
-use crate::error::{Result, Scenery, Stop};
-use crate::process::{Ended, Members, Process, STORAGE};
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::process::{MemberLayout, MemberProcess, ProcessExit, STORAGE_EXIT_CODE};
 use crate::tools;
-use crate::work::Work;
+use crate::work::CheckedWorkload;
 
 /// The arguments of `sweep`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Asked {
+pub(crate) struct SweepArgs {
     /// One part alone: start, recover, append, rotate, snapshot or vote
     #[arg(long)]
     part: Option<String>,
@@ -25,28 +25,28 @@ pub(crate) struct Asked {
     every: u64,
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the last of the work may take to meet the fault.
-const STOPPING: Duration = Duration::from_secs(1);
-const CALL: Duration = Duration::from_secs(2);
+const STOP_WAIT: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The log begins in it.
 const FIRST_SEGMENT: &str = "seg-0000000000000001.wal";
 /// A sweep ends where the work is done before its n-th call; one that has not by here is no whole one.
-const PLACES_MAX: u64 = 400;
+const INJECTION_POINTS_MAX: u64 = 400;
 
 const RENAME: &str = "rename,renameat,renameat2";
 const UNLINK: &str = "unlink,unlinkat";
-const CALLS: [&str; 5] = ["fdatasync", "fsync", "pwrite64", RENAME, UNLINK];
+const SYSCALLS: [&str; 5] = ["fdatasync", "fsync", "pwrite64", RENAME, UNLINK];
 /// The system calls of appending to a log. Creating and removing files add those below.
-const WRITES: &[&str] = &["fdatasync", "pwrite64"];
-const MAKES: &[&str] = &["fdatasync", "fsync", "pwrite64", RENAME];
-const ALL: &[&str] = &CALLS;
+const LOG_WRITE_SYSCALLS: &[&str] = &["fdatasync", "pwrite64"];
+const FILE_CREATION_SYSCALLS: &[&str] = &["fdatasync", "fsync", "pwrite64", RENAME];
+const ALL_SYSCALLS: &[&str] = &SYSCALLS;
 const KILL: &str = "signal=KILL";
 const NO_SPACE: &str = "error=ENOSPC";
 const FAULTS: [&str; 3] = [KILL, "error=EIO", NO_SPACE];
 
 /// A phase of a member's work.
-struct Part {
+struct Phase {
     name: &'static str,
     /// The thread that does it; `None`: from the first instruction on, all threads.
     thread: Option<&'static str>,
@@ -56,51 +56,91 @@ struct Part {
     /// They are enough for the log to go on in another segment, and to refer to a snapshot.
     rotates: bool,
     /// Begins with the directory that a kill left.
-    used: bool,
+    starts_from_killed_directory: bool,
     /// The calls that it must meet; it may meet others.
-    meets: &'static [&'static str],
+    expected_syscalls: &'static [&'static str],
 }
 
-const PARTS: [Part; 6] = [
-    Part { name: "start", meets: MAKES, ..ANY },
-    Part { name: "recover", used: true, meets: MAKES, ..ANY },
+const PHASES: [Phase; 6] = [
+    Phase { name: "start", expected_syscalls: FILE_CREATION_SYSCALLS, ..DEFAULT_PHASE },
+    Phase {
+        name: "recover",
+        starts_from_killed_directory: true,
+        expected_syscalls: FILE_CREATION_SYSCALLS,
+        ..DEFAULT_PHASE
+    },
     // SEAL, OPEN and SNAPSHOT are this thread's too: two in three writes are large, a dozen of those fill a
     // segment.
-    Part { name: "append", thread: Some("raftmap-log"), writes: 45, rotates: true, meets: WRITES, ..ANY },
-    Part { name: "rotate", thread: Some("raftmap-chores"), writes: 60, rotates: true, meets: ALL, ..ANY },
-    Part { name: "snapshot", thread: Some("raftmap-jobs"), writes: 60, rotates: true, meets: MAKES, ..ANY },
-    Part { name: "vote", thread: Some("raftmap-log"), members: 3, writes: 4, meets: WRITES, ..ANY },
+    Phase {
+        name: "append",
+        thread: Some("raftmap-log"),
+        writes: 45,
+        rotates: true,
+        expected_syscalls: LOG_WRITE_SYSCALLS,
+        ..DEFAULT_PHASE
+    },
+    Phase {
+        name: "rotate",
+        thread: Some("raftmap-chores"),
+        writes: 60,
+        rotates: true,
+        expected_syscalls: ALL_SYSCALLS,
+        ..DEFAULT_PHASE
+    },
+    Phase {
+        name: "snapshot",
+        thread: Some("raftmap-jobs"),
+        writes: 60,
+        rotates: true,
+        expected_syscalls: FILE_CREATION_SYSCALLS,
+        ..DEFAULT_PHASE
+    },
+    Phase {
+        name: "vote",
+        thread: Some("raftmap-log"),
+        members: 3,
+        writes: 4,
+        expected_syscalls: LOG_WRITE_SYSCALLS,
+        ..DEFAULT_PHASE
+    },
 ];
-const ANY: Part =
-    Part { name: "", thread: None, members: 1, writes: 2, rotates: false, used: false, meets: &[] };
+const DEFAULT_PHASE: Phase = Phase {
+    name: "",
+    thread: None,
+    members: 1,
+    writes: 2,
+    rotates: false,
+    starts_from_killed_directory: false,
+    expected_syscalls: &[],
+};
 
 /// Points of one (part, call, fault), and how they ended.
 #[derive(Clone, Copy, Debug, Default)]
-struct Count {
+struct SweepCounts {
     points: u64,
     killed: u64,
     stopped: u64,
-    went_on: u64,
+    continued: u64,
 }
 
-pub(crate) fn run(asked: &Asked) -> Result<()> {
-    tools::need(&[("strace", "strace")])?;
+pub(crate) fn run(args: &SweepArgs) -> Result<()> {
+    tools::require_root_and_tools(&[("strace", "strace")])?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().or_broken("starting a runtime")?;
-    let parts = PARTS.iter().filter(|part| asked.part.as_deref().is_none_or(|name| name == part.name));
+    let parts = PHASES.iter().filter(|part| args.part.as_deref().is_none_or(|name| name == part.name));
     let (mut all, mut missed) = (BTreeMap::<&str, u64>::new(), Vec::new());
-    let every = asked.every.max(1);
+    let every = args.every.max(1);
     for part in parts {
-        for call in CALLS {
+        for call in SYSCALLS {
             for fault in FAULTS.into_iter().filter(|fault| *fault != NO_SPACE || call == "pwrite64") {
-                let count = runtime.block_on(sweep(part, call, fault, every))?;
-                let Count { points, killed, stopped, went_on } = count;
+                let count = runtime.block_on(inject_at_every_call(part, call, fault, every))?;
+                let SweepCounts { points, killed, stopped, continued: went_on } = count;
                 println!(
                     "{:<9} {call:<25} {fault:<12} {points:>3} points: {killed} killed, {stopped} stopped, {went_on} went on",
                     part.name
                 );
                 *all.entry(part.name).or_default() += points;
-                if points == 0 && part.meets.contains(&call) {
+                if points == 0 && part.expected_syscalls.contains(&call) {
                     missed.push(format!("{} {call} {fault}", part.name));
                 }
             }
@@ -111,61 +151,63 @@ pub(crate) fn run(asked: &Asked) -> Result<()> {
         println!("n = 1, {}, {}, ... only: --every 1 for all of them", 1 + every, 1 + 2 * every);
     }
     match (all.is_empty(), missed.is_empty()) {
-        (true, _) => Err(Stop::Broken("there is no such part".into())),
-        (false, false) => Err(Stop::Broken(format!("never met, so nothing is shown: {}", missed.join("; ")))),
+        (true, _) => Err(ScriptError::SetupFailed("there is no such part".into())),
+        (false, false) => {
+            Err(ScriptError::SetupFailed(format!("never met, so nothing is shown: {}", missed.join("; "))))
+        }
         (false, true) => Ok(()),
     }
 }
 
 /// Every n, until the work is done without an injection.
-async fn sweep(part: &Part, call: &str, fault: &str, every: u64) -> Result<Count> {
-    let mut count = Count::default();
+async fn inject_at_every_call(part: &Phase, call: &str, fault: &str, every: u64) -> Result<SweepCounts> {
+    let mut count = SweepCounts::default();
     for n in (1..).step_by(usize::try_from(every).unwrap_or(1)) {
-        if n >= PLACES_MAX {
+        if n >= INJECTION_POINTS_MAX {
             let part = part.name;
-            return Err(Stop::Broken(format!(
+            return Err(ScriptError::SetupFailed(format!(
                 "{part} {call} {fault}: the work still meets n={n}, and may meet more"
             )));
         }
-        let place = tempfile::tempdir().or_broken("making a place")?;
-        let inject = Inject { call, fault, n, trace: place.path().join("trace") };
-        let point = point(part, &inject, place.path()).await;
+        let scratch = tempfile::tempdir().or_broken("making a place")?;
+        let inject = Injection { call, fault, n, trace: scratch.path().join("trace") };
+        let point = check_injection(part, &inject, scratch.path()).await;
         let again = format!("{} {call} {fault} n={n}", part.name);
         let ended = match point {
             Ok(ended) => ended,
             Err(stop) => {
-                let kept = place.keep();
-                return Err(prefixed(&format!("{again} ({} is kept)", kept.display()), stop));
+                let kept = scratch.keep();
+                return Err(with_context(&format!("{again} ({} is kept)", kept.display()), stop));
             }
         };
         match ended {
             None => break,
-            Some(Outcome::Killed) => count.killed += 1,
-            Some(Outcome::Stopped) => count.stopped += 1,
-            Some(Outcome::WentOn) => count.went_on += 1,
+            Some(InjectionOutcome::Killed) => count.killed += 1,
+            Some(InjectionOutcome::Stopped) => count.stopped += 1,
+            Some(InjectionOutcome::Continued) => count.continued += 1,
         }
         count.points += 1;
     }
     Ok(count)
 }
 
-fn prefixed(place: &str, stop: Stop) -> Stop {
+fn with_context(place: &str, stop: ScriptError) -> ScriptError {
     match stop {
-        Stop::Red(what) => Stop::Red(format!("{place}: {what}")),
-        Stop::Broken(what) => Stop::Broken(format!("{place}: {what}")),
-        Stop::Skipped(what) => Stop::Skipped(what),
+        ScriptError::CheckFailed(message) => ScriptError::CheckFailed(format!("{place}: {message}")),
+        ScriptError::SetupFailed(message) => ScriptError::SetupFailed(format!("{place}: {message}")),
+        ScriptError::Skipped(message) => ScriptError::Skipped(message),
     }
 }
 
-struct Inject<'a> {
+struct Injection<'a> {
     call: &'a str,
     fault: &'a str,
     n: u64,
     trace: PathBuf,
 }
 
-impl Inject<'_> {
-    fn arguments(&self) -> Vec<String> {
+impl Injection<'_> {
+    fn strace_args(&self) -> Vec<String> {
         let Self { call, fault, n, trace } = self;
         let trace = trace.display().to_string();
         vec![
@@ -179,7 +221,7 @@ impl Inject<'_> {
     }
 
     /// An injected error shows in the trace. An injected kill shows as an exit that this script did not cause.
-    fn fired(&self, ended: Option<Ended>) -> bool {
+    fn has_fired(&self, ended: Option<ProcessExit>) -> bool {
         match self.fault {
             KILL => ended.is_some(),
             _ => self.failed_call().is_some(),
@@ -194,50 +236,60 @@ impl Inject<'_> {
 
     /// A lack of space may be waited for. A segment that was kept for reuse is a temporary file, which the next start removes if
     /// its unlink fails. Any other failure is final.
-    fn is_harmless(&self, part: &Part) -> bool {
+    fn is_harmless(&self, part: &Phase) -> bool {
         let is_temporary = || self.failed_call().is_some_and(|line| line.contains("tmp-"));
         self.fault == NO_SPACE || self.call == UNLINK && part.name == "rotate" && is_temporary()
     }
 }
 
 /// The reaction of the member to the injection.
-enum Outcome {
+enum InjectionOutcome {
     Killed,
     Stopped,
-    WentOn,
+    Continued,
 }
 
 /// One place: the fault, the end or the going on, and everything acknowledged afterwards. `None`: it never
 /// fired.
-async fn point(part: &Part, inject: &Inject<'_>, dir: &Path) -> Result<Option<Outcome>> {
-    let members = Members::below(dir, part.members)?;
-    let mut work = Work::default();
-    if part.used {
+async fn check_injection(
+    part: &Phase,
+    inject: &Injection<'_>,
+    dir: &Path,
+) -> Result<Option<InjectionOutcome>> {
+    let members = MemberLayout::on_loopback(dir, part.members)?;
+    let mut work = CheckedWorkload::default();
+    if part.starts_from_killed_directory {
         use_and_kill(&members, &mut work).await?;
     }
     let ended = match part.thread {
-        None => from_the_start(part, inject, &members, &mut work).await?,
-        Some(thread) if part.members == 1 => in_thread(part, thread, inject, &members, &mut work).await?,
-        Some(thread) => in_voter(part, thread, inject, &members, &mut work).await?,
+        None => inject_from_process_start(part, inject, &members, &mut work).await?,
+        Some(thread) if part.members == 1 => {
+            inject_in_thread(part, thread, inject, &members, &mut work).await?
+        }
+        Some(thread) => inject_in_voter(part, thread, inject, &members, &mut work).await?,
     };
-    if !inject.fired(ended) {
+    if !inject.has_fired(ended) {
         return match ended {
-            None if part.rotates => rotated(&members).map(|()| None),
+            None if part.rotates => check_log_rotated(&members).map(|()| None),
             None => Ok(None),
-            Some(ended) => Err(Stop::Red(format!("it ended with {ended:?}, and nothing had been injected"))),
+            Some(ended) => Err(ScriptError::CheckFailed(format!(
+                "it ended with {ended:?}, and nothing had been injected"
+            ))),
         };
     }
-    work.survives(&members).await?;
+    work.check_after_restart(&members).await?;
     match ended {
-        Some(Ended::Killed) if inject.fault == KILL => Ok(Some(Outcome::Killed)),
-        Some(Ended::Code(STORAGE)) if inject.fault != KILL => Ok(Some(Outcome::Stopped)),
-        None if inject.is_harmless(part) => Ok(Some(Outcome::WentOn)),
-        other => Err(Stop::Red(format!("it ended with {other:?} (`None`: it goes on)"))),
+        Some(ProcessExit::Killed) if inject.fault == KILL => Ok(Some(InjectionOutcome::Killed)),
+        Some(ProcessExit::Code(STORAGE_EXIT_CODE)) if inject.fault != KILL => {
+            Ok(Some(InjectionOutcome::Stopped))
+        }
+        None if inject.is_harmless(part) => Ok(Some(InjectionOutcome::Continued)),
+        other => Err(ScriptError::CheckFailed(format!("it ended with {other:?} (`None`: it goes on)"))),
     }
 }
 
 /// Whether the work that was done without the fault had in it what the part is for.
-fn rotated(members: &Members) -> Result<()> {
+fn check_log_rotated(members: &MemberLayout) -> Result<()> {
     for dir in members.dirs.values() {
         let mut went_on = false;
         let summary = storage::verify(storage::os::OsFs, dir, |finding| {
@@ -247,123 +299,133 @@ fn rotated(members: &Members) -> Result<()> {
         });
         let summary = summary.or_broken("verifying the directory after the work")?;
         if !went_on || summary.snapshot.is_none() {
-            return Err(Stop::Broken("the log never went on in another segment behind a snapshot".into()));
+            return Err(ScriptError::SetupFailed(
+                "the log never went on in another segment behind a snapshot".into(),
+            ));
         }
     }
     Ok(())
 }
 
 /// A directory with all kinds of files, as SIGKILL leaves it.
-async fn use_and_kill(members: &Members, work: &mut Work) -> Result<()> {
+async fn use_and_kill(members: &MemberLayout, work: &mut CheckedWorkload) -> Result<()> {
     let mut process = members.start(1, &[])?;
-    let clerk = members.clerk(CALL)?;
-    let made = work.write_some(&clerk, 40, &mut process, PATIENCE).await;
+    let clerk = members.clerk(CALL_TIMEOUT)?;
+    let made = work.write_until_acked(&clerk, 40, &mut process, SCENARIO_TIMEOUT).await;
     process.kill();
-    made.then_some(()).ok_or(Stop::Broken("the directory to recover from could not be made".into()))
+    made.then_some(())
+        .ok_or(ScriptError::SetupFailed("the directory to recover from could not be made".into()))
 }
 
 /// How the process ended; `None`: it serves. In between there is nothing.
-async fn ends_or_serves(
-    process: &mut Process,
-    work: &mut Work,
-    members: &Members,
-    part: &Part,
-    inject: &Inject<'_>,
-) -> Result<Option<Ended>> {
-    let clerk = members.clerk(CALL)?;
-    if work.write_some(&clerk, part.writes, process, PATIENCE).await {
-        let ended = process.wait(STOPPING);
+async fn wait_exit_or_service(
+    process: &mut MemberProcess,
+    work: &mut CheckedWorkload,
+    members: &MemberLayout,
+    part: &Phase,
+    inject: &Injection<'_>,
+) -> Result<Option<ProcessExit>> {
+    let clerk = members.clerk(CALL_TIMEOUT)?;
+    if work.write_until_acked(&clerk, part.writes, process, SCENARIO_TIMEOUT).await {
+        let ended = process.wait(STOP_WAIT);
         let must_stop = ended.is_none() && inject.failed_call().is_some() && !inject.is_harmless(part);
-        return Ok(if must_stop { process.wait(PATIENCE) } else { ended });
+        return Ok(if must_stop { process.wait(SCENARIO_TIMEOUT) } else { ended });
     }
     match process.wait(Duration::from_secs(5)) {
         Some(ended) => Ok(Some(ended)),
-        None => Err(Stop::Red(format!("it neither ended nor served for {PATIENCE:?}"))),
+        None => {
+            Err(ScriptError::CheckFailed(format!("it neither ended nor served for {SCENARIO_TIMEOUT:?}")))
+        }
     }
 }
 
-async fn from_the_start(
-    part: &Part,
-    inject: &Inject<'_>,
-    members: &Members,
-    work: &mut Work,
-) -> Result<Option<Ended>> {
+async fn inject_from_process_start(
+    part: &Phase,
+    inject: &Injection<'_>,
+    members: &MemberLayout,
+    work: &mut CheckedWorkload,
+) -> Result<Option<ProcessExit>> {
     let mut prefix: Vec<String> = vec!["strace".into(), "-D".into(), "-f".into()];
-    prefix.extend(inject.arguments());
+    prefix.extend(inject.strace_args());
     let mut process = members.start(1, &prefix)?;
-    let ended = ends_or_serves(&mut process, work, members, part, inject).await;
+    let ended = wait_exit_or_service(&mut process, work, members, part, inject).await;
     process.kill();
     wait_for_trace(inject);
     ended
 }
 
-async fn in_thread(
-    part: &Part,
+async fn inject_in_thread(
+    part: &Phase,
     thread: &str,
-    inject: &Inject<'_>,
-    members: &Members,
-    work: &mut Work,
-) -> Result<Option<Ended>> {
+    inject: &Injection<'_>,
+    members: &MemberLayout,
+    work: &mut CheckedWorkload,
+) -> Result<Option<ProcessExit>> {
     let mut process = members.start(1, &[])?;
-    let clerk = members.clerk(CALL)?;
-    if !work.write_some(&clerk, 1, &mut process, PATIENCE).await {
-        return Err(Stop::Broken("the member does not serve before anything was done to it".into()));
+    let clerk = members.clerk(CALL_TIMEOUT)?;
+    if !work.write_until_acked(&clerk, 1, &mut process, SCENARIO_TIMEOUT).await {
+        return Err(ScriptError::SetupFailed(
+            "the member does not serve before anything was done to it".into(),
+        ));
     }
-    let mut tracer = attach(&process, thread, inject)?;
-    let ended = ends_or_serves(&mut process, work, members, part, inject).await;
+    let mut tracer = attach_strace(&process, thread, inject)?;
+    let ended = wait_exit_or_service(&mut process, work, members, part, inject).await;
     process.kill();
     let _gone = tracer.wait();
     ended
 }
 
 /// Three members; the leader is killed, and the fault hits the log of one that now votes.
-async fn in_voter(
-    part: &Part,
+async fn inject_in_voter(
+    part: &Phase,
     thread: &str,
-    inject: &Inject<'_>,
-    members: &Members,
-    work: &mut Work,
-) -> Result<Option<Ended>> {
+    inject: &Injection<'_>,
+    members: &MemberLayout,
+    work: &mut CheckedWorkload,
+) -> Result<Option<ProcessExit>> {
     let mut processes = members.start_all()?;
-    let clerk = members.clerk(CALL)?;
-    let first = processes.values_mut().next().ok_or(Stop::Broken("no members".into()))?;
-    if !work.write_some(&clerk, part.writes, first, PATIENCE).await {
-        return Err(Stop::Broken("the members do not serve before anything was done to them".into()));
+    let clerk = members.clerk(CALL_TIMEOUT)?;
+    let first = processes.values_mut().next().ok_or(ScriptError::SetupFailed("no members".into()))?;
+    if !work.write_until_acked(&clerk, part.writes, first, SCENARIO_TIMEOUT).await {
+        return Err(ScriptError::SetupFailed(
+            "the members do not serve before anything was done to them".into(),
+        ));
     }
     let leader = members.leader().await?;
     let voter = leader % members.addresses.len() as u64 + 1;
-    let hit = processes.get(&voter).ok_or(Stop::Broken("no voter".into()))?;
-    let mut tracer = attach(hit, thread, inject)?;
+    let hit = processes.get(&voter).ok_or(ScriptError::SetupFailed("no voter".into()))?;
+    let mut tracer = attach_strace(hit, thread, inject)?;
     drop(processes.remove(&leader));
-    let hit = processes.get_mut(&voter).ok_or(Stop::Broken("no voter".into()))?;
-    let ended = ends_or_serves(hit, work, members, part, inject).await;
+    let hit = processes.get_mut(&voter).ok_or(ScriptError::SetupFailed("no voter".into()))?;
+    let ended = wait_exit_or_service(hit, work, members, part, inject).await;
     processes.clear();
     let _gone = tracer.wait();
     ended
 }
 
-fn attach(process: &Process, thread: &str, inject: &Inject<'_>) -> Result<Child> {
-    let id = process.thread(thread).ok_or(Stop::Broken(format!("there is no thread {thread}")))?;
+fn attach_strace(process: &MemberProcess, thread: &str, inject: &Injection<'_>) -> Result<Child> {
+    let id =
+        process.thread_id(thread).ok_or(ScriptError::SetupFailed(format!("there is no thread {thread}")))?;
     let tracer = Command::new("strace")
-        .args(inject.arguments())
+        .args(inject.strace_args())
         .args(["-p", &id.to_string()])
         .stderr(Stdio::null())
         .spawn()
         .or_broken("starting strace")?;
     let status = format!("/proc/{}/task/{id}/status", process.pid());
     let begin = Instant::now();
-    while begin.elapsed() < PATIENCE {
+    while begin.elapsed() < SCENARIO_TIMEOUT {
         let text = fs::read_to_string(&status).unwrap_or_default();
         if text.lines().any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0")) {
             return Ok(tracer);
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    Err(Stop::Broken("strace does not attach".into()))
+    Err(ScriptError::SetupFailed("strace does not attach".into()))
 }
 
 /// A detached tracer writes its last lines after its tracee has exited.
-fn wait_for_trace(inject: &Inject<'_>) {
+fn wait_for_trace(inject: &Injection<'_>) {
     let begin = Instant::now();
     while begin.elapsed() < Duration::from_secs(2) {
         let trace = fs::read_to_string(&inject.trace).unwrap_or_default();

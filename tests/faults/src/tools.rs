@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::error::{Result, Scenery, Stop};
+use crate::error::{Result, ScriptError, SetupContext};
 
 /// A program and the package that has it.
 pub(crate) type Tool = (&'static str, &'static str);
@@ -17,21 +17,23 @@ pub(crate) const MKFS_BTRFS: Tool = ("mkfs.btrfs", "btrfs-progs");
 pub(crate) const MKFS_XFS: Tool = ("mkfs.xfs", "xfsprogs");
 
 /// Refuses with the name of the first package that is missing.
-pub(crate) fn need(tools: &[Tool]) -> Result<()> {
+pub(crate) fn require_root_and_tools(tools: &[Tool]) -> Result<()> {
     if !is_root() {
-        return Err(Stop::Skipped("needs root".into()));
+        return Err(ScriptError::Skipped("needs root".into()));
     }
-    match tools.iter().find(|(program, _)| !on_path(program)) {
-        Some((program, package)) => Err(Stop::Skipped(format!("needs {program} (Debian package {package})"))),
+    match tools.iter().find(|(program, _)| !is_on_path(program)) {
+        Some((program, package)) => {
+            Err(ScriptError::Skipped(format!("needs {program} (Debian package {package})")))
+        }
         None => Ok(()),
     }
 }
 
 /// Refuses where a device file is missing.
-pub(crate) fn need_device(path: &str) -> Result<()> {
+pub(crate) fn require_device(path: &str) -> Result<()> {
     match Path::new(path).exists() {
         true => Ok(()),
-        false => Err(Stop::Skipped(format!("this kernel has no {path}"))),
+        false => Err(ScriptError::Skipped(format!("this kernel has no {path}"))),
     }
 }
 
@@ -41,7 +43,7 @@ fn is_root() -> bool {
     uid.and_then(|ids| ids.split_whitespace().nth(1)) == Some("0")
 }
 
-fn on_path(program: &str) -> bool {
+fn is_on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
@@ -56,12 +58,12 @@ pub(crate) fn run(program: &str, arguments: &[&str]) -> Result<()> {
     match output.status.success() {
         true => Ok(()),
         false => {
-            let said = String::from_utf8_lossy(&output.stderr);
-            Err(Stop::Broken(format!(
+            let reported = String::from_utf8_lossy(&output.stderr);
+            Err(ScriptError::SetupFailed(format!(
                 "{program} {}: {}: {}",
                 arguments.join(" "),
                 output.status,
-                said.trim()
+                reported.trim()
             )))
         }
     }

@@ -8,54 +8,55 @@ use tracing::field::{Field, Visit};
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::registry::Registry;
 
-use crate::ledger::{Book, Elected};
+use crate::ledger::{Election, SharedLedger};
 
 /// Where what was heard is written.
-static BOOK: Mutex<Option<Book>> = Mutex::new(None);
+static LEDGER: Mutex<Option<SharedLedger>> = Mutex::new(None);
 
 /// Begins to listen; once in a process.
 pub(crate) fn install() {
-    let _installed_before = tracing::subscriber::set_global_default(Registry::default().with(Witness));
+    let _installed_before =
+        tracing::subscriber::set_global_default(Registry::default().with(ElectionRecorder));
 }
 
 /// From here on elections are written into `book`, or nowhere.
-pub(crate) fn write_into(book: Option<Book>) {
-    *BOOK.lock().unwrap_or_else(PoisonError::into_inner) = book;
+pub(crate) fn record_elections_in(book: Option<SharedLedger>) {
+    *LEDGER.lock().unwrap_or_else(PoisonError::into_inner) = book;
 }
 
-struct Witness;
+struct ElectionRecorder;
 
-impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Witness {
+impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for ElectionRecorder {
     fn on_event(&self, event: &tracing::Event<'_>, _context: Context<'_, S>) {
         if !event.metadata().target().starts_with("raftmap::node") {
             return;
         }
-        let mut role = Role::default();
+        let mut role = RoleEvent::default();
         event.record(&mut role);
-        if !role.leads {
+        if !role.is_leader {
             return;
         }
-        let book = BOOK.lock().unwrap_or_else(PoisonError::into_inner);
+        let book = LEDGER.lock().unwrap_or_else(PoisonError::into_inner);
         if let (Some(book), Some(term), Some(node)) = (&*book, role.term, role.leader) {
             let at = book.now();
-            book.open().elected.push(Elected { at, term, node });
+            book.lock().elected.push(Election { at, term, node });
         }
     }
 }
 
 #[derive(Default)]
-struct Role {
-    leads: bool,
+struct RoleEvent {
+    is_leader: bool,
     term: Option<u64>,
     leader: Option<u64>,
 }
 
-impl Visit for Role {
+impl Visit for RoleEvent {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let text = format!("{value:?}");
         let number = || text.chars().filter(char::is_ascii_digit).collect::<String>().parse().ok();
         match field.name() {
-            "role" => self.leads = text == "Leader",
+            "role" => self.is_leader = text == "Leader",
             "term" => self.term = number(),
             "leader" => self.leader = number(),
             _ => {}

@@ -5,20 +5,20 @@ use std::time::{Duration, Instant};
 
 use raftmap::{Clerk, Error, Node};
 
-use crate::error::{Result, Stop};
-use crate::process::{Members, Process};
+use crate::error::{Result, ScriptError};
+use crate::process::{MemberLayout, MemberProcess};
 
 /// Bytes of a stored value: a dozen fill a segment.
-const STORED: usize = 6_000;
+const PUT_VALUE_BYTES: usize = 6_000;
 /// Keys that are stored again and again.
 const KEYS: u64 = 8;
 /// Tokens that one key collects.
-const TOKENS: u64 = 200;
-const READY: Duration = Duration::from_secs(60);
+const TOKENS_PER_KEY: u64 = 200;
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The writes that were acknowledged, refused and attempted.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Work {
+pub(crate) struct CheckedWorkload {
     next: u64,
     /// By key: the newest number acknowledged.
     stored: BTreeMap<String, u64>,
@@ -28,19 +28,19 @@ pub(crate) struct Work {
     pub(crate) failed: u64,
 }
 
-impl Work {
+impl CheckedWorkload {
     /// One write; whether it was acknowledged. Every third is an append, the others store large values.
     pub(crate) async fn write(&mut self, clerk: &Clerk) -> std::result::Result<(), Error> {
         let number = self.next;
         self.next += 1;
         let appends = number.is_multiple_of(3);
         let outcome = match appends {
-            true => clerk.append(collection(number), format!("<{number}>")).await,
-            false => clerk.put(store(number), format!("<{number}>{}", "x".repeat(STORED))).await,
+            true => clerk.append(append_key(number), format!("<{number}>")).await,
+            false => clerk.put(put_key(number), format!("<{number}>{}", "x".repeat(PUT_VALUE_BYTES))).await,
         };
         match outcome {
             Ok(_) if appends => _ = self.appended.insert(number),
-            Ok(_) => _ = self.stored.insert(store(number), number),
+            Ok(_) => _ = self.stored.insert(put_key(number), number),
             Err(error) => {
                 self.failed += 1;
                 if !matches!(error, Error::Unknown(_)) {
@@ -55,16 +55,16 @@ impl Work {
 
     /// Writes until `count` more are acknowledged, the process has exited, or `timeout` has passed. Returns whether all were
     /// acknowledged.
-    pub(crate) async fn write_some(
+    pub(crate) async fn write_until_acked(
         &mut self,
         clerk: &Clerk,
         count: u64,
-        process: &mut Process,
-        patience: Duration,
+        process: &mut MemberProcess,
+        timeout: Duration,
     ) -> bool {
         let (begin, wanted) = (Instant::now(), self.acked + count);
         while self.acked < wanted {
-            if begin.elapsed() > patience || process.ended().is_some() {
+            if begin.elapsed() > timeout || process.try_exit().is_some() {
                 return false;
             }
             let _counted = self.write(clerk).await;
@@ -73,9 +73,9 @@ impl Work {
     }
 
     /// Everything acknowledged is there, once; nothing refused is.
-    pub(crate) async fn reads_back(&self, clerk: &Clerk) -> Result<()> {
-        let red = |what: String| Err(Stop::Red(what));
-        let lost = |error: Error| Stop::Red(format!("a read fails afterwards: {error}"));
+    pub(crate) async fn check_read_back(&self, clerk: &Clerk) -> Result<()> {
+        let red = |message: String| Err(ScriptError::CheckFailed(message));
+        let lost = |error: Error| ScriptError::CheckFailed(format!("a read fails afterwards: {error}"));
         for (key, number) in &self.stored {
             let found = clerk.get(key).await.map_err(lost)?;
             let there = found.as_ref().and_then(|found| tokens(&found.value).first().copied());
@@ -84,13 +84,13 @@ impl Work {
                 return red(format!("{key} was stored with {number}, and has {there:?}"));
             }
         }
-        for first in (0..self.next).step_by(usize::try_from(TOKENS).unwrap_or(1)) {
-            let key = collection(first);
+        for first in (0..self.next).step_by(usize::try_from(TOKENS_PER_KEY).unwrap_or(1)) {
+            let key = append_key(first);
             let found = clerk.get(&key).await.map_err(lost)?;
             let there = found.map(|found| tokens(&found.value)).unwrap_or_default();
             let once: BTreeSet<u64> = there.iter().copied().collect();
             let missing =
-                self.appended.iter().find(|number| collection(**number) == key && !once.contains(number));
+                self.appended.iter().find(|number| append_key(**number) == key && !once.contains(number));
             if let Some(missing) = missing {
                 return red(format!("{missing} was appended to {key}, and is gone"));
             }
@@ -103,15 +103,15 @@ impl Work {
 
     /// Starts all members in this process on what is left, and reads back; writes once more; looks at the
     /// directories.
-    pub(crate) async fn survives(&mut self, members: &Members) -> Result<()> {
+    pub(crate) async fn check_after_restart(&mut self, members: &MemberLayout) -> Result<()> {
         let mut nodes = Vec::new();
         for &id in members.addresses.keys() {
             nodes.push(start(members, id).await?);
         }
-        let clerk = members.clerk(READY)?;
+        let clerk = members.clerk(READY_TIMEOUT)?;
         let outcome = match self.write(&clerk).await {
-            Ok(()) => self.reads_back(&clerk).await,
-            Err(error) => Err(Stop::Red(format!("a write fails afterwards: {error}"))),
+            Ok(()) => self.check_read_back(&clerk).await,
+            Err(error) => Err(ScriptError::CheckFailed(format!("a write fails afterwards: {error}"))),
         };
         tokio::task::block_in_place(|| nodes.into_iter().for_each(Node::crash));
         outcome?;
@@ -119,7 +119,7 @@ impl Work {
     }
 }
 
-async fn start(members: &Members, id: u64) -> Result<Node> {
+async fn start(members: &MemberLayout, id: u64) -> Result<Node> {
     let begin = Instant::now();
     loop {
         match Node::start(members.config(id)).await {
@@ -128,7 +128,9 @@ async fn start(members: &Members, id: u64) -> Result<Node> {
             Err(_) if begin.elapsed() < Duration::from_secs(3) => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            Err(error) => return Err(Stop::Red(format!("node {id} does not start again: {error}"))),
+            Err(error) => {
+                return Err(ScriptError::CheckFailed(format!("node {id} does not start again: {error}")));
+            }
         }
     }
 }
@@ -137,15 +139,15 @@ async fn start(members: &Members, id: u64) -> Result<Node> {
 pub(crate) fn verify(dir: &std::path::Path) -> Result<()> {
     raftmap::storage::verify(raftmap::storage::os::OsFs, dir, |_| {})
         .map(drop)
-        .map_err(|error| Stop::Red(format!("verify: {error}")))
+        .map_err(|error| ScriptError::CheckFailed(format!("verify: {error}")))
 }
 
-fn store(number: u64) -> String {
+fn put_key(number: u64) -> String {
     format!("stored-{}", number % KEYS)
 }
 
-fn collection(number: u64) -> String {
-    format!("appended-{}", number / TOKENS)
+fn append_key(number: u64) -> String {
+    format!("appended-{}", number / TOKENS_PER_KEY)
 }
 
 /// The numbers in `<1><2>…`.
@@ -161,28 +163,28 @@ mod tests {
     /// The check must be able to fail: it reports each kind of forged record.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_forged_acknowledgement_fails_the_read_back_check() {
-        let place = tempfile::tempdir().unwrap();
-        let members = Members::below(place.path(), 1).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let members = MemberLayout::on_loopback(scratch.path(), 1).unwrap();
         let node = start(&members, 1).await.unwrap();
-        node.wait_ready(READY).await.unwrap();
-        let clerk = members.clerk(READY).unwrap();
-        let mut work = Work::default();
+        node.wait_ready(READY_TIMEOUT).await.unwrap();
+        let clerk = members.clerk(READY_TIMEOUT).unwrap();
+        let mut work = CheckedWorkload::default();
         for _ in 0..10 {
             work.write(&clerk).await.unwrap();
         }
-        work.reads_back(&clerk).await.unwrap();
-        let red = async |forge: fn(&mut Work), words: &str| {
+        work.check_read_back(&clerk).await.unwrap();
+        let red = async |forge: fn(&mut CheckedWorkload), expected: &str| {
             let mut forged = work.clone();
             forge(&mut forged);
-            let said = forged.reads_back(&clerk).await.expect_err("forged").to_string();
-            assert!(said.contains(words), "{said}");
+            let output = forged.check_read_back(&clerk).await.expect_err("forged").to_string();
+            assert!(output.contains(expected), "{output}");
         };
         red(|work| _ = work.appended.insert(4), "4 was appended to appended-0, and is gone").await;
-        red(|work| _ = work.stored.insert(store(2), 10), "was stored with 10").await;
+        red(|work| _ = work.stored.insert(put_key(2), 10), "was stored with 10").await;
         red(|work| _ = work.stored.insert("stored-x".into(), 1), "has None").await;
         red(|work| _ = work.refused.insert(3), "refused ones").await;
         red(|work| _ = work.refused.insert(8), "was stored with 8").await;
-        clerk.append(collection(0), "<3>").await.unwrap();
+        clerk.append(append_key(0), "<3>").await.unwrap();
         red(|_| {}, "tokens twice").await;
         node.crash();
     }

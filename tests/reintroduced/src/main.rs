@@ -26,8 +26,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 
-use run::Verdict;
-use suites::{Suite, Suites};
+use run::SuiteOutcome;
+use suites::{BuiltSuites, Suite};
 use table::Bug;
 
 /// The action to take.
@@ -40,7 +40,7 @@ enum Task {
 }
 
 /// The parsed command line.
-struct Asked {
+struct Args {
     task: Task,
     numbers: Vec<u32>,
     markdown: bool,
@@ -48,81 +48,81 @@ struct Asked {
     seeds: Option<u64>,
 }
 
-fn asked(mut words: impl Iterator<Item = String>) -> Result<Asked, String> {
-    let mut asked = Asked { task: Task::Run, numbers: Vec::new(), markdown: false, suite: None, seeds: None };
-    while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
+fn parse_args(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
+    let mut asked = Args { task: Task::Run, numbers: Vec::new(), markdown: false, suite: None, seeds: None };
+    while let Some(word) = args.next() {
+        let mut value = || args.next().ok_or_else(|| format!("{word} needs a value"));
         match word.as_str() {
             "--check" => asked.task = Task::Check,
             "--edit" => asked.task = Task::Edit,
             "--save" => asked.task = Task::Save,
             "--markdown" => asked.markdown = true,
             "--suite" => asked.suite = Some(value()?),
-            "--seeds" => asked.seeds = Some(number(&value()?)?),
-            _ => asked.numbers.push(number(&word)?),
+            "--seeds" => asked.seeds = Some(parse_number(&value()?)?),
+            _ => asked.numbers.push(parse_number(&word)?),
         }
     }
     Ok(asked)
 }
 
-fn number<T: std::str::FromStr>(word: &str) -> Result<T, String> {
+fn parse_number<T: std::str::FromStr>(word: &str) -> Result<T, String> {
     word.parse().map_err(|_| {
         format!("{word:?} is no number of a bug, nor --markdown, --suite, --seeds, --check, --edit or --save")
     })
 }
 
 /// The rows asked for; with another suite or budget where that is asked for.
-fn chosen(asked: &Asked) -> Result<Vec<Bug>, String> {
-    let mut bugs = table::bugs()?;
-    if let Some(unknown) = asked.numbers.iter().find(|number| bugs.iter().all(|bug| bug.number != **number)) {
+fn selected_bugs(args: &Args) -> Result<Vec<Bug>, String> {
+    let mut bugs = table::parse_bug_table()?;
+    if let Some(unknown) = args.numbers.iter().find(|number| bugs.iter().all(|bug| bug.number != **number)) {
         return Err(format!("there is no bug {unknown} in bugs.tsv"));
     }
-    bugs.retain(|bug| asked.numbers.is_empty() || asked.numbers.contains(&bug.number));
+    bugs.retain(|bug| args.numbers.is_empty() || args.numbers.contains(&bug.number));
     for suite in bugs.iter_mut().filter_map(|bug| bug.suite.as_mut()) {
-        if let Some(other) = &asked.suite {
+        if let Some(other) = &args.suite {
             *suite = Suite::parse(other, "-")?;
         }
-        suite.seeds = asked.seeds.or(suite.seeds);
+        suite.seeds = args.seeds.or(suite.seeds);
     }
     Ok(bugs)
 }
 
 /// Does what was asked for; whether all of it went as the table says.
-fn work(root: &Path, asked: &Asked) -> Result<bool, String> {
+fn run_task(root: &Path, args: &Args) -> Result<bool, String> {
     let target =
         std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), |dir| root.join(dir));
     let own = target.join("reintroduced");
-    match asked.task {
-        Task::Run => return run(&tree::make(root, &own)?, &own, asked),
-        Task::Check => suites::check(&tree::make(root, &own)?, &target)?,
-        Task::Edit => println!("{}", tree::edit(root, &own)?),
-        Task::Save => println!("{}", tree::save(root, &own)?),
+    match args.task {
+        Task::Run => return run(&tree::create_patched_copy(root, &own)?, &own, args),
+        Task::Check => suites::type_check_tree(&tree::create_patched_copy(root, &own)?, &target)?,
+        Task::Edit => println!("{}", tree::create_editable_copy(root, &own)?),
+        Task::Save => println!("{}", tree::save_edited_patch(root, &own)?),
     }
     Ok(true)
 }
 
 /// Runs everything.
-fn run(tree: &Path, target: &Path, asked: &Asked) -> Result<bool, String> {
-    let bugs = chosen(asked)?;
+fn run(tree: &Path, target: &Path, args: &Args) -> Result<bool, String> {
+    let bugs = selected_bugs(args)?;
     let wanted: Vec<&Suite> = bugs.iter().filter_map(|bug| bug.suite.as_ref()).collect();
-    let suites = Suites::build(tree, target, &wanted)?;
-    for suite in suites::largest(&wanted) {
+    let suites = BuiltSuites::build(tree, target, &wanted)?;
+    for suite in suites::distinct_with_most_seeds(&wanted) {
         let verdict = run::run(&suites, &suite, None)?;
-        println!("without a bug: {} {}", suite.words(), verdict.words());
-        if verdict != Verdict::Green {
-            return Err(format!("{} must be green without a bug", suite.words()));
+        println!("without a bug: {} {}", suite.describe(), verdict.describe());
+        if verdict != SuiteOutcome::Passed {
+            return Err(format!("{} must be green without a bug", suite.describe()));
         }
     }
     let mut verdicts = BTreeMap::new();
     for bug in &bugs {
         if let Some(suite) = &bug.suite {
             let verdict = run::run(&suites, suite, Some(bug.number))?;
-            println!("bug {}: {}", bug.number, verdict.words());
+            println!("bug {}: {}", bug.number, verdict.describe());
             verdicts.insert(bug.number, verdict);
         }
     }
-    println!("\n{}", report::table(&bugs, &verdicts, asked.markdown));
-    Ok(verdicts.values().all(Verdict::is_red))
+    println!("\n{}", report::format_table(&bugs, &verdicts, args.markdown));
+    Ok(verdicts.values().all(SuiteOutcome::detects_bug))
 }
 
 fn main() -> ExitCode {
@@ -130,7 +130,7 @@ fn main() -> ExitCode {
     let done = root
         .canonicalize()
         .map_err(|error| error.to_string())
-        .and_then(|root| work(&root, &asked(std::env::args().skip(1))?));
+        .and_then(|root| run_task(&root, &parse_args(std::env::args().skip(1))?));
     match done {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,

@@ -36,7 +36,7 @@ const BINARIES: &[Binary] = &[
 const PROFILE: [(&str, &str); 3] =
     [("CARGO_PROFILE_DEV_OPT_LEVEL", "1"), ("CARGO_PROFILE_DEV_DEBUG", "0"), ("CARGO_INCREMENTAL", "0")];
 
-fn find(name: &str) -> Result<&'static Binary, String> {
+fn find_binary(name: &str) -> Result<&'static Binary, String> {
     BINARIES.iter().find(|binary| binary.name == name).ok_or_else(|| format!("there is no suite {name:?}"))
 }
 
@@ -53,7 +53,7 @@ impl Suite {
     /// `binary` or `binary:filter`; `-` for the suite's own number of seeds.
     pub(crate) fn parse(name: &str, seeds: &str) -> Result<Self, String> {
         let (binary, filter) = name.split_once(':').unwrap_or((name, ""));
-        let binary = find(binary)?.name;
+        let binary = find_binary(binary)?.name;
         let seeds = match seeds {
             "-" => None,
             seeds => Some(seeds.parse().map_err(|_| format!("{seeds:?} is no number of seeds"))?),
@@ -61,7 +61,7 @@ impl Suite {
         Ok(Self { binary, filter: filter.into(), seeds })
     }
 
-    pub(crate) fn words(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let colon = if self.filter.is_empty() { "" } else { ":" };
         let seeds = self.seeds.map(|seeds| format!(", {seeds} seeds")).unwrap_or_default();
         format!("{}{colon}{}{seeds}", self.binary, self.filter)
@@ -69,7 +69,7 @@ impl Suite {
 }
 
 /// Each suite once, with the most seeds that any bug gives it.
-pub(crate) fn largest(suites: &[&Suite]) -> Vec<Suite> {
+pub(crate) fn distinct_with_most_seeds(suites: &[&Suite]) -> Vec<Suite> {
     let mut largest = BTreeMap::new();
     for suite in suites {
         let seeds = largest.entry((suite.binary, suite.filter.clone())).or_insert(suite.seeds);
@@ -79,13 +79,13 @@ pub(crate) fn largest(suites: &[&Suite]) -> Vec<Suite> {
 }
 
 /// The suites, built of a tree that has the bugs.
-pub(crate) struct Suites {
-    built: Built,
+pub(crate) struct BuiltSuites {
+    built: Executables,
     /// Where runs leave what they printed.
     pub(crate) logs: PathBuf,
 }
 
-impl Suites {
+impl BuiltSuites {
     pub(crate) fn build(tree: &Path, target: &Path, wanted: &[&Suite]) -> Result<Self, String> {
         let binaries =
             BINARIES.iter().filter(|binary| wanted.iter().any(|suite| suite.binary == binary.name));
@@ -109,14 +109,14 @@ impl Suites {
 }
 
 /// By a binary's name: the executable, and the folder it runs in.
-type Built = BTreeMap<&'static str, (PathBuf, PathBuf)>;
+type Executables = BTreeMap<&'static str, (PathBuf, PathBuf)>;
 
 /// Type-checks the libraries of a tree, reusing the dependencies in the product's `target`.
-pub(crate) fn check(tree: &Path, target: &Path) -> Result<(), String> {
-    let words = ["check", "--locked", "--workspace", "--all-features", "--lib"];
+pub(crate) fn type_check_tree(tree: &Path, target: &Path) -> Result<(), String> {
+    let args = ["check", "--locked", "--workspace", "--all-features", "--lib"];
     // Cargo knows packages by their place in a workspace, and would take these for the product's; but not
     // those that another program compiles.
-    let checked = cargo(tree, target).args(words).env("RUSTC_WORKSPACE_WRAPPER", "env").status();
+    let checked = cargo(tree, target).args(args).env("RUSTC_WORKSPACE_WRAPPER", "env").status();
     let checked = checked.map_err(|error| format!("cannot run cargo: {error}"))?;
     if checked.success() { Ok(()) } else { Err("the known bugs do not compile".into()) }
 }
@@ -134,13 +134,13 @@ fn cargo(tree: &Path, target: &Path) -> Command {
 }
 
 /// Builds them in one go, and says of each where it is and where it runs.
-fn build(tree: &Path, target: &Path, binaries: &[&'static Binary]) -> Result<Built, String> {
-    let mut words = vec!["test", "--no-run", "--message-format=json-render-diagnostics"];
+fn build(tree: &Path, target: &Path, binaries: &[&'static Binary]) -> Result<Executables, String> {
+    let mut args = vec!["test", "--no-run", "--message-format=json-render-diagnostics"];
     for binary in binaries {
-        words.extend(binary.test.map_or(vec!["--lib"], |test| vec!["--test", test]));
+        args.extend(binary.test.map_or(vec!["--lib"], |test| vec!["--test", test]));
     }
     let output = cargo(tree, target)
-        .args(words)
+        .args(args)
         .envs(PROFILE)
         .stderr(Stdio::inherit())
         .output()

@@ -18,14 +18,14 @@ pub(crate) struct Bug {
     /// The system that shipped it.
     pub(crate) source: String,
     /// Where the switch is, or why there is none.
-    pub(crate) place: String,
+    pub(crate) location: String,
 }
 
-pub(crate) fn bugs() -> Result<Vec<Bug>, String> {
-    TABLE.lines().skip(1).map(bug).collect()
+pub(crate) fn parse_bug_table() -> Result<Vec<Bug>, String> {
+    TABLE.lines().skip(1).map(parse_bug).collect()
 }
 
-fn bug(line: &str) -> Result<Bug, String> {
+fn parse_bug(line: &str) -> Result<Bug, String> {
     let fields: Vec<&str> = line.split('\t').collect();
     let [number, suite, seeds, kind, name, source, place] = fields[..] else {
         return Err(format!("bugs.tsv: {} fields instead of 7: {line}", fields.len()));
@@ -36,7 +36,7 @@ fn bug(line: &str) -> Result<Bug, String> {
         kind: kind.into(),
         name: name.into(),
         source: source.into(),
-        place: place.into(),
+        location: place.into(),
     })
 }
 
@@ -47,14 +47,14 @@ mod tests {
     #[test]
     fn bug_numbers_are_consecutive() {
         let numbers: Vec<u32> =
-            bugs().map(|bugs| bugs.iter().map(|bug| bug.number).collect()).unwrap_or_default();
+            parse_bug_table().map(|bugs| bugs.iter().map(|bug| bug.number).collect()).unwrap_or_default();
         assert_eq!(numbers, (1..=131).collect::<Vec<u32>>());
     }
 
     #[test]
     fn a_malformed_line_of_the_bug_table_is_refused() {
-        assert!(bug("1\tsim:random_worlds\t9").is_err());
-        assert!(bug("1\tsim:random_worlds\tmany\trandom\ta\tb\tc").is_err());
-        assert!(bug("1\tnowhere:x\t9\trandom\ta\tb\tc").is_err());
+        assert!(parse_bug("1\tsim:random_worlds\t9").is_err());
+        assert!(parse_bug("1\tsim:random_worlds\tmany\trandom\ta\tb\tc").is_err());
+        assert!(parse_bug("1\tnowhere:x\t9\trandom\ta\tb\tc").is_err());
     }
 }

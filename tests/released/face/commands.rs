@@ -5,57 +5,66 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use serde_json::Value;
-use support::{Cluster, Program, TIMEOUT, eventually_blocking, raftmap};
+use support::{Cluster, Program, TIMEOUT, eventually_blocking, raftmap_command};
 
 use super::fixtures::v0_2::ALONE;
-use super::json::check;
+use super::json::assert_exit_code_and_fields;
 use super::operate::start_all;
 
 /// A command's arguments, its exit code, and the fields of its last line, as `json::assert_json_fields` reads them.
-pub(super) type Call = (&'static str, i32, &'static str);
+pub(super) type ExpectedCall = (&'static str, i32, &'static str);
 
-pub(super) fn exit_code(words: &str) -> Option<i32> {
-    raftmap(&[]).args(words.split(' ')).output().unwrap().status.code()
+pub(super) fn exit_code(args: &str) -> Option<i32> {
+    raftmap_command(&[]).args(args.split(' ')).output().unwrap().status.code()
 }
 
 /// Scripts find this build's command in `RAFTMAP`.
-pub(super) fn run(mut command: Command, folder: &Path, words: &str) -> Output {
+pub(super) fn run_in_folder(mut command: Command, folder: &Path, args: &str) -> Output {
     command.env("RAFTMAP", Program::current().path());
-    command.current_dir(folder).args(words.split(' ')).output().unwrap()
+    command.current_dir(folder).args(args.split(' ')).output().unwrap()
 }
 
-/// As [`run`], with the servers of `cluster` and an operator's identity.
-pub(super) fn operator(cluster: &Cluster, folder: &Path, words: &str) -> Output {
-    run(cluster.operator_command(&Program::current()), folder, words)
+/// As [`run_in_folder`], with the servers of `cluster` and an operator's identity.
+pub(super) fn run_as_operator(cluster: &Cluster, folder: &Path, args: &str) -> Output {
+    run_in_folder(cluster.operator_command(&Program::current()), folder, args)
 }
 
 /// One new node with the identities in `folder`, after `files` were written there and `calls` were made.
-pub(super) async fn after(folder: &Path, files: &[(&str, &str)], calls: &[Call]) -> Cluster {
+pub(super) async fn start_node_and_run_calls(
+    folder: &Path,
+    files: &[(&str, &str)],
+    calls: &[ExpectedCall],
+) -> Cluster {
     files.iter().for_each(|(name, text)| fs::write(folder.join(name), text).unwrap());
     let mut cluster = ALONE.cluster(folder);
     start_all(&mut cluster, &Program::current(), &[]).await;
-    make(&cluster, folder, calls);
+    check_calls(&cluster, folder, calls);
     cluster
 }
 
-pub(super) fn make(cluster: &Cluster, folder: &Path, calls: &[Call]) {
-    for (words, code, fields) in calls {
+pub(super) fn check_calls(cluster: &Cluster, folder: &Path, calls: &[ExpectedCall]) {
+    for (args, code, fields) in calls {
         // `mapreduce` has no --timeout, and after `--` it would belong to the locked command.
-        let has_none = words.starts_with("mapreduce") || words.contains("--timeout");
+        let has_none = args.starts_with("mapreduce") || args.contains("--timeout");
         let timeout = if has_none { String::new() } else { format!(" --timeout {TIMEOUT}") };
-        let (own, rest) = words.split_at(words.find(" -- ").unwrap_or(words.len()));
-        check(words, &operator(cluster, folder, &format!("--json {own}{timeout}{rest}")), *code, fields);
+        let (own, rest) = args.split_at(args.find(" -- ").unwrap_or(args.len()));
+        assert_exit_code_and_fields(
+            args,
+            &run_as_operator(cluster, folder, &format!("--json {own}{timeout}{rest}")),
+            *code,
+            fields,
+        );
     }
 }
 
 /// `bench` reports its histogram and stages only if a call ends within the measured second. It runs until one does.
-pub(super) fn bench(cluster: &Cluster, folder: &Path, flags: &str, fields: &str) {
-    let words = format!("bench --json --seconds 1 --timeout {TIMEOUT} {flags}");
+pub(super) fn check_bench_report(cluster: &Cluster, folder: &Path, flags: &str, fields: &str) {
+    let args = format!("bench --json --seconds 1 --timeout {TIMEOUT} {flags}");
     let measured = || {
-        let ended = operator(cluster, folder, &words);
+        let ended = run_as_operator(cluster, folder, &args);
         let report: Value = serde_json::from_slice(&ended.stdout).unwrap_or_else(|_| panic!("{ended:?}"));
         assert_eq!(report["errors"], 0, "{ended:?}");
         if report["ops_per_s"].as_f64() > Some(0.0) { Ok(ended) } else { Err(ended) }
     };
-    check(&words, &eventually_blocking("a measured call", measured), 0, fields);
+    assert_exit_code_and_fields(&args, &eventually_blocking("a measured call", measured), 0, fields);
 }

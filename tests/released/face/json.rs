@@ -6,18 +6,23 @@ use serde_json::Value;
 
 /// The exit code is `code`, and the last line of the standard output has `fields`.
 #[track_caller]
-pub(super) fn check(what: &str, ended: &Output, code: i32, fields: &str) {
-    assert_eq!(ended.status.code(), Some(code), "{what}: {ended:?}");
+pub(super) fn assert_exit_code_and_fields(description: &str, ended: &Output, code: i32, fields: &str) {
+    assert_eq!(ended.status.code(), Some(code), "{description}: {ended:?}");
     if !fields.is_empty() {
-        has(what, String::from_utf8_lossy(&ended.stdout).lines().last().unwrap_or_default(), fields);
+        assert_json_fields(
+            description,
+            String::from_utf8_lossy(&ended.stdout).lines().last().unwrap_or_default(),
+            fields,
+        );
     }
 }
 
 /// `fields` are separated by spaces. `a.0.b` is a path into the object. `a=7` and `a=text` give the value, `a#` asks for a
 /// number, `a$` for a string, and a bare `a` for anything, `null` included.
 #[track_caller]
-pub(super) fn has(what: &str, json: &str, fields: &str) {
-    let object: Value = serde_json::from_str(json).unwrap_or_else(|error| panic!("{what}: {error}: {json}"));
+pub(super) fn assert_json_fields(description: &str, json: &str, fields: &str) {
+    let object: Value =
+        serde_json::from_str(json).unwrap_or_else(|error| panic!("{description}: {error}: {json}"));
     for field in fields.split_whitespace() {
         let (path, wanted) = field.split_at(field.find(['=', '#', '$']).unwrap_or(field.len()));
         let fits =
@@ -27,6 +32,6 @@ pub(super) fn has(what: &str, json: &str, fields: &str) {
                 "$" => found.is_string(),
                 _ => *found == serde_json::from_str(&wanted[1..]).unwrap_or(Value::from(&wanted[1..])),
             });
-        assert!(fits, "{what}: no {field} in {json}");
+        assert!(fits, "{description}: no {field} in {json}");
     }
 }

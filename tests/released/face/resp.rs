@@ -13,7 +13,7 @@ use super::fixtures::v0_2::ALONE;
 ///
 /// Each line is `COMMAND -> REPLY`, and the last command is `QUIT`. A reply is written as `Connection::reply` renders it, and `…`
 /// ends it early. A line without a command is a pushed message.
-pub(super) async fn play(folder: &Path, flags: &[&str], script: &str) -> (Cluster, TempDir) {
+pub(super) async fn play_redis_script(folder: &Path, flags: &[&str], script: &str) -> (Cluster, TempDir) {
     let data = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(folder.join("secrets"), data.path().join("secrets")).unwrap();
     let mut cluster = ALONE.cluster(data.path());
@@ -51,10 +51,10 @@ struct Connection(BufReader<TcpStream>);
 impl Connection {
     /// Sends the command, if there is one, and reads a reply.
     fn call(&mut self, command: &str) -> String {
-        let words =
+        let args =
             Vec::from_iter(command.split_whitespace().map(|word| format!("${}\r\n{word}\r\n", word.len())));
-        if !words.is_empty() {
-            self.0.get_mut().write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes()).unwrap();
+        if !args.is_empty() {
+            self.0.get_mut().write_all(format!("*{}\r\n{}", args.len(), args.concat()).as_bytes()).unwrap();
         }
         self.reply()
     }

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use raftmap::{Clerk, Error};
-use support::{Bulk, Cluster, PAIRS_PER_MIB, Program, SHORT_WAITS, WAIT_UNIT, eventually, pause};
+use support::{BulkPairs, Cluster, PAIRS_PER_MIB, Program, SHORT_WAITS, WAIT_UNIT, eventually, pause};
 use tokio::sync::oneshot;
 
 use super::client;
-use super::operate::{call, settle, start_all, stop, stop_all};
+use super::operate::{call, start_all, stop, stop_all, wait_until_applied};
 use super::release::{Release, V0_1, V0_2, V0_3};
 use super::upgrade::Upgrade;
 
 /// Releases before 0.3.0 lack this flag, and use the whole machine.
-const MEMORY: [&str; 2] = ["--memory", "32MiB"];
+const MEMORY_FLAGS: [&str; 2] = ["--memory", "32MiB"];
 /// The quota of 0.3.0 for that memory. A map moves to tables at an eighth more.
-const SHARE: u64 = (32 << 20) / 6;
+const QUOTA_OF_0_3: u64 = (32 << 20) / 6;
 /// The cluster version rises once all members have supported it for this long: a minute, but for [`SHORT_WAITS`].
 const UNTIL_FINAL: Duration = WAIT_UNIT.saturating_mul(120);
 
@@ -38,100 +38,104 @@ async fn upgrade_and_grow<F: Future<Output = Result<u64, Error>> + Send + 'stati
     workload: fn(Clerk, String, oneshot::Receiver<()>) -> F,
 ) {
     let (new, has_quota) = (Program::current(), release.protocol >= 3);
-    let cluster = Cluster::prepare(3, if has_quota { &MEMORY } else { &[] });
+    let cluster = Cluster::prepare(3, if has_quota { &MEMORY_FLAGS } else { &[] });
     let mut upgrade = Upgrade::begin(cluster, release, workload).await;
-    upgrade.flags = if has_quota { &[] } else { &MEMORY };
-    let (clerk, mut bulk) = (upgrade.cluster.clerk(), Bulk::default());
+    upgrade.flags = if has_quota { &[] } else { &MEMORY_FLAGS };
+    let (clerk, mut bulk) = (upgrade.cluster.clerk(), BulkPairs::default());
     bulk.put(&clerk, 0..2 * PAIRS_PER_MIB).await;
     for id in 1..=3 {
         if has_quota {
-            assert_eq!(quota(&clerk).await, SHARE, "before node {id} is upgraded");
+            assert_eq!(quota(&clerk).await, QUOTA_OF_0_3, "before node {id} is upgraded");
         }
-        upgrade.change(id, &new).await;
+        upgrade.switch_program(id, &new).await;
     }
 
     let has_risen = async || {
         let quota = quota(&clerk).await;
-        assert!(quota >= SHARE, "the quota has fallen to {quota}");
-        quota > SHARE
+        assert!(quota >= QUOTA_OF_0_3, "the quota has fallen to {quota}");
+        quota > QUOTA_OF_0_3
     };
     eventually("the quota to follow the disks", has_risen).await;
-    assert_eq!(version(&upgrade.cluster), 4);
+    assert_eq!(cluster_version(&upgrade.cluster), 4);
     eventually("the quota of all disks", async || quota(&clerk).await > 64 << 20).await;
     bulk.put(&clerk, PAIRS_PER_MIB..40 * PAIRS_PER_MIB).await;
     bulk.delete(&clerk, 100..200).await;
-    upgrade.change(2, &new).await;
-    assert_eq!(with_tables(&upgrade.cluster), 3);
+    upgrade.switch_program(2, &new).await;
+    assert_eq!(count_nodes_with_tables(&upgrade.cluster), 3);
     bulk.check(&clerk).await;
     let last = call(&upgrade.cluster, &release.server(), &["scan", "bulk/01023"]);
     assert_eq!(String::from_utf8_lossy(&last.stdout).matches("bulk/01023").count(), 10);
-    upgrade.end().await;
+    upgrade.stop_and_check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_table_is_written_while_a_downgrade_to_0_1_is_possible() {
-    keep_the_way_back(V0_1).await;
+    check_no_tables_while_downgradable(V0_1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_table_is_written_while_a_downgrade_to_0_2_is_possible() {
-    keep_the_way_back(V0_2).await;
+    check_no_tables_while_downgradable(V0_2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_table_is_written_while_a_downgrade_to_0_3_is_possible() {
-    keep_the_way_back(V0_3).await;
+    check_no_tables_while_downgradable(V0_3).await;
 }
 
-/// The release stores a map that is large enough for tables under [`MEMORY`].
-async fn keep_the_way_back(release: Release) {
+/// The release stores a map that is large enough for tables under [`MEMORY_FLAGS`].
+async fn check_no_tables_while_downgradable(release: Release) {
     let (old, new, all) = (release.server(), Program::current(), 0..7 * PAIRS_PER_MIB);
     let mut cluster = Cluster::prepare(3, &["--max-raft-state", "4MiB"]);
     start_all(&mut cluster, &old, &[]).await;
-    let (clerk, mut bulk) = (cluster.clerk(), Bulk::default());
+    let (clerk, mut bulk) = (cluster.clerk(), BulkPairs::default());
     bulk.put(&clerk, all.clone()).await;
 
     // Beside a member of the release, this build does what 0.3.0 does.
     let mut found = Vec::new();
     for program in [&V0_3.server(), &new] {
         for id in [1, 2] {
-            restart(&mut cluster, id, program, &MEMORY).await;
+            restart(&mut cluster, id, program, &MEMORY_FLAGS).await;
         }
         while cluster.leader().await == 3 {
             restart(&mut cluster, 3, &old, &[]).await;
         }
         bulk.put(&clerk, all.clone()).await;
-        settle(&cluster).await;
-        let led_by_it = async || clerk.quota().await.ok()?.limit.filter(|quota| *quota <= 2 * SHARE);
-        found.push((eventually("the quota", led_by_it).await, version(&cluster), with_tables(&cluster)));
+        wait_until_applied(&cluster).await;
+        let led_by_it = async || clerk.quota().await.ok()?.limit.filter(|quota| *quota <= 2 * QUOTA_OF_0_3);
+        found.push((
+            eventually("the quota", led_by_it).await,
+            cluster_version(&cluster),
+            count_nodes_with_tables(&cluster),
+        ));
     }
     assert!(found[0] == found[1] && found[1].2 == 0, "quota, version, tables: {found:?}");
 
     let protocol = release.protocol.to_string();
-    restart(&mut cluster, 3, &new, &[&MEMORY[..], &["--max-protocol", &protocol]].concat()).await;
+    restart(&mut cluster, 3, &new, &[&MEMORY_FLAGS[..], &["--max-protocol", &protocol]].concat()).await;
     pause(UNTIL_FINAL * 3 / 2).await;
     bulk.put(&clerk, all.clone()).await;
-    settle(&cluster).await;
-    assert_eq!((quota(&clerk).await, version(&cluster), with_tables(&cluster)), found[0]);
+    wait_until_applied(&cluster).await;
+    assert_eq!((quota(&clerk).await, cluster_version(&cluster), count_nodes_with_tables(&cluster)), found[0]);
     for id in 1..=3 {
         restart(&mut cluster, id, &old, &[]).await;
     }
     bulk.check(&clerk).await;
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
 
     // Without the flag, the way back ends with the cluster version, and no table is there before.
     for id in 1..=3 {
-        restart(&mut cluster, id, &new, &MEMORY).await;
+        restart(&mut cluster, id, &new, &MEMORY_FLAGS).await;
     }
     let all_have_tables = async || {
-        let with_tables = with_tables(&cluster);
-        assert!(with_tables == 0 || version(&cluster) == 4);
+        let with_tables = count_nodes_with_tables(&cluster);
+        assert!(with_tables == 0 || cluster_version(&cluster) == 4);
         assert!(quota(&clerk).await >= found[0].0, "the quota has fallen");
         with_tables == 3
     };
     eventually("tables", all_have_tables).await;
     bulk.check(&clerk).await;
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,8 +145,8 @@ async fn an_upgrade_on_a_small_disk_keeps_the_quota_of_0_3() {
         let mut cluster = Cluster::prepare(3, &["--memory", "1GiB", "--disk-quota", "256MiB"]);
         start_all(&mut cluster, &program, &[]).await;
         let clerk = cluster.clerk();
-        Bulk::default().put(&clerk, 0..PAIRS_PER_MIB).await;
-        quotas.push((quota(&clerk).await, version(&cluster)));
+        BulkPairs::default().put(&clerk, 0..PAIRS_PER_MIB).await;
+        quotas.push((quota(&clerk).await, cluster_version(&cluster)));
         stop_all(&mut cluster).await;
     }
     assert_eq!(quotas, [(quotas[0].0, 3), (quotas[0].0, 4)]);
@@ -152,17 +156,17 @@ async fn restart(cluster: &mut Cluster, id: u64, program: &Program, flags: &[&st
     stop(cluster, id).await;
     let waits = if *program == Program::current() { &SHORT_WAITS[..] } else { &[] };
     cluster.spawn_as(id, program, &[flags, waits].concat());
-    settle(cluster).await;
+    wait_until_applied(cluster).await;
 }
 
 async fn quota(clerk: &Clerk) -> u64 {
     clerk.quota().await.unwrap().limit.unwrap()
 }
 
-fn version(cluster: &Cluster) -> u64 {
+fn cluster_version(cluster: &Cluster) -> u64 {
     call(cluster, &Program::current(), &["status", "--json"]).json()["cluster_version"].as_u64().unwrap()
 }
 
-fn with_tables(cluster: &Cluster) -> usize {
+fn count_nodes_with_tables(cluster: &Cluster) -> usize {
     (1..=3).filter(|id| cluster.has_tables(*id)).count()
 }

@@ -5,11 +5,13 @@ use std::io::Read;
 use std::process::{Child, Stdio};
 
 use raftmap::{Clerk, Error, Scan};
-use support::{Cluster, Ended, Program, SHORT_WAITS, TIMEOUT, TIMING, eventually, finishes, pause};
+use support::{
+    Cluster, CommandOutput, Program, SHORT_WAITS, TIMEOUT, TIMING, eventually, pause, within_deadline,
+};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::operate::{members, settle, start_all, stop, stop_all, wipe};
+use super::operate::{start_all, stop, stop_all, wait_for_membership, wait_until_applied, wipe};
 use super::release::Release;
 
 pub(super) struct Upgrade {
@@ -22,11 +24,11 @@ pub(super) struct Upgrade {
     /// Of `serve`, for the members that run this build.
     pub(super) flags: &'static [&'static str],
     old_clients: Vec<Child>,
-    new_clients: Vec<(oneshot::Sender<()>, Appending)>,
+    new_clients: Vec<(oneshot::Sender<()>, AppendTask)>,
 }
 
 /// Ends with how many numbers it appended.
-type Appending = JoinHandle<Result<u64, Error>>;
+type AppendTask = JoinHandle<Result<u64, Error>>;
 
 /// Clients of each version.
 const CLIENTS: usize = 2;
@@ -69,7 +71,7 @@ impl Upgrade {
     }
 
     /// Lets a member run `program` from now on, and a voter lead. The member is away for so long that it needs a snapshot.
-    pub(super) async fn change(&mut self, id: u64, program: &Program) {
+    pub(super) async fn switch_program(&mut self, id: u64, program: &Program) {
         // In good order or not.
         if id == 2 {
             self.cluster.kill(id);
@@ -81,16 +83,16 @@ impl Upgrade {
             clerk.put(format!("large/{}", round % 5), vec![0; 3 << 10]).await.unwrap();
         }
         self.start(id, program);
-        settle(&self.cluster).await;
+        wait_until_applied(&self.cluster).await;
         if !self.cluster.learners.contains(&id) {
-            self.elect(id).await;
+            self.force_election_of(id).await;
         }
-        self.all_go_on().await;
+        self.wait_for_all_clients_to_progress().await;
     }
 
     /// Kills the leader at a moment when only `id` can succeed it, because the third voter lacks a committed entry. That needs
     /// no leadership transfer, which 0.1.0 lacks, and no race of election timeouts.
-    async fn elect(&mut self, id: u64) {
+    async fn force_election_of(&mut self, id: u64) {
         let leader = self.cluster.leader().await;
         if leader == id {
             return;
@@ -102,7 +104,7 @@ impl Upgrade {
         self.cluster.kill(leader);
         for restarted in [third, leader] {
             self.start(restarted, &self.cluster.programs[&restarted].clone());
-            settle(&self.cluster).await;
+            wait_until_applied(&self.cluster).await;
         }
     }
 
@@ -114,38 +116,39 @@ impl Upgrade {
             // A release has no setting that shortens its wait for the old data directory.
             pause(20 * TIMING.election_max).await;
         }
-        members(&self.cluster).await;
-        self.all_go_on().await;
+        wait_for_membership(&self.cluster).await;
+        self.wait_for_all_clients_to_progress().await;
     }
 
     /// Every client gets further, and a command of each version is served.
-    pub(super) async fn all_go_on(&self) {
+    pub(super) async fn wait_for_all_clients_to_progress(&self) {
         let clerk = self.cluster.clerk();
-        for key in keys() {
-            let before = appended(&clerk, &key).await;
-            eventually(&format!("an append of {key}"), async || appended(&clerk, &key).await != before).await;
+        for key in client_keys() {
+            let before = read_appended(&clerk, &key).await;
+            eventually(&format!("an append of {key}"), async || read_appended(&clerk, &key).await != before)
+                .await;
         }
-        self.concurrent_writes_count_once(&clerk).await;
+        self.check_concurrent_writes_apply_once(&clerk).await;
         for program in [&self.old, &Program::current()] {
-            let run = |args: &[&str]| -> Ended {
-                let reach = self.cluster.reach();
+            let run = |args: &[&str]| -> CommandOutput {
+                let reach = self.cluster.connection_args();
                 program.run(&[args, &reach.each_ref().map(String::as_str), &["--timeout", TIMEOUT]].concat())
             };
             for args in [["put", "color", "red"].as_slice(), &["get", "color"], &["scan", "lar"]] {
-                run(args).code(0);
+                run(args).expect_code(0);
             }
             if *program == self.old && self.release.protocol < 3 {
                 // A defect of 0.1.0 and 0.2.0: their `status` gives up when a busy server aborts a slow handshake.
                 eventually("the release's status", async || run(&["status"]).code == Some(0)).await;
             } else {
-                run(&["status"]).code(0);
+                run(&["status"]).expect_code(0);
             }
         }
     }
 
     /// A leader of this build gets such writes as write batches, and one before 0.3.0 must get them singly. One of
     /// 0.3.0 must get the transactions singly.
-    async fn concurrent_writes_count_once(&self, clerk: &Clerk) {
+    async fn check_concurrent_writes_apply_once(&self, clerk: &Clerk) {
         clerk.delete("concurrent").await.unwrap();
         let append = |clerk: Clerk| async move { clerk.append("concurrent", "x").await.unwrap() };
         std::iter::repeat_n(clerk.clone(), 50).map(append).collect::<JoinSet<_>>().join_all().await;
@@ -160,7 +163,7 @@ impl Upgrade {
         }
     }
 
-    pub(super) async fn end(mut self) {
+    pub(super) async fn stop_and_check(mut self) {
         let mut counts = Vec::new();
         for client in &mut self.old_clients {
             drop(client.stdin.take());
@@ -171,14 +174,18 @@ impl Upgrade {
         }
         for (end, client) in std::mem::take(&mut self.new_clients) {
             end.send(()).unwrap();
-            counts.push(finishes(client).await.unwrap().unwrap());
+            counts.push(within_deadline(client).await.unwrap().unwrap());
         }
-        settle(&self.cluster).await;
-        for (key, count) in keys().zip(counts) {
+        wait_until_applied(&self.cluster).await;
+        for (key, count) in client_keys().zip(counts) {
             let all: String = (0..count).map(|number: u64| format!("{number};")).collect();
-            assert_eq!(appended(&self.cluster.clerk(), &key).await, all, "{key}: each once and in order");
+            assert_eq!(
+                read_appended(&self.cluster.clerk(), &key).await,
+                all,
+                "{key}: each once and in order"
+            );
         }
-        self.cluster.wait_equal().await;
+        self.cluster.wait_equal_digests().await;
         stop_all(&mut self.cluster).await;
         let logs = self.cluster.logs();
         // A member that is stopping or away is no reason; a message that is not understood is.
@@ -197,14 +204,14 @@ impl Drop for Upgrade {
     }
 }
 
-fn keys() -> impl Iterator<Item = String> {
+fn client_keys() -> impl Iterator<Item = String> {
     ["old", "new"]
         .into_iter()
         .flat_map(|version| (0..CLIENTS).map(move |number| format!("{version}-{number}")))
 }
 
 /// All that a client has appended.
-async fn appended(clerk: &Clerk, key: &str) -> String {
+async fn read_appended(clerk: &Clerk, key: &str) -> String {
     let page = clerk.scan(Scan::prefix(format!("{key}/"))).await.unwrap();
     assert!(!page.more);
     page.pairs.iter().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()).collect()

@@ -4,7 +4,7 @@ use support::{Program, SHORT_WAITS, eventually};
 
 use super::client;
 use super::fixtures::v0_1::{KINDS, unpack};
-use super::operate::{pairs, settle, start_all, stop, wipe};
+use super::operate::{read_all_pairs, start_all, stop, wait_until_applied, wipe};
 use super::release::V0_1;
 use super::upgrade::Upgrade;
 
@@ -16,13 +16,13 @@ async fn members_are_upgraded_and_downgraded_under_load() {
     upgrade.limited = Some(3);
     for program in [&new, &old] {
         for id in 1..=3 {
-            upgrade.change(id, program).await;
+            upgrade.switch_program(id, program).await;
         }
     }
     // Both are at work when the replicas are compared.
-    upgrade.change(2, &new).await;
-    upgrade.change(3, &new).await;
-    upgrade.end().await;
+    upgrade.switch_program(2, &new).await;
+    upgrade.switch_program(3, &new).await;
+    upgrade.stop_and_check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,15 +33,15 @@ async fn an_upgraded_cluster_replaces_a_disk_under_clients_of_both_versions() {
     for id in 1..=3 {
         stop(&mut upgrade.cluster, id).await;
         upgrade.start(id, &new);
-        settle(&upgrade.cluster).await;
+        wait_until_applied(&upgrade.cluster).await;
     }
     wipe(&mut upgrade.cluster, 3);
     upgrade.start(3, &new);
-    settle(&upgrade.cluster).await;
+    wait_until_applied(&upgrade.cluster).await;
     assert_eq!(upgrade.cluster.clerk().members().await.unwrap().level, 2);
-    upgrade.all_go_on().await;
+    upgrade.wait_for_all_clients_to_progress().await;
     let filled = upgrade.cluster.node_dir(3).display().to_string();
-    upgrade.end().await;
+    upgrade.stop_and_check().await;
     let refused = old.run(&["log", "verify", "--dir", &filled]);
     assert!(refused.code != Some(0) && refused.stderr.contains("version"), "{refused:?}");
 }
@@ -53,7 +53,7 @@ async fn a_member_wiped_during_an_upgrade_has_no_vote_until_it_has_caught_up() {
     let folder = unpack();
     let mut cluster = KINDS[2].cluster(folder.path());
     start_all(&mut cluster, &old, &[]).await;
-    let written = pairs(&cluster.clerk()).await;
+    let written = read_all_pairs(&cluster.clerk()).await;
     wipe(&mut cluster, 3);
     for upgraded in 1..=2 {
         let logged = cluster.log(3).len();
@@ -63,10 +63,10 @@ async fn a_member_wiped_during_an_upgrade_has_no_vote_until_it_has_caught_up() {
         cluster.kill(3);
         stop(&mut cluster, upgraded).await;
         cluster.spawn_as(upgraded, &new, &SHORT_WAITS);
-        settle(&cluster).await;
+        wait_until_applied(&cluster).await;
     }
     cluster.spawn_as(3, &new, &SHORT_WAITS);
-    settle(&cluster).await;
+    wait_until_applied(&cluster).await;
     assert_eq!(cluster.clerk().members().await.unwrap().level, 2, "it has voted as a founder");
-    assert_eq!(pairs(&cluster.clerk()).await, written);
+    assert_eq!(read_all_pairs(&cluster.clerk()).await, written);
 }

@@ -18,12 +18,12 @@ async fn members_are_upgraded_and_downgraded_under_load() {
     upgrade.limited = Some(4);
     for program in [&new, &old] {
         for id in IDS {
-            upgrade.change(id, program).await;
+            upgrade.switch_program(id, program).await;
         }
     }
     // Both builds run when the replicas are compared.
-    upgrade.change(2, &new).await;
-    upgrade.end().await;
+    upgrade.switch_program(2, &new).await;
+    upgrade.stop_and_check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,12 +32,12 @@ async fn members_are_replaced_in_a_mixed_cluster_under_load() {
     let folder = unpack();
     let mut upgrade = Upgrade::begin(MEMBERS.cluster(folder.path()), V0_2, client::v0_2::run).await;
     // A leader of 0.2.0 takes in a member of this build, and then the other way round.
-    upgrade.change(1, &old).await;
+    upgrade.switch_program(1, &old).await;
     upgrade.replace(2, &new).await;
-    upgrade.change(2, &new).await;
+    upgrade.switch_program(2, &new).await;
     upgrade.replace(4, &old).await;
-    upgrade.change(4, &old).await;
-    upgrade.end().await;
+    upgrade.switch_program(4, &old).await;
+    upgrade.stop_and_check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,20 +46,21 @@ async fn an_upgrade_becomes_final_under_load_and_released_clients_go_on() {
     let folder = unpack();
     let mut upgrade = Upgrade::begin(MEMBERS.cluster(folder.path()), V0_2, client::v0_2::run).await;
     for id in IDS {
-        upgrade.change(id, &new).await;
+        upgrade.switch_program(id, &new).await;
     }
     // The cluster version rises once all members have supported it for a minute.
     pause(Duration::from_secs(60)).await;
-    let is_final = async || call(&upgrade.cluster, &new, &["status"]).text().contains("cluster version 4");
+    let is_final =
+        async || call(&upgrade.cluster, &new, &["status"]).stdout_text().contains("cluster version 4");
     eventually("cluster version 4", is_final).await;
-    upgrade.all_go_on().await;
-    upgrade.change(2, &new).await;
+    upgrade.wait_for_all_clients_to_progress().await;
+    upgrade.switch_program(2, &new).await;
     upgrade.replace(4, &new).await;
     let backup = folder.path().join("by-the-release").display().to_string();
     call(&upgrade.cluster, &old, &["backup", "--out", &backup]);
     call(&upgrade.cluster, &old, &["member", "list"]);
     let upgraded = upgrade.cluster.node_dir(1).display().to_string();
-    upgrade.end().await;
+    upgrade.stop_and_check().await;
     let refused = old.run(&["log", "verify", "--dir", &upgraded]);
     assert!(refused.stderr.contains("version 4"), "{refused:?}");
 }
@@ -87,7 +88,7 @@ async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {
     start_all(&mut cluster, &V0_2.server(), &[]).await;
     let pairs = cluster.clerk().scan(raftmap::Scan::prefix("recycled/")).await.unwrap().pairs;
     assert!(pairs.len() == 100 && pairs.iter().all(|pair| pair.value == value(round)));
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,7 +97,7 @@ async fn releases_before_0_3_refuse_every_call_with_a_restricted_certificate() {
     let path = |name: &str| cluster.dir.path().join(name).display().to_string();
     let (authority, restricted) = (path("authority"), path("restricted"));
     run(&["cert", "client", "--cluster", &authority, "--name", "app", "--write", "", "--out", &restricted])
-        .code(0);
+        .expect_code(0);
     for (program, timeout, code) in [
         (V0_1.server(), "5s", 4),
         (V0_2.server(), "5s", 4),
@@ -105,7 +106,7 @@ async fn releases_before_0_3_refuse_every_call_with_a_restricted_certificate() {
     ] {
         start_all(&mut cluster, &program, &[]).await;
         let reach = ["--servers", &cluster.servers(), "--identity", &restricted, "--timeout", timeout];
-        run(&[&["put", "k", "v"], &reach[..]].concat()).code(code);
+        run(&[&["put", "k", "v"], &reach[..]].concat()).expect_code(code);
         stop_all(&mut cluster).await;
     }
 }
@@ -120,7 +121,7 @@ async fn an_older_release_refuses_a_directory_as_soon_as_its_cluster_version_is_
             async || status().await["nodes"].as_array().is_some_and(|all| all.iter().all(is_raised));
         eventually("the cluster version", all_raised).await;
         cluster.clerk().put("k", "v").await.unwrap();
-        cluster.wait_equal().await;
+        cluster.wait_equal_digests().await;
         cluster.kill_all();
         for id in cluster.ids() {
             let refused =

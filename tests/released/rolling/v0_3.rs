@@ -6,9 +6,9 @@ use std::time::Duration;
 use support::{Program, TIMEOUT, eventually, pause};
 
 use super::client;
-use super::fixtures::Kind;
+use super::fixtures::FixtureCluster;
 use super::fixtures::v0_3::{self, LEARNER, MEMBERS, cluster, unpack};
-use super::operate::{call, settle, stop_all};
+use super::operate::{call, stop_all, wait_until_applied};
 use super::release::V0_3;
 use super::upgrade::Upgrade;
 
@@ -20,7 +20,7 @@ async fn members_are_upgraded_and_downgraded_under_load() {
     upgrade.limited = Some(LEARNER);
     for program in [&new, &old] {
         for id in MEMBERS.ids {
-            upgrade.change(*id, program).await;
+            upgrade.switch_program(*id, program).await;
         }
         for caller in [&old, &new] {
             let status = call(&upgrade.cluster, caller, &["status", "--json"]).json();
@@ -32,8 +32,8 @@ async fn members_are_upgraded_and_downgraded_under_load() {
         }
     }
     // Both builds run when the replicas are compared.
-    upgrade.change(2, &new).await;
-    upgrade.end().await;
+    upgrade.switch_program(2, &new).await;
+    upgrade.stop_and_check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,9 +43,9 @@ async fn members_are_replaced_in_a_mixed_cluster_under_load() {
     let mut upgrade = Upgrade::begin(cluster(folder.path(), MEMBERS), V0_3, client::v0_3::run).await;
     // A leader of 0.3.0 takes in a member of this build, and then the other way round.
     upgrade.replace(2, &new).await;
-    upgrade.change(2, &new).await;
+    upgrade.switch_program(2, &new).await;
     upgrade.replace(3, &old).await;
-    upgrade.end().await;
+    upgrade.stop_and_check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,21 +54,21 @@ async fn an_upgrade_to_version_4_becomes_final_under_load_and_released_clients_g
     let folder = unpack();
     let mut upgrade = Upgrade::begin(cluster(folder.path(), MEMBERS), V0_3, client::v0_3::run).await;
     for id in MEMBERS.ids {
-        upgrade.change(*id, &new).await;
+        upgrade.switch_program(*id, &new).await;
     }
     // The cluster version rises once all members have supported it for a minute.
     pause(Duration::from_secs(60)).await;
     let status = |upgrade: &Upgrade| call(&upgrade.cluster, &new, &["status", "--json"]).json();
     eventually("cluster version 4", async || status(&upgrade)["cluster_version"] == 4).await;
     eventually("a transaction in a span", async || {
-        upgrade.all_go_on().await;
+        upgrade.wait_for_all_clients_to_progress().await;
         status(&upgrade)["nodes"][0]["counters"]["node_span_transactions"].as_u64() > Some(0)
     })
     .await;
-    upgrade.change(2, &new).await;
+    upgrade.switch_program(2, &new).await;
     call(&upgrade.cluster, &old, &["member", "list"]);
     let upgraded = upgrade.cluster.node_dir(1).display().to_string();
-    upgrade.end().await;
+    upgrade.stop_and_check().await;
     let refused = old.run(&["log", "verify", "--dir", &upgraded]);
     assert!(refused.stderr.contains("version 4") && !refused.stderr.contains("damaged"), "{refused:?}");
 }
@@ -78,14 +78,14 @@ async fn this_build_and_release_0_3_store_and_apply_the_span_entries_of_each_oth
     let (old, new) = (V0_3.server(), Program::current());
     let folder = unpack();
     // The spans stay in these logs.
-    let kind = Kind { settings: &["--max-raft-state", "8MiB", "--limit-value", "4KiB"], ..MEMBERS };
+    let kind = FixtureCluster { settings: &["--max-raft-state", "8MiB", "--limit-value", "4KiB"], ..MEMBERS };
     let mut cluster = cluster(folder.path(), kind);
     for (leader, others) in [(&old, &new), (&new, &old)] {
         cluster
             .ids()
             .into_iter()
             .for_each(|id| cluster.spawn_as(id, if id == 1 { leader } else { others }, &[]));
-        settle(&cluster).await;
+        wait_until_applied(&cluster).await;
         let clerk = cluster.clerk();
         let writes_within_one_term = async || {
             // The status shows whether the transfer has succeeded.
@@ -97,10 +97,10 @@ async fn this_build_and_release_0_3_store_and_apply_the_span_entries_of_each_oth
             (before.role == "leader" && after.term == before.term).then_some(before.term)
         };
         let term = eventually("node 1 to lead throughout a batch", writes_within_one_term).await;
-        cluster.wait_equal().await;
+        cluster.wait_equal_digests().await;
         stop_all(&mut cluster).await;
         let spans = |id| {
-            let all = v0_3::spans(&cluster.node_dir(id));
+            let all = v0_3::span_entries(&cluster.node_dir(id));
             Vec::from_iter(all.into_iter().filter(|span| span.position.term == term))
         };
         assert!(!spans(1).is_empty() && cluster.ids().into_iter().all(|id| spans(id) == spans(1)));

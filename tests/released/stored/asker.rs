@@ -7,15 +7,15 @@ use raftmap::kv::{RequestId, SessionId, Transact, Write};
 use raftmap::net::{ClientConnection, ClientEndpoint, Identity, Limits, ReplyHandler};
 use raftmap::wire::client::{Answer, Ask, ClientHello, Refusal, Request, decode_response, encode_request};
 use raftmap::{Aborted, Command, Condition, Transacted, Transaction};
-use support::{Cluster, DEADLINE, eventually, finishes};
+use support::{Cluster, DEADLINE, eventually, within_deadline};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::fixtures::contents::{Append, Commit};
 
-struct Replies(mpsc::UnboundedSender<Bytes>);
+struct ReplyForwarder(mpsc::UnboundedSender<Bytes>);
 
-impl ReplyHandler for Replies {
+impl ReplyHandler for ReplyForwarder {
     fn reply(&mut self, payload: Bytes) {
         let _gone = self.0.send(payload);
     }
@@ -23,26 +23,26 @@ impl ReplyHandler for Replies {
     fn closed(&mut self, _reason: String) {}
 }
 
-pub(crate) struct Asker<'a> {
+pub(crate) struct RawClient<'a> {
     cluster: &'a Cluster,
     /// To the last known leader. It is kept, because handshakes are slow in a debug build.
-    link: Option<Link>,
+    link: Option<RawConnection>,
 }
 
-struct Link {
+struct RawConnection {
     connection: ClientConnection,
     replies: mpsc::UnboundedReceiver<Bytes>,
     _endpoint: ClientEndpoint,
 }
 
-impl<'a> Asker<'a> {
+impl<'a> RawClient<'a> {
     pub(crate) fn new(cluster: &'a Cluster) -> Self {
         Self { cluster, link: None }
     }
 
     /// A session, by its number.
-    pub(crate) async fn open(&mut self) -> u64 {
-        match self.ask(Ask::Open).await {
+    pub(crate) async fn open_session(&mut self) -> u64 {
+        match self.request_from_leader(Ask::Open).await {
             Ok(Answer::Opened { session }) => session.0,
             other => panic!("{other:?}"),
         }
@@ -52,7 +52,7 @@ impl<'a> Asker<'a> {
     pub(crate) async fn append(&mut self, append: &Append, acked_below: u64) -> Result<Answer, Refusal> {
         let Append { session, sequence, key, value, version: _, length: _ } = append.clone();
         let command = Command::Append { key: key.into(), value: value.into() };
-        self.ask(Ask::Write(Write {
+        self.request_from_leader(Ask::Write(Write {
             id: RequestId { session: SessionId(session), sequence, acked_below },
             command,
         }))
@@ -65,7 +65,7 @@ impl<'a> Asker<'a> {
         let transaction = Transaction::new().when(Condition::present(present)).add(counter, 7);
         let transact =
             Transact { id: RequestId { session: SessionId(session), sequence, acked_below }, transaction };
-        let answer = self.ask(Ask::Transact(transact)).await;
+        let answer = self.request_from_leader(Ask::Transact(transact)).await;
         let Ok(Answer::Transacted { index, result }) = answer else { panic!("{commit:?}: {answer:?}") };
         let reply = match result {
             Ok(Transacted::Done { version, number }) => format!("done {version} {number}"),
@@ -76,8 +76,8 @@ impl<'a> Asker<'a> {
     }
 
     /// Asks the leader, until there is an answer that stands.
-    async fn ask(&mut self, body: Ask) -> Result<Answer, Refusal> {
-        let answer = async || match self.ask_once(body.clone()).await {
+    async fn request_from_leader(&mut self, body: Ask) -> Result<Answer, Refusal> {
+        let answer = async || match self.try_request(body.clone()).await {
             refused @ (None | Some(Err(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Busy))) => {
                 self.link = None;
                 Err(refused)
@@ -88,24 +88,24 @@ impl<'a> Asker<'a> {
     }
 
     /// `None`: the connection did not stand, or not for long enough.
-    async fn ask_once(&mut self, body: Ask) -> Option<Result<Answer, Refusal>> {
+    async fn try_request(&mut self, body: Ask) -> Option<Result<Answer, Refusal>> {
         if self.link.is_none() {
             self.link = self.connect(self.cluster.addresses[&self.cluster.leader().await]).await;
         }
         let link = self.link.as_mut()?;
         link.connection.send(&[encode_request(&Request { id: 7, body }).unwrap()]).ok()?;
-        let response = decode_response(&finishes(link.replies.recv()).await?).unwrap();
+        let response = decode_response(&within_deadline(link.replies.recv()).await?).unwrap();
         assert_eq!(response.id, 7);
         Some(response.body)
     }
 
-    async fn connect(&self, server: SocketAddr) -> Option<Link> {
+    async fn connect(&self, server: SocketAddr) -> Option<RawConnection> {
         let identity = Identity::load(&self.cluster.options().identity.unwrap()).unwrap();
         let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
         let (sender, replies) = mpsc::unbounded_channel();
         // As a client of 0.2.0, which gets responses and no notices.
         let hello = ClientHello { protocol_min: 1, protocol_max: 2 }.encode().unwrap();
-        let connection = endpoint.connect(server, hello, Replies(sender), DEADLINE).await.ok()?;
-        Some(Link { connection, replies, _endpoint: endpoint })
+        let connection = endpoint.connect(server, hello, ReplyForwarder(sender), DEADLINE).await.ok()?;
+        Some(RawConnection { connection, replies, _endpoint: endpoint })
     }
 }

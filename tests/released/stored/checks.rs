@@ -7,49 +7,49 @@ use std::path::{Path, PathBuf};
 use raftmap::wire::client::Answer;
 use raftmap::{Clerk, Compared, Reply};
 use serde_json::{Map, Value as Json};
-use support::{Cluster, Ended, Program, eventually, raftmap, run};
+use support::{Cluster, CommandOutput, Program, eventually, raftmap_command, run};
 
-use super::asker::Asker;
+use super::asker::RawClient;
 use super::fixtures::contents::{Append, Contents, Value};
-use super::operate::{call, pairs, ttls};
+use super::operate::{call, read_all_pairs, read_ttls};
 
 /// Log time that a test may use up, in milliseconds.
 const TTL_SLACK_MS: u64 = 600_000;
 
 /// `log verify` and `log dump` are content with every directory.
 #[track_caller]
-pub(super) fn verify(cluster: &Cluster) {
+pub(super) fn verify_all_directories(cluster: &Cluster) {
     cluster.ids().into_iter().for_each(|id| verify_directory(&cluster.node_dir(id)));
 }
 
 #[track_caller]
 pub(super) fn verify_directory(dir: &Path) {
     for verb in ["verify", "dump"] {
-        run(&["log", verb, "--dir", dir.to_str().unwrap()]).code(0);
+        run(&["log", verb, "--dir", dir.to_str().unwrap()]).expect_code(0);
     }
 }
 
 /// The map has these pairs, versions and TTLs.
-pub(super) async fn has_pairs(clerk: &Clerk, wanted: &Contents) {
-    assert_eq!(pairs(clerk).await, wanted.pairs);
-    let found = ttls(clerk).await;
+pub(super) async fn assert_has_pairs(clerk: &Clerk, wanted: &Contents) {
+    assert_eq!(read_all_pairs(clerk).await, wanted.pairs);
+    let found = read_ttls(clerk).await;
     let is_near = |(key, left): (&String, &u64)| left.abs_diff(wanted.ttls[key]) < TTL_SLACK_MS;
     assert!(found.keys().eq(wanted.ttls.keys()) && found.iter().all(is_near), "{found:?}, {:?}", wanted.ttls);
 }
 
 /// The cluster has these pairs, versions, TTLs and kept replies.
-pub(super) async fn holds(cluster: &Cluster, wanted: &Contents) {
+pub(super) async fn assert_has_contents(cluster: &Cluster, wanted: &Contents) {
     let clerk = cluster.clerk();
-    has_pairs(&clerk, wanted).await;
-    sessions_are_known(cluster, wanted).await;
-    assert_eq!(pairs(&clerk).await, wanted.pairs, "nothing was done twice");
+    assert_has_pairs(&clerk, wanted).await;
+    assert_sessions_are_kept(cluster, wanted).await;
+    assert_eq!(read_all_pairs(&clerk).await, wanted.pairs, "nothing was done twice");
 }
 
 /// Every session is open, and every write whose reply is kept is answered as it was, and not done again.
-pub(super) async fn sessions_are_known(cluster: &Cluster, written: &Contents) {
+pub(super) async fn assert_sessions_are_kept(cluster: &Cluster, written: &Contents) {
     let has_all = async || cluster.status(1).await.sessions >= written.sessions.len() as u64;
     eventually("node 1 to have all sessions", has_all).await;
-    let mut asker = Asker::new(cluster);
+    let mut asker = RawClient::new(cluster);
     for append in &written.appends {
         let Append { version, length, .. } = *append;
         let answer = asker.append(append, 2).await;
@@ -69,7 +69,7 @@ pub(super) async fn sessions_are_known(cluster: &Cluster, written: &Contents) {
     }
 }
 
-pub(super) async fn write_on(clerk: &Clerk, now: &mut Contents, zeros: usize) {
+pub(super) async fn write_more(clerk: &Clerk, now: &mut Contents, zeros: usize) {
     let latest = now.pairs.values().map(|value| value.version).max().unwrap();
     let old = &now.pairs["color"];
     let Compared::Swapped { version } = clerk.compare_and_put("color", old.version, "blue").await.unwrap()
@@ -84,7 +84,7 @@ pub(super) async fn write_on(clerk: &Clerk, now: &mut Contents, zeros: usize) {
         let value = [vec![0; zeros], format!("new {round}").into_bytes()].concat();
         clerk.put(format!("large/{}", round % 5), value).await.unwrap();
     }
-    let pairs = pairs(clerk).await;
+    let pairs = read_all_pairs(clerk).await;
     assert_eq!(pairs["color"].text, "blue");
     assert_eq!(pairs["journal"].text, "after a restart, and after an upgrade");
     let is_untouched = |(key, _): &(&String, &Value)| {
@@ -97,26 +97,26 @@ pub(super) async fn write_on(clerk: &Clerk, now: &mut Contents, zeros: usize) {
 
 /// Runs `restore` for node 1 of `cluster`, and returns its JSON.
 pub(super) fn restore(cluster: &Cluster, sources: impl IntoIterator<Item = PathBuf>) -> Json {
-    let mut restore = raftmap(&["restore", "--json", "--accept-lost-writes", "--id", "1"]);
+    let mut restore = raftmap_command(&["restore", "--json", "--accept-lost-writes", "--id", "1"]);
     restore
         .args(["--listen", &cluster.servers(), "--dir"])
         .arg(cluster.node_dir(1))
         .arg("--from")
         .args(sources);
-    let restored = Ended::of(restore.output().unwrap()).code(0).json();
+    let restored = CommandOutput::from_output(restore.output().unwrap()).expect_code(0).json();
     assert_eq!((&restored["era"], &restored["missing"]), (&1.into(), &Json::Null), "{restored}");
     restored
 }
 
 /// The backup is sound, and this build exports from it what the release exported from its cluster.
-pub(super) fn exports_alike(backup: &Path, export: &Path, written: &Contents) {
+pub(super) fn assert_same_export(backup: &Path, export: &Path, written: &Contents) {
     let backup = backup.to_str().unwrap();
-    run(&["backup", "--check", backup]).code(0);
+    run(&["backup", "--check", backup]).expect_code(0);
     let lines = |bytes: &[u8]| -> Vec<Map<String, Json>> {
         serde_json::Deserializer::from_slice(bytes).into_iter().map(Result::unwrap).collect()
     };
     let old = lines(&fs::read(export).unwrap());
-    let new = lines(&run(&["export", "--from", backup]).code(0).stdout);
+    let new = lines(&run(&["export", "--from", backup]).expect_code(0).stdout);
     assert_eq!([old.len(), new.len()], [written.pairs.len() + 1; 2]);
     for (old, new) in old.iter().zip(&new) {
         // The export was taken after the backup, at a later index and log time. A line may gain fields.
@@ -130,11 +130,11 @@ pub(super) fn exports_alike(backup: &Path, export: &Path, written: &Contents) {
 }
 
 /// Imports the export into an empty cluster, which then has the values of `written`.
-pub(super) async fn imports(cluster: &Cluster, export: &Path, written: &Contents) {
+pub(super) async fn import_and_check(cluster: &Cluster, export: &Path, written: &Contents) {
     call(cluster, &Program::current(), &["import", export.to_str().unwrap()]);
     // Versions belong to the cluster that gave them.
     let values = |pairs: BTreeMap<String, Value>| {
         Vec::from_iter(pairs.into_iter().map(|(key, value)| (key, value.zeros, value.text)))
     };
-    assert_eq!(values(pairs(&cluster.clerk()).await), values(written.pairs.clone()));
+    assert_eq!(values(read_all_pairs(&cluster.clerk()).await), values(written.pairs.clone()));
 }

@@ -7,20 +7,20 @@ use raftmap::blocking::Map;
 use raftmap::{Clerk, Keys, OpenOptions, Scan};
 use support::{Cluster, DEADLINE, Program, eventually};
 
-use super::checks::{sessions_are_known, verify, verify_directory};
-use super::fixtures::contents::{Contents, Value, text};
+use super::checks::{assert_sessions_are_kept, verify_all_directories, verify_directory};
+use super::fixtures::contents::{Contents, Value, escape_bytes};
 use super::fixtures::{v0_1, v0_2, v0_3};
 use super::operate::{call, start_all, stop_all};
 
 /// A map moves to tables at 3 MiB under this limit. A cluster waits 120 units for the version that allows them.
-const MEMORY: [&str; 4] = ["--memory", "16MiB", "--wait-unit", "10ms"];
+const SMALL_MEMORY_FLAGS: [&str; 4] = ["--memory", "16MiB", "--wait-unit", "10ms"];
 
 fn has_tables(dir: &std::path::Path) -> bool {
     fs::read_dir(dir).unwrap().any(|file| file.unwrap().file_name().to_string_lossy().starts_with("table-"))
 }
 
 /// Adds `count` pairs of 4,000 bytes, and returns them.
-async fn load(clerk: &Clerk, old: &Contents, count: usize) -> BTreeMap<String, Vec<u8>> {
+async fn add_pairs(clerk: &Clerk, old: &Contents, count: usize) -> BTreeMap<String, Vec<u8>> {
     let new: BTreeMap<_, _> =
         (0..count).map(|at| (format!("grown/{at:04}"), vec![at as u8; 4_000])).collect();
     assert!(old.pairs.keys().all(|key| !new.contains_key(key)));
@@ -28,13 +28,13 @@ async fn load(clerk: &Clerk, old: &Contents, count: usize) -> BTreeMap<String, V
     new
 }
 
-async fn has_old_and_new(clerk: &Clerk, old: &Contents, new: &BTreeMap<String, Vec<u8>>) {
+async fn assert_has_old_and_new_pairs(clerk: &Clerk, old: &Contents, new: &BTreeMap<String, Vec<u8>>) {
     let (mut found_old, mut found_new) = (BTreeMap::new(), BTreeMap::new());
     let mut rest = Some(Scan { keys: Keys::prefix(""), after: None, limit: 1_000 });
     while let Some(scan) = rest {
         let page = clerk.scan(scan.clone()).await.unwrap();
         for pair in &page.pairs {
-            match text(&pair.key) {
+            match escape_bytes(&pair.key) {
                 key if key.starts_with("grown/") => _ = found_new.insert(key, pair.value.to_vec()),
                 key => _ = found_old.insert(key, Value::new(pair.version, &pair.value)),
             }
@@ -43,55 +43,55 @@ async fn has_old_and_new(clerk: &Clerk, old: &Contents, new: &BTreeMap<String, V
     }
     let mut wanted = old.pairs.clone();
     for pairs in [&mut wanted, &mut found_old] {
-        pairs.retain(|key, _| !key.starts_with(v0_2::EXPIRING));
+        pairs.retain(|key, _| !key.starts_with(v0_2::EXPIRING_PREFIX));
     }
     assert_eq!(found_old, wanted);
     assert!(found_new == *new);
 }
 
-async fn grows(mut cluster: Cluster, old: &Contents) {
-    start_all(&mut cluster, &Program::current(), &MEMORY).await;
+async fn check_growth_into_tables(mut cluster: Cluster, old: &Contents) {
+    start_all(&mut cluster, &Program::current(), &SMALL_MEMORY_FLAGS).await;
     if cluster.ids().len() > 1 {
         call(&cluster, &Program::current(), &["quota", "1GiB"]);
     }
-    let new = load(&cluster.clerk(), old, 1_000).await;
+    let new = add_pairs(&cluster.clerk(), old, 1_000).await;
     for id in cluster.ids() {
         eventually("a table", async || has_tables(&cluster.node_dir(id))).await;
     }
     cluster.kill_all();
-    start_all(&mut cluster, &Program::current(), &MEMORY).await;
-    has_old_and_new(&cluster.clerk(), old, &new).await;
-    sessions_are_known(&cluster, old).await;
+    start_all(&mut cluster, &Program::current(), &SMALL_MEMORY_FLAGS).await;
+    assert_has_old_and_new_pairs(&cluster.clerk(), old, &new).await;
+    assert_sessions_are_kept(&cluster, old).await;
     stop_all(&mut cluster).await;
-    verify(&cluster);
+    verify_all_directories(&cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_of_0_1_grows_into_tables() {
     let (folder, kind) = (v0_1::unpack(), v0_1::KINDS[1]);
-    grows(kind.cluster(folder.path()), &v0_1::contents_of(kind)).await;
+    check_growth_into_tables(kind.cluster(folder.path()), &v0_1::contents_of(kind)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_members_of_0_2_grow_into_tables_under_a_larger_quota() {
     let folder = v0_2::unpack();
-    let kind = super::fixtures::Kind {
+    let kind = super::fixtures::FixtureCluster {
         settings: &["--max-raft-state", "1MiB", "--limit-value", "4KiB"],
         ..v0_2::MEMBERS
     };
-    grows(kind.cluster(folder.path()), &v0_2::contents()).await;
+    check_growth_into_tables(kind.cluster(folder.path()), &v0_2::contents()).await;
 }
 
 #[test]
 fn the_private_map_of_0_3_grows_into_tables() {
     let (folder, old) = (v0_3::unpack(), v0_3::private_contents());
-    let dir = folder.path().join(v0_3::PRIVATE);
+    let dir = folder.path().join(v0_3::PRIVATE_MAP_DIR);
     let open = || Map::open_with(&dir, OpenOptions::new().memory(2 << 20)).unwrap().with_deadline(DEADLINE);
     let map = open();
-    let new = map.block_on(load(map.clerk(), &old, 250));
+    let new = map.block_on(add_pairs(map.clerk(), &old, 250));
     map.close().unwrap();
     assert!(has_tables(&dir));
     verify_directory(&dir);
     let map = open();
-    map.block_on(has_old_and_new(map.clerk(), &old, &new));
+    map.block_on(assert_has_old_and_new_pairs(map.clerk(), &old, &new));
 }

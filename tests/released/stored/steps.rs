@@ -7,7 +7,7 @@ use raftmap::wire::client::Answer;
 use raftmap::{Clerk, Compared, Reply};
 use support::{Cluster, Program};
 
-use super::asker::Asker;
+use super::asker::RawClient;
 use super::fixtures::contents::{Append, Commit, Contents};
 
 /// Makes an authority, the identities of nodes 1 to `nodes` and a client's, in `secrets`.
@@ -15,16 +15,16 @@ pub(super) fn issue_identities(folder: &Path, program: &Program, nodes: u64) {
     let path = |name: &str| folder.join(name).display().to_string();
     fs::create_dir(folder.join("secrets")).unwrap();
     let authority = path("secrets/cluster");
-    program.run(&["cert", "new-cluster", "--out", &authority]).code(0);
+    program.run(&["cert", "new-cluster", "--out", &authority]).expect_code(0);
     for id in 1..=nodes {
         let out = path(&format!("secrets/node-{id}"));
         program
             .run(&["cert", "node", "--cluster", &authority, "--id", &id.to_string(), "--out", &out])
-            .code(0);
+            .expect_code(0);
     }
     program
         .run(&["cert", "client", "--cluster", &authority, "--name", "test", "--out", &path("secrets/client")])
-        .code(0);
+        .expect_code(0);
 }
 
 /// Puts, deletes and compare-and-puts.
@@ -39,8 +39,8 @@ pub(super) async fn write_basics(clerk: &Clerk) {
 }
 
 /// A session with three writes, of which the client acknowledges the first: two replies are kept.
-pub(super) async fn session(asker: &mut Asker<'_>, appends: &mut Vec<Append>) -> u64 {
-    let session = asker.open().await;
+pub(super) async fn write_in_new_session(asker: &mut RawClient<'_>, appends: &mut Vec<Append>) -> u64 {
+    let session = asker.open_session().await;
     for sequence in 1..=3 {
         let (key, value) = (format!("session/{session}"), format!("{sequence};"));
         let mut append = Append { session, sequence, key, value, version: 0, length: 0 };
@@ -59,8 +59,8 @@ pub(super) async fn session(asker: &mut Asker<'_>, appends: &mut Vec<Append>) ->
 
 /// A session that keeps the replies of appends and of three transactions: one done, one unmet, one aborted.
 pub(super) async fn session_with_commits(cluster: &Cluster, contents: &mut Contents) {
-    let mut asker = Asker::new(cluster);
-    let session = session(&mut asker, &mut contents.appends).await;
+    let mut asker = RawClient::new(cluster);
+    let session = write_in_new_session(&mut asker, &mut contents.appends).await;
     contents.sessions.push(session);
     for (sequence, present, counter) in
         [(4, "color", "counter"), (5, "gone", "counter"), (6, "color", "color")]

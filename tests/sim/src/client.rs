@@ -13,203 +13,221 @@ use raftmap::wire::client::{
 };
 use raftmap::wire::pack;
 
-use crate::dice::Dice;
-use crate::history::{Call, End, What};
-use crate::net::End as NetEnd;
-use crate::node::Connection;
-use crate::recipes::Recipes;
-use crate::setup::{Sabotage, Setup, address, place};
+use crate::dice::Rng;
+use crate::history::{CallKind, CallOutcome, RecordedCall};
+use crate::net::LinkEnd;
+use crate::node::SimConnection;
+use crate::recipes::RecipeState;
+use crate::setup::{PlantedBug, Setup, node_address, node_index_of};
 use crate::world::{Event, World};
 
 /// The time after which a client gives up connecting to an unreachable server.
-const HANDSHAKE: Duration = Duration::from_millis(500);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A connection on which nothing arrives any more is noticed after this.
-const IDLE: Duration = Duration::from_millis(1_500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Calls that a client has under way at most which does not wait for their ends.
-const OPEN_CALLS: usize = 8;
+const OPEN_LOOP_CALLS_MAX: usize = 8;
 /// Appends to a log before clients turn to the next one.
-const LOG_LENGTH: u64 = 150;
+const APPENDS_PER_KEY: u64 = 150;
 
 /// See the module's description.
 pub struct Client {
     pub machine: ClientMachine,
-    pub dice: Dice,
-    pub recipes: Recipes,
+    pub rng: Rng,
+    pub recipes: RecipeState,
     /// The connection to each server.
-    links: BTreeMap<ServerId, u64>,
+    connections: BTreeMap<ServerId, u64>,
     /// The cluster information that each server last reported.
-    told: BTreeMap<ServerId, ServerInfo>,
+    server_infos: BTreeMap<ServerId, ServerInfo>,
     /// The pack that is being filled, by connection.
-    packs: BTreeMap<u64, Vec<u8>>,
+    open_packs: BTreeMap<u64, Vec<u8>>,
     /// Calls in flight, each with its index in the history.
     calls: BTreeMap<CallId, usize>,
-    tokens: u64,
-    wake: Option<Duration>,
+    tokens_issued: u64,
+    wake_at: Option<Duration>,
     /// How often it was restarted.
-    pub lives: u64,
+    pub process_number: u64,
     pub stopped: bool,
 }
 
-fn machine(setup: &Setup, dice: &mut Dice) -> ClientMachine {
-    let servers =
-        dice.shuffled(setup.nodes).into_iter().map(|at| ServerAddress::Remote(address(at).into())).collect();
+fn new_client_machine(setup: &Setup, rng: &mut Rng) -> ClientMachine {
+    let servers = rng
+        .permutation(setup.nodes)
+        .into_iter()
+        .map(|at| ServerAddress::Remote(node_address(at).into()))
+        .collect();
     let mut machine = ClientMachine::new(servers, setup.load.window);
-    if setup.load.keeps_up {
+    if setup.load.refreshes_members {
         machine.start_member_refresh();
     }
     machine
 }
 
 impl Client {
-    pub fn new(setup: &Setup, mut dice: Dice) -> Self {
+    pub fn new(setup: &Setup, mut rng: Rng) -> Self {
         Self {
-            machine: machine(setup, &mut dice),
-            dice,
-            links: BTreeMap::new(),
-            told: BTreeMap::new(),
-            packs: BTreeMap::new(),
+            machine: new_client_machine(setup, &mut rng),
+            rng,
+            connections: BTreeMap::new(),
+            server_infos: BTreeMap::new(),
+            open_packs: BTreeMap::new(),
             calls: BTreeMap::new(),
-            tokens: 0,
-            recipes: Recipes::default(),
-            wake: None,
-            lives: 0,
+            tokens_issued: 0,
+            recipes: RecipeState::default(),
+            wake_at: None,
+            process_number: 0,
             stopped: false,
         }
     }
 
-    pub fn is_quiet(&self) -> bool {
-        self.stopped && self.calls.is_empty() && self.recipes.is_quiet()
+    pub fn is_stopped_and_idle(&self) -> bool {
+        self.stopped && self.calls.is_empty() && self.recipes.is_idle()
     }
 }
 
 impl World {
     /// One call more.
-    pub fn issue(&mut self, at: usize) {
-        if self.clients[at].stopped {
+    pub fn issue_random_call(&mut self, client_index: usize) {
+        if self.clients[client_index].stopped {
             return;
         }
-        if self.setup.load.open {
-            self.issue_later(at);
-            if self.clients[at].calls.len() >= OPEN_CALLS {
+        if self.setup.load.is_open_loop {
+            self.schedule_next_call(client_index);
+            if self.clients[client_index].calls.len() >= OPEN_LOOP_CALLS_MAX {
                 return;
             }
-            if !self.clients[at].calls.is_empty() {
+            if !self.clients[client_index].calls.is_empty() {
                 self.trace.sometimes("a client called by the clock and waited for nobody");
             }
         }
         let (now, load) = (self.now, self.setup.load.clone());
-        let round = self.history.len() as u64 / LOG_LENGTH;
-        let client = &mut self.clients[at];
-        client.tokens += 1;
-        let token = format!("{at}.{};", client.tokens);
-        let is_log = client.dice.below(3) > 0;
-        let key = client.dice.below(load.keys);
+        let round = self.history.len() as u64 / APPENDS_PER_KEY;
+        let client = &mut self.clients[client_index];
+        client.tokens_issued += 1;
+        let token = format!("{client_index}.{};", client.tokens_issued);
+        let is_log = client.rng.below(3) > 0;
+        let key = client.rng.below(load.keys);
         let key = if is_log { format!("log-{round}-{key}") } else { format!("reg-{key}") };
         let name = Bytes::from(key.clone());
         let deadline = now + load.deadline;
-        let (what, call) = if client.dice.permille(load.reads) {
-            (What::Read, client.machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest))
+        let (what, call) = if client.rng.chance_per_mille(load.reads_per_mille) {
+            (CallKind::Read, client.machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest))
         } else {
             let version = self.versions.get(&key).copied().unwrap_or(0);
-            let (what, command) = draw_write(client, is_log, name, token, version, load.filler);
+            let (what, command) = draw_write(client, is_log, name, token, version, load.filler_bytes_max);
             (what, client.machine.start_write(now, deadline, command))
         };
-        self.called(at, call, key, what);
+        self.record_call_start(client_index, call, key, what);
     }
 
     /// Starts a call for a script, and returns its index in the history.
-    pub fn call(&mut self, at: usize, key: &str, what: What) -> usize {
+    pub fn issue_scripted_call(&mut self, client_index: usize, key: &str, kind: CallKind) -> usize {
         let (now, deadline) = (self.now, self.now + self.setup.load.deadline);
         let name = Bytes::copy_from_slice(key.as_bytes());
-        let machine = &mut self.clients[at].machine;
-        let call = match command(name.clone(), &what) {
+        let machine = &mut self.clients[client_index].machine;
+        let call = match command_for(name.clone(), &kind) {
             Some(command) => machine.start_write(now, deadline, command),
             None => machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest),
         };
-        self.called(at, call, key.to_owned(), what);
+        self.record_call_start(client_index, call, key.to_owned(), kind);
         self.history.len() - 1
     }
 
-    fn called(&mut self, at: usize, call: CallId, key: String, what: What) {
-        let is_read = u64::from(what == What::Read);
-        self.trace.note(self.now, at, "call", call.0, is_read);
-        self.clients[at].calls.insert(call, self.history.len());
-        let (client, invoked) = (at as u32, self.now);
-        self.history.push(Call { client, key, what, invoked, returned: None, end: End::Unknown });
-        self.client_acts(at);
+    fn record_call_start(&mut self, client_index: usize, call: CallId, key: String, kind: CallKind) {
+        let is_read = u64::from(kind == CallKind::Read);
+        self.trace.record_event(self.now, client_index, "call", call.0, is_read);
+        self.clients[client_index].calls.insert(call, self.history.len());
+        let (client, invoked) = (client_index as u32, self.now);
+        self.history.push(RecordedCall {
+            client,
+            key,
+            kind,
+            invoked,
+            returned: None,
+            outcome: CallOutcome::Unknown,
+        });
+        self.run_client_outputs(client_index);
     }
 
-    pub fn client_tick(&mut self, at: usize) {
-        if self.clients[at].wake.is_none_or(|wake| wake > self.now) {
+    pub fn client_tick(&mut self, client_index: usize) {
+        if self.clients[client_index].wake_at.is_none_or(|wake| wake > self.now) {
             return;
         }
-        self.clients[at].wake = None;
-        self.clients[at].machine.tick(self.now);
-        self.client_acts(at);
+        self.clients[client_index].wake_at = None;
+        self.clients[client_index].machine.tick(self.now);
+        self.run_client_outputs(client_index);
     }
 
     /// Does what the clerk wants done.
-    pub fn client_acts(&mut self, at: usize) {
+    pub fn run_client_outputs(&mut self, client_index: usize) {
         loop {
-            let outputs = self.clients[at].machine.take_outputs();
+            let outputs = self.clients[client_index].machine.take_outputs();
             if outputs.is_empty() {
                 break;
             }
             for output in outputs {
                 match output {
-                    Output::Connect(server) => self.connect(at, server),
-                    Output::Disconnect(server) => self.hang_up(at, server),
-                    Output::Send(server, request) => self.send_request(at, server, &request),
-                    Output::Finish(call, ending) => self.finish(at, call, ending),
+                    Output::Connect(server) => self.start_client_connect(client_index, server),
+                    Output::Disconnect(server) => self.close_client_connection(client_index, server),
+                    Output::Send(server, request) => self.send_request(client_index, server, &request),
+                    Output::Finish(call, ending) => self.on_call_finished(client_index, call, ending),
                 }
             }
         }
-        self.check_loans_for(at);
-        let client = &mut self.clients[at];
+        self.check_lent_map_staleness(client_index);
+        let client = &mut self.clients[client_index];
         let flush =
-            self.setup.packs.filter(|_| client.machine.unflushed_writes() > 0).map(|wait| self.now + wait);
+            self.setup.pack_delay.filter(|_| client.machine.unflushed_writes() > 0).map(|wait| self.now + wait);
         if let Some(wake) = client.machine.next_tick_at().into_iter().chain(flush).min()
-            && client.wake.is_none_or(|earlier| wake < earlier || earlier < self.now)
+            && client.wake_at.is_none_or(|earlier| wake < earlier || earlier < self.now)
         {
             let wake = wake.max(self.now + Duration::from_micros(1));
-            client.wake = Some(wake);
-            self.at(wake, Event::ClientTick(at));
+            client.wake_at = Some(wake);
+            self.schedule_at(wake, Event::ClientTick(client_index));
         }
     }
 
-    fn connect(&mut self, client: usize, server: ServerId) {
+    fn start_client_connect(&mut self, client: usize, server: ServerId) {
         let address = self.clients[client].machine.address(server).and_then(|address| address.socket());
         let Some(address) = address else { return };
-        let node = place(address);
-        let there = self.links.carry(NetEnd::Client(client), NetEnd::Node(node));
-        let back = self.links.carry(NetEnd::Node(node), NetEnd::Client(client));
-        let up = there.zip(back).map(|(there, back)| there + back).filter(|time| *time < HANDSHAKE);
-        let life = self.clients[client].lives;
-        let connected = Event::Connected { client, life, server, node, ok: up.is_some() };
-        self.after(up.unwrap_or(HANDSHAKE), connected);
+        let node = node_index_of(address);
+        let there = self.links.draw_stream_delay(LinkEnd::Client(client), LinkEnd::Node(node));
+        let back = self.links.draw_stream_delay(LinkEnd::Node(node), LinkEnd::Client(client));
+        let up = there.zip(back).map(|(there, back)| there + back).filter(|time| *time < HANDSHAKE_TIMEOUT);
+        let process_number = self.clients[client].process_number;
+        let connected = Event::Connected { client, process_number, server, node, ok: up.is_some() };
+        self.schedule_after(up.unwrap_or(HANDSHAKE_TIMEOUT), connected);
     }
 
-    pub fn connected(&mut self, client: usize, life: u64, server: ServerId, node: usize, ok: bool) {
-        if self.clients[client].lives != life {
+    pub fn on_client_connect_result(
+        &mut self,
+        client: usize,
+        process: u64,
+        server: ServerId,
+        node: usize,
+        ok: bool,
+    ) {
+        if self.clients[client].process_number != process {
             return;
         }
-        let running = self.nodes[node].life.as_ref().is_some_and(|life| life.paused.is_none());
+        let running = self.nodes[node].process.as_ref().is_some_and(|process| process.paused.is_none());
         if !ok || !running {
             self.clients[client].machine.on_connect_failed(self.now, server, "nobody answers".into());
-            return self.client_acts(client);
+            return self.run_client_outputs(client);
         }
-        let life = self.nodes[node].lives;
-        let connection = self.connections.add(Connection { client, server, node, life });
-        self.clients[client].links.insert(server, connection);
+        let process = self.nodes[node].process_number;
+        let connection =
+            self.connections.add(SimConnection { client, server, node, process_number: process });
+        self.clients[client].connections.insert(server, connection);
         let info = self.server_info(node);
-        self.clients[client].told.insert(server, info);
+        self.clients[client].server_infos.insert(server, info);
         // Every other client is of an earlier release.
-        self.clients[client].machine.set_batching(self.setup.packs.is_some() && client.is_multiple_of(2));
+        self.clients[client].machine.set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
         let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
-        let timing = Some(timing).filter(|_| self.setup.tells_timing() && info.is_since_0_4);
+        let timing = Some(timing).filter(|_| self.setup.servers_announce_timing() && info.is_since_0_4);
         self.clients[client].machine.on_welcome(server, self.nodes[node].id(), timing);
         self.clients[client].machine.on_server_info(self.now, server, info);
-        self.client_acts(client);
+        self.run_client_outputs(client);
     }
 
     /// The cluster information that a node reports to clients.
@@ -217,32 +235,34 @@ impl World {
         let admission = self.admission(node);
         let era = admission.and_then(|admission| admission.era());
         let cluster = admission.and_then(|admission| admission.cluster_id()).into();
-        let cluster = if self.is_released_server(node) { NodeCluster::Untold } else { cluster };
+        let cluster = if self.is_server_before_0_3(node) { NodeCluster::Untold } else { cluster };
         ServerInfo { era, cluster, is_since_0_4: self.is_since_0_4(node) }
     }
 
     /// The client refuses a server because of its cluster.
-    fn hang_up(&mut self, client: usize, server: ServerId) {
-        if let Some(connection) = self.clients[client].links.remove(&server) {
+    fn close_client_connection(&mut self, client: usize, server: ServerId) {
+        if let Some(connection) = self.clients[client].connections.remove(&server) {
             self.connections.open.remove(&connection);
-            self.watch.reads.forget(connection);
+            self.checker.reads.forget_connection(connection);
         }
     }
 
     /// Whether the node greets clients as 0.1.0 or 0.2.0 does. Only worlds with packs have such servers.
-    fn is_released_server(&self, node: usize) -> bool {
-        self.setup.packs.is_some() && (self.setup.speaks.of(node) == 1 || self.nodes[node].says_short_hello)
+    fn is_server_before_0_3(&self, node: usize) -> bool {
+        self.setup.pack_delay.is_some()
+            && (self.setup.protocols.max_protocol_of(node) == 1 || self.nodes[node].sends_0_2_hello)
     }
 
     /// Whether the node greets clients as this build does. In worlds with packs, a node may greet them as 0.3.0 does.
     fn is_since_0_4(&self, node: usize) -> bool {
-        !self.is_released_server(node) && (self.setup.packs.is_none() || !self.nodes[node].is_of_0_3)
+        !self.is_server_before_0_3(node)
+            && (self.setup.pack_delay.is_none() || !self.nodes[node].is_release_0_3)
     }
 
     fn send_request(&mut self, client: usize, server: ServerId, request: &Request) {
-        let Some(number) = self.clients[client].links.get(&server).copied() else { return };
+        let Some(number) = self.clients[client].connections.get(&server).copied() else { return };
         let Some(connection) = self.connections.open.get(&number) else { return };
-        let takes_packs = !self.is_released_server(connection.node);
+        let takes_packs = !self.is_server_before_0_3(connection.node);
         assert!(takes_packs || !request.body.is_since_0_3(), "a released server cannot read {request:?}");
         if matches!(&request.body, Ask::WriteBatch(batch) if batch.transaction_count() > 0) {
             assert!(self.is_since_0_4(connection.node), "a server of 0.3.0 cannot read {request:?}");
@@ -252,50 +272,50 @@ impl World {
             self.trace.sometimes("a client with write batches called a released server");
         }
         let (wait, mut message) =
-            (self.setup.packs.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
+            (self.setup.pack_delay.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
         let Some(wait) = wait.filter(|_| pack::encode(request, &mut message)) else {
             self.send_pack(client, number);
             return self.send_frame(client, number, encode_request(request).expect("within its limit"));
         };
         if self.clients[client]
-            .packs
+            .open_packs
             .get(&number)
             .is_some_and(|open| open.len() + message.len() > pack::BYTES_MAX)
         {
             self.send_pack(client, number);
         }
-        let open = self.clients[client].packs.entry(number).or_insert_with(|| pack::START.to_vec());
+        let open = self.clients[client].open_packs.entry(number).or_insert_with(|| pack::START.to_vec());
         let is_first = open.len() == pack::START.len();
         open.extend(message);
         if is_first {
-            self.after(wait, Event::Pack { client, connection: number });
+            self.schedule_after(wait, Event::Pack { client, connection: number });
         }
     }
 
     /// The connection's pack leaves, if one is being filled.
     pub fn send_pack(&mut self, client: usize, number: u64) {
-        if let Some(pack) = self.clients[client].packs.remove(&number) {
+        if let Some(pack) = self.clients[client].open_packs.remove(&number) {
             self.send_frame(client, number, pack.into());
         }
     }
 
     fn send_frame(&mut self, client: usize, number: u64, bytes: Bytes) {
         let Some(connection) = self.connections.open.get(&number) else { return };
-        self.trace.bytes(&bytes);
-        match self.links.carry(NetEnd::Client(client), NetEnd::Node(connection.node)) {
-            Some(time) if self.links.breaks() => {
+        self.trace.hash_bytes(&bytes);
+        match self.links.draw_stream_delay(LinkEnd::Client(client), LinkEnd::Node(connection.node)) {
+            Some(time) if self.links.draw_connection_break() => {
                 self.trace.sometimes("a connection broke with what a client asked");
-                self.after(time, Event::Disconnect { connection: number });
+                self.schedule_after(time, Event::Disconnect { connection: number });
             }
-            Some(time) => self.after(time, Event::Request { connection: number, bytes }),
-            None => self.after(IDLE, Event::Disconnect { connection: number }),
+            Some(time) => self.schedule_after(time, Event::Request { connection: number, bytes }),
+            None => self.schedule_after(IDLE_TIMEOUT, Event::Disconnect { connection: number }),
         }
     }
 
     /// A request as the node's network hands it in.
-    pub fn requested(&mut self, bytes: &[u8]) -> Request {
+    pub fn decode_client_request(&mut self, bytes: &[u8]) -> Request {
         let mut request = decode_request(bytes).expect("it was encoded");
-        if self.setup.sabotage == Some(Sabotage::StaleReads)
+        if self.setup.planted_bug == Some(PlantedBug::StaleReads)
             && let Ask::Read(query) = request.body
         {
             request.body = Ask::Stale(query);
@@ -303,141 +323,147 @@ impl World {
         request
     }
 
-    pub fn responded(&mut self, number: u64, response: Response, info: ServerInfo) {
+    pub fn on_client_response(&mut self, number: u64, response: Response, info: ServerInfo) {
         let Some(connection) = self.connections.open.get(&number).copied() else { return };
         // The notice that precedes a response where the node has got its id since the welcome.
         let client = &mut self.clients[connection.client];
-        if info.cluster.id().is_some() && client.told.insert(connection.server, info) != Some(info) {
+        if info.cluster.id().is_some() && client.server_infos.insert(connection.server, info) != Some(info) {
             client.machine.on_server_info(self.now, connection.server, info);
         }
         client.machine.on_response(self.now, connection.server, response);
-        self.client_acts(connection.client);
+        self.run_client_outputs(connection.client);
     }
 
     /// A client's process crashes and restarts. Its calls are never retried, and its session is abandoned.
-    pub fn restart_client(&mut self) {
-        let at = self.nemesis.place(self.clients.len());
+    pub fn restart_random_client(&mut self) {
+        let at = self.fault_rng.index_below(self.clients.len());
         self.trace.sometimes("a client began anew");
         self.restart_client_at(at);
     }
 
-    pub fn restart_client_at(&mut self, at: usize) {
-        let client = &mut self.clients[at];
+    pub fn restart_client_at(&mut self, client_index: usize) {
+        let client = &mut self.clients[client_index];
         let calls: Vec<CallId> = client.calls.keys().copied().collect();
-        client.lives += 1;
-        client.machine = machine(&self.setup, &mut client.dice);
-        for connection in std::mem::take(&mut client.links).into_values() {
+        client.process_number += 1;
+        client.machine = new_client_machine(&self.setup, &mut client.rng);
+        for connection in std::mem::take(&mut client.connections).into_values() {
             self.connections.open.remove(&connection);
-            self.watch.reads.forget(connection);
+            self.checker.reads.forget_connection(connection);
         }
-        calls.into_iter().for_each(|call| self.end(at, call, End::Unknown));
-        self.begin_recipes(at);
+        calls.into_iter().for_each(|call| self.record_call_end(client_index, call, CallOutcome::Unknown));
+        self.start_recipes(client_index);
     }
 
-    pub fn disconnect(&mut self, number: u64) {
+    pub fn on_client_disconnect(&mut self, number: u64) {
         let Some(connection) = self.connections.open.remove(&number) else { return };
-        self.watch.reads.forget(number);
+        self.checker.reads.forget_connection(number);
         let client = &mut self.clients[connection.client];
-        if client.links.get(&connection.server) == Some(&number) {
-            client.links.remove(&connection.server);
+        if client.connections.get(&connection.server) == Some(&number) {
+            client.connections.remove(&connection.server);
             client.machine.on_link_down(self.now, connection.server);
-            self.client_acts(connection.client);
+            self.run_client_outputs(connection.client);
         }
     }
 
-    fn finish(&mut self, at: usize, call: CallId, ending: CallOutcome) {
+    fn on_call_finished(&mut self, client_index: usize, call: CallId, ending: CallOutcome) {
         if matches!(ending, CallOutcome::Done(Answer::Members(_))) {
             self.trace.sometimes("a clerk was told who the members are");
         }
         if let CallOutcome::Done(answer) = &ending {
-            let seen = &mut self.clients[at].recipes.seen;
+            let seen = &mut self.clients[client_index].recipes.seen_index;
             *seen = answer.index().unwrap_or_default().0.max(*seen);
         }
-        let Some(number) = self.clients[at].calls.get(&call).copied() else {
-            return self.cooked(at, call, ending);
+        let Some(number) = self.clients[client_index].calls.get(&call).copied() else {
+            return self.on_recipe_call_finished(client_index, call, ending);
         };
         let end = match ending {
-            CallOutcome::Done(answer) => self.end_of(number, answer),
+            CallOutcome::Done(answer) => self.outcome_of_answer(number, answer),
             CallOutcome::NotDone(_)
             | CallOutcome::NoAnswer
             | CallOutcome::Unreached(_)
             | CallOutcome::LeaderUnreached { .. }
             | CallOutcome::ClusterChanged
             | CallOutcome::ReadOnly
-            | CallOutcome::Full(_) => End::NotDone,
+            | CallOutcome::Full(_) => CallOutcome::NotDone,
             CallOutcome::Expired => {
                 self.trace.sometimes("a session expired under a doubtful write");
-                End::Unknown
+                CallOutcome::Unknown
             }
-            CallOutcome::Unknown => return self.unknown(at, call),
+            CallOutcome::Unknown => return self.retry_or_abandon_unknown_call(client_index, call),
         };
-        self.end(at, call, end);
+        self.record_call_end(client_index, call, end);
     }
 
-    fn end(&mut self, at: usize, call: CallId, end: End) {
-        let Some(number) = self.clients[at].calls.remove(&call) else { return };
-        self.trace.note(self.now, at, "end", call.0, matches!(end, End::Unknown).into());
+    fn record_call_end(&mut self, client_index: usize, call: CallId, end: CallOutcome) {
+        let Some(number) = self.clients[client_index].calls.remove(&call) else { return };
+        self.trace.record_event(
+            self.now,
+            client_index,
+            "end",
+            call.0,
+            matches!(end, CallOutcome::Unknown).into(),
+        );
         let done = &mut self.history[number];
-        done.returned = (end != End::Unknown).then_some(self.now);
-        if !matches!(end, End::Unknown | End::NotDone) {
-            self.done += 1;
-            self.last_done[at] = done.invoked;
+        done.returned = (end != CallOutcome::Unknown).then_some(self.now);
+        if !matches!(end, CallOutcome::Unknown | CallOutcome::NotDone) {
+            self.answered_calls += 1;
+            self.last_answered_call_start[client_index] = done.invoked;
         }
-        if matches!(end, End::Written { .. } | End::Removed { .. }) {
+        if matches!(end, CallOutcome::Written { .. } | CallOutcome::Removed { .. }) {
             self.last_write = self.last_write.max(done.invoked);
         }
-        done.end = end;
-        self.note_ending(at, number);
-        if let Some(tap) = &mut self.tap {
-            tap.ended.push((at, number));
+        done.outcome = end;
+        self.check_client_stays_in_cluster(client_index, number);
+        if let Some(tap) = &mut self.observer {
+            tap.ended_calls.push((client_index, number));
         }
-        if !self.setup.load.open {
-            self.issue_later(at);
+        if !self.setup.load.is_open_loop {
+            self.schedule_next_call(client_index);
         }
     }
 
-    fn issue_later(&mut self, at: usize) {
-        let lazy = if at % 2 == 1 { self.setup.load.lazy } else { 1 };
-        let think = (self.setup.load.think * lazy).as_micros() as u64;
-        let think = Duration::from_micros(self.clients[at].dice.below(think));
-        self.after(think, Event::Issue(at));
+    fn schedule_next_call(&mut self, client_index: usize) {
+        let lazy = if client_index % 2 == 1 { self.setup.load.slow_client_factor } else { 1 };
+        let think = (self.setup.load.think_time_max * lazy).as_micros() as u64;
+        let think = Duration::from_micros(self.clients[client_index].rng.below(think));
+        self.schedule_after(think, Event::IssueCall(client_index));
     }
 
     /// Asks again under the same number, or never knows.
-    fn unknown(&mut self, at: usize, call: CallId) {
+    fn retry_or_abandon_unknown_call(&mut self, client_index: usize, call: CallId) {
         self.trace.sometimes("a call ended as unknown");
-        let client = &mut self.clients[at];
-        if client.dice.permille(self.setup.load.forget) {
+        let client = &mut self.clients[client_index];
+        if client.rng.chance_per_mille(self.setup.load.abandon_per_mille) {
             client.machine.forget_call(self.now, call);
-            return self.end(at, call, End::Unknown);
+            return self.record_call_end(client_index, call, CallOutcome::Unknown);
         }
         client.machine.resume_unknown_call(self.now, call, self.now + self.setup.load.deadline);
     }
 
-    fn end_of(&mut self, number: usize, answer: Answer) -> End {
+    fn outcome_of_answer(&mut self, number: usize, answer: Answer) -> CallOutcome {
         let key = &self.history[number].key;
         match answer {
             Answer::Written { index, reply: Reply::Mismatch { current } } => {
                 self.versions.insert(key.clone(), current);
-                End::Mismatch { index: index.0, current }
+                CallOutcome::Mismatch { index: index.0, current }
             }
             Answer::Written { index, reply: Reply::OutsideLimits(_) } => {
                 panic!("the calls of this world are within its limits, entry {index} is not")
             }
             Answer::Written { index, reply: Reply::Delete { existed } } => {
                 self.versions.insert(key.clone(), index.0);
-                End::Removed { index: index.0, existed }
+                CallOutcome::Removed { index: index.0, existed }
             }
             Answer::Written { index, reply: _ } => {
                 self.versions.insert(key.clone(), index.0);
-                End::Written { index: index.0 }
+                CallOutcome::Written { index: index.0 }
             }
             Answer::Got { index, found } => {
                 let found = found.map(|found| {
                     (found.version, String::from_utf8(found.value.to_vec()).expect("clients write text"))
                 });
                 self.versions.insert(key.clone(), found.as_ref().map_or(0, |(version, _)| *version));
-                End::Read { index: index.0, found }
+                CallOutcome::Read { index: index.0, found }
             }
             other => panic!("an answer to another question: {other:?}"),
         }
@@ -445,16 +471,16 @@ impl World {
 }
 
 /// The command for this kind of call; `None` for a read.
-fn command(key: Bytes, what: &What) -> Option<Command> {
+fn command_for(key: Bytes, kind: &CallKind) -> Option<Command> {
     let bytes = |text: &String| Bytes::copy_from_slice(text.as_bytes());
-    match what {
-        What::Append { token } => Some(Command::Append { key, value: bytes(token) }),
-        What::Put { value } => Some(Command::Put { key, value: bytes(value) }),
-        What::Compare { version, value } => {
+    match kind {
+        CallKind::Append { token } => Some(Command::Append { key, value: bytes(token) }),
+        CallKind::Put { value } => Some(Command::Put { key, value: bytes(value) }),
+        CallKind::Compare { version, value } => {
             Some(Command::CompareAndPut { key, version: *version, value: bytes(value) })
         }
-        What::Delete => Some(Command::Delete { key }),
-        What::Read => None,
+        CallKind::Delete => Some(Command::Delete { key }),
+        CallKind::Read => None,
     }
 }
 
@@ -465,19 +491,19 @@ fn draw_write(
     token: String,
     version: u64,
     filler: u64,
-) -> (What, Command) {
+) -> (CallKind, Command) {
     if is_log {
-        return (What::Append { token: token.clone() }, Command::Append { key, value: token.into() });
+        return (CallKind::Append { token: token.clone() }, Command::Append { key, value: token.into() });
     }
-    let filler = client.dice.below(filler + 1) as usize;
+    let filler = client.rng.below(filler + 1) as usize;
     let text = format!("{}{token}", "x".repeat(filler));
     let value = Bytes::from(text.clone());
-    match client.dice.below(4) {
-        0 => (What::Delete, Command::Delete { key }),
-        1 => (What::Compare { version, value: text }, Command::CompareAndPut { key, version, value }),
-        _ => (What::Put { value: text }, Command::Put { key, value }),
+    match client.rng.below(4) {
+        0 => (CallKind::Delete, Command::Delete { key }),
+        1 => (CallKind::Compare { version, value: text }, Command::CompareAndPut { key, version, value }),
+        _ => (CallKind::Put { value: text }, Command::Put { key, value }),
     }
 }
 
 /// Whose sessions all simulated clients use.
-pub const OWNER: Owner = Owner([3; 16]);
+pub const SESSION_OWNER: Owner = Owner([3; 16]);

@@ -11,77 +11,81 @@ use crate::world::{Event, World};
 
 /// A clock jump, and the campaigns that followed.
 #[derive(Clone, Copy, Debug)]
-pub struct Leap {
+pub struct ClockJump {
     /// The process in which it happened. The next process has its own timers.
-    pub life: u64,
+    pub process_number: u64,
     pub until: Duration,
     pub campaigns: u64,
 }
 
 impl World {
     /// One leaps, or stands still.
-    pub fn upset_clock(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
-        if self.nodes[at].life.is_none() {
+    pub fn inject_clock_fault(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
+        if self.nodes[at].process.is_none() {
             return;
         }
-        match self.nemesis.below(4) {
-            0 => self.stop_clock(at),
-            _ => self.leap_clock(at),
+        match self.fault_rng.below(4) {
+            0 => self.freeze_clock(at),
+            _ => self.jump_clock_forward(at),
         }
     }
 
-    fn stop_clock(&mut self, at: usize) {
-        let time = self.nemesis.time(Duration::from_millis(20), Duration::from_secs(3));
-        let (now, number) = (self.now, self.nodes[at].lives);
-        let Some(life) = self.nodes[at].life.as_mut().filter(|life| life.still_since.is_none()) else {
+    fn freeze_clock(&mut self, node_index: usize) {
+        let time = self.fault_rng.duration_between(Duration::from_millis(20), Duration::from_secs(3));
+        let (now, number) = (self.now, self.nodes[node_index].process_number);
+        let Some(process) =
+            self.nodes[node_index].process.as_mut().filter(|process| process.clock_frozen_since.is_none())
+        else {
             return;
         };
-        life.still_since = Some(now);
+        process.clock_frozen_since = Some(now);
         self.trace.sometimes("a clock stood still");
-        self.after(time, Event::ClockGoesOn(at, number));
+        self.schedule_after(time, Event::UnfreezeClock(node_index, number));
     }
 
     /// From where it stood.
-    pub fn clock_goes_on(&mut self, at: usize, number: u64) {
-        let node = &mut self.nodes[at];
-        if let Some(life) = node.life.as_mut().filter(|_| node.lives == number)
-            && let Some(since) = life.still_since.take()
+    pub fn unfreeze_clock(&mut self, node_index: usize, number: u64) {
+        let node = &mut self.nodes[node_index];
+        if let Some(process) = node.process.as_mut().filter(|_| node.process_number == number)
+            && let Some(since) = process.clock_frozen_since.take()
         {
-            life.missed += self.now - since;
+            process.clock_frozen_total += self.now - since;
         }
     }
 
-    fn leap_clock(&mut self, at: usize) {
-        let ahead = self.nemesis.time(Duration::from_millis(100), Duration::from_secs(3_600));
+    fn jump_clock_forward(&mut self, node_index: usize) {
+        let ahead = self.fault_rng.duration_between(Duration::from_millis(100), Duration::from_secs(3_600));
         // Some ticks are made up for at once (`node::driver`), and a timer counts them.
-        let shortest = self.nodes[at].truly(self.setup.timing.election_min.saturating_sub(TICK * LATE_MAX));
-        let node = &mut self.nodes[at];
-        node.ahead += ahead;
-        node.leap = Some(Leap { life: node.lives, until: self.now + shortest, campaigns: 0 });
-        self.trace.note(self.now, at, "leaps", ahead.as_millis() as u64, 0);
+        let shortest = self.nodes[node_index]
+            .to_true_duration(self.setup.timing.election_min.saturating_sub(TICK * LATE_MAX));
+        let node = &mut self.nodes[node_index];
+        node.clock_offset += ahead;
+        node.clock_jump =
+            Some(ClockJump { process_number: node.process_number, until: self.now + shortest, campaigns: 0 });
+        self.trace.record_event(self.now, node_index, "leaps", ahead.as_millis() as u64, 0);
         self.trace.sometimes("a clock leapt");
-        self.rouse(at, Duration::ZERO);
+        self.schedule_wake(node_index, Duration::ZERO);
     }
 
     /// A node is about to write: it may be a vote for itself that its log does not have yet.
-    pub fn campaigned(&mut self, at: usize, batch: &Batch) {
-        let node = &mut self.nodes[at];
+    pub fn count_campaign_after_clock_jump(&mut self, node_index: usize, batch: &Batch) {
+        let node = &mut self.nodes[node_index];
         let (id, before) = (node.id(), node.shadow.log.hard_state);
         if batch.hard_state.is_some_and(|state| state.vote == Some(id) && state != before)
 // The target of a leadership transfer also campaigns.
-&& !self.setup.faults.members && let Some(leap) = node.leap.as_mut()
-            && (leap.life == node.lives && self.now < leap.until)
+&& !self.setup.faults.membership_changes && let Some(leap) = node.clock_jump.as_mut()
+            && (leap.process_number == node.process_number && self.now < leap.until)
         {
             leap.campaigns += 1;
-            let checked = once(*leap);
-            self.must(checked);
+            let checked = check_at_most_one_campaign(*leap);
+            self.expect_check(checked);
         }
     }
 }
 
 /// At most one campaign may come of a leap.
-pub fn once(leap: Leap) -> Result<(), String> {
+pub fn check_at_most_one_campaign(leap: ClockJump) -> Result<(), String> {
     if leap.campaigns <= 1 {
         return Ok(());
     }

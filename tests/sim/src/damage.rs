@@ -9,116 +9,135 @@ use raftmap::node::start::open;
 use raftmap::raft::ReadError;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 
-use crate::atlas::{Harm, Verdict, copies_left, majority, permits, spoiled, verdict};
-use crate::dice::Dice;
+use crate::atlas::{
+    DiskDamage, RecoveryOutcome, check_one_copy_left, is_damage_survivable, majority_size, recovery_outcome,
+    unopenable_nodes,
+};
+use crate::dice::Rng;
 use crate::life::Crash;
 use crate::node::CLUSTER;
-use crate::setup::Sabotage;
+use crate::setup::PlantedBug;
 use crate::world::{Event, World};
 
 /// An operation on a stopped node's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Directory {
+pub enum DirectorySwap {
     /// An older copy replaces it.
-    Older,
+    RolledBack,
     /// It is emptied.
     Emptied,
     /// A current copy replaces it, and the original is gone.
     Copied,
     /// After damage: the copy from before it is brought back.
-    Mended,
+    Restored,
 }
 
 /// How often a swap that the fault atlas forbids is retried.
-const PATIENCE: u32 = 20;
+const SWAP_RETRIES_MAX: u32 = 20;
 
 impl World {
-    fn permits(&self, at: usize, found: &Verdict) -> bool {
-        let no_atlas = self.setup.sabotage == Some(Sabotage::NoAtlas);
-        no_atlas || permits(&self.nodes, at, self.watch.committed(), found)
+    fn is_damage_allowed(&self, node_index: usize, found: &RecoveryOutcome) -> bool {
+        let no_atlas = self.setup.planted_bug == Some(PlantedBug::NoAtlas);
+        no_atlas || is_damage_survivable(&self.nodes, node_index, self.checker.committed(), found)
     }
 
     // ---- Harm that shows when the cache is gone ----
 
     /// A running node's disk turns bits over, lies about a sync, or puts a sector elsewhere.
-    pub fn harm_running(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
-        if self.nodes[at].life.is_none() || !matches!(self.nodes[at].harm, Harm::None) {
+    pub fn damage_running_node(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
+        if self.nodes[at].process.is_none() || !matches!(self.nodes[at].damage, DiskDamage::None) {
             return;
         }
         let node = &mut self.nodes[at];
-        let seed = self.nemesis.number();
-        let effect = match self.nemesis.below(4) {
-            0 => return self.misread(at, seed),
+        let seed = self.fault_rng.next_u64();
+        let effect = match self.fault_rng.below(4) {
+            0 => return self.inject_misread(at, seed),
             1 => Effect::SyncLied(seed),
             2 => Effect::SyncStrayed(seed),
             _ => {
-                let Some((path, byte, bit)) = place(&node.disk, &mut self.nemesis) else { return };
+                let Some((path, byte, bit)) = draw_bit_position(&node.disk, &mut self.fault_rng) else {
+                    return;
+                };
                 if node.disk.rot(&path, byte, bit) {
-                    (node.harm, node.excuse.harmed) = (Harm::Latent, true);
+                    (node.damage, node.allowance.is_disk_damaged) = (DiskDamage::Latent, true);
                     self.trace.sometimes("bits rotted under a running node");
                 }
                 return;
             }
         };
-        (node.harm, node.excuse.harmed) = (Harm::Latent, true);
-        let after = self.nemesis.below(4);
+        (node.damage, node.allowance.is_disk_damaged) = (DiskDamage::Latent, true);
+        let after = self.fault_rng.below(4);
         node.disk.fail(Fault { on: Some(Op::SyncData), after, effect, lasting: false });
     }
 
     /// The next mapped segments show a flipped bit. A node that reads that entry stops, and finds it intact after a restart.
-    fn misread(&mut self, at: usize, seed: u64) {
+    fn inject_misread(&mut self, node_index: usize, seed: u64) {
         // Seen when the entry is read back, perhaps much later.
-        self.nodes[at].excuse.harmed = true;
+        self.nodes[node_index].allowance.is_disk_damaged = true;
         let misread = Fault { on: Some(Op::Map), after: 0, effect: Effect::Misread(seed), lasting: false };
-        self.nodes[at].disk.fail(misread);
+        self.nodes[node_index].disk.fail(misread);
     }
 
     /// Until the faults end, a damaged disk fails every read of entries that its snapshot covers. A single flipped bit is hit
     /// too seldom for a soak run.
-    pub fn as_read_back(&self, at: usize, input: Input) -> Input {
-        let node = &self.nodes[at];
-        let (Input::EvictedRead(Ok(entries)), Some(life)) = (&input, &node.life) else { return input };
-        let snapshot = life.replica.raft().snapshot_index();
+    pub fn maybe_fail_evicted_read(&self, node_index: usize, input: Input) -> Input {
+        let node = &self.nodes[node_index];
+        let (Input::EvictedRead(Ok(entries)), Some(process)) = (&input, &node.process) else { return input };
+        let snapshot = process.replica.raft().snapshot_index();
         let trails = entries.first().is_some_and(|entry| entry.position.index <= snapshot);
-        match trails && node.excuse.harmed && self.calm.is_none() {
+        match trails && node.allowance.is_disk_damaged && self.faults_ended_at.is_none() {
             true => Input::EvictedRead(Err(ReadError::store("a sector cannot be read"))),
             false => input,
         }
     }
 
     /// Gives the node its disk after a crash. If the fault atlas forbids the resulting loss, the page cache survives.
-    pub fn fall(&mut self, at: usize, disk: ModelFs, whole: ModelFs, crash: Crash) {
-        if matches!(self.nodes[at].harm, Harm::Latent) && crash != Crash::Kill {
-            let found = verdict(&self.nodes[at], &disk);
-            if !self.permits(at, &found) {
+    pub fn adopt_crashed_disk(&mut self, node_index: usize, disk: ModelFs, whole: ModelFs, crash: Crash) {
+        if matches!(self.nodes[node_index].damage, DiskDamage::Latent) && crash != Crash::Kill {
+            let found = recovery_outcome(&self.nodes[node_index], &disk);
+            if !self.is_damage_allowed(node_index, &found) {
                 self.trace.sometimes("the atlas kept a disk from harm");
-                self.nodes[at].disk = whole;
+                self.nodes[node_index].disk = whole;
                 return;
             }
             let gone = matches!(crash, Crash::Power(_));
-            return self.settle(at, disk, whole, found, if gone { Harm::None } else { Harm::Latent });
+            return self.adopt_damaged_disk(
+                node_index,
+                disk,
+                whole,
+                found,
+                if gone { DiskDamage::None } else { DiskDamage::Latent },
+            );
         }
-        self.nodes[at].disk = disk;
+        self.nodes[node_index].disk = disk;
     }
 
     /// The disk is this one now, and `found` on it.
-    pub fn settle(&mut self, at: usize, disk: ModelFs, sound: ModelFs, found: Verdict, harm: Harm) {
-        let (node, term) = (&mut self.nodes[at], self.watch.max_term);
-        (node.disk, node.harm) = (disk, harm);
+    pub fn adopt_damaged_disk(
+        &mut self,
+        node_index: usize,
+        disk: ModelFs,
+        sound: ModelFs,
+        found: RecoveryOutcome,
+        harm: DiskDamage,
+    ) {
+        let (node, term) = (&mut self.nodes[node_index], self.checker.max_term);
+        (node.disk, node.damage) = (disk, harm);
         match found {
-            Verdict::Whole => {}
-            Verdict::Less(found) => {
-                node.short_of = node.short_of.max(Some(node.shadow.durable.last()));
-                node.shadow.set_back(found);
-                node.losses.push(term);
+            RecoveryOutcome::Intact => {}
+            RecoveryOutcome::SilentLoss(found) => {
+                node.last_index_before_loss =
+                    node.last_index_before_loss.max(Some(node.shadow.durable.last()));
+                node.shadow.roll_back_to(found);
+                node.data_loss_terms.push(term);
                 self.trace.sometimes("a disk lost what others hold, and could not know");
             }
-            Verdict::Refused(_) => {
-                node.harm = Harm::Spoiled(sound);
-                if spoiled(&self.nodes).count() >= majority(self.nodes.len()) {
+            RecoveryOutcome::Refused(_) => {
+                node.damage = DiskDamage::Unopenable(sound);
+                if unopenable_nodes(&self.nodes).count() >= majority_size(self.nodes.len()) {
                     self.trace.sometimes("a majority was damaged, and one good copy of each record was left");
-                    self.must(copies_left(&self.nodes, self.watch.committed()));
+                    self.expect_check(check_one_copy_left(&self.nodes, self.checker.committed()));
                 }
             }
         }
@@ -127,152 +146,171 @@ impl World {
     // ---- Harm while the node does not run ----
 
     /// Stops a node, and damages its disk.
-    pub fn harm_resting(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
-        if !matches!(self.nodes[at].harm, Harm::None) || self.nodes[at].locked_out {
+    pub fn stop_and_damage_node(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
+        if !matches!(self.nodes[at].damage, DiskDamage::None) || self.nodes[at].is_held_down {
             return;
         }
         let crash = self.draw_crash();
         self.crash(at, crash);
         let sound = self.nodes[at].disk.kill();
         let disk = self.nodes[at].disk.kill();
-        if let Some(what) = spoil(&disk, &mut self.nemesis) {
-            let found = verdict(&self.nodes[at], &disk);
+        if let Some(what) = damage_random_file(&disk, &mut self.fault_rng) {
+            let found = recovery_outcome(&self.nodes[at], &disk);
             // More may go with a sector or a file, witnesses and all.
-            if let Verdict::Less(found) = &found
-                && ROTTED.contains(&what)
+            if let RecoveryOutcome::SilentLoss(found) = &found
+                && BIT_FLIP_MARKS.contains(&what)
             {
-                self.nodes[at].could_not_know(found);
+                self.nodes[at].assert_loss_is_undetectable(found);
             }
-            if self.permits(at, &found) {
+            if self.is_damage_allowed(at, &found) {
                 self.trace.sometimes(what);
-                self.nodes[at].excuse.harmed = true;
-                if matches!(found, Verdict::Whole) {
+                self.nodes[at].allowance.is_disk_damaged = true;
+                if matches!(found, RecoveryOutcome::Intact) {
                     self.trace.sometimes("damage did not matter");
                 }
-                self.settle(at, disk, sound, found, Harm::None);
+                self.adopt_damaged_disk(at, disk, sound, found, DiskDamage::None);
             } else {
                 self.trace.sometimes("the atlas kept a disk from harm");
             }
         }
-        self.after(Duration::from_millis(50), Event::Start(at));
+        self.schedule_after(Duration::from_millis(50), Event::Start(at));
     }
 
     /// A node with a damaged directory has refused to start. It must name the file, and change no file.
-    pub fn refused(&mut self, at: usize, before: &[(PathBuf, Vec<u8>)], error: &str) {
-        assert!(error.contains("/disk/"), "node {} does not say which file is damaged: {error}", at + 1);
-        assert!(files(&self.nodes[at].disk) == before, "node {} refuses, and has touched its files", at + 1);
+    pub fn check_refused_start(&mut self, node_index: usize, before: &[(PathBuf, Vec<u8>)], error: &str) {
+        assert!(
+            error.contains("/disk/"),
+            "node {} does not say which file is damaged: {error}",
+            node_index + 1
+        );
+        assert!(
+            log_and_snapshot_files(&self.nodes[node_index].disk) == before,
+            "node {} refuses, and has touched its files",
+            node_index + 1
+        );
         self.trace.sometimes("a damaged node refused to start and said where");
-        if spoiled(&self.nodes).count() == self.nodes.len() {
+        if unopenable_nodes(&self.nodes).count() == self.nodes.len() {
             return; // total damage, and nobody has a sound copy
         }
-        let repairs: &[Directory] = if self.calm.is_some() {
-            &[Directory::Mended] // what rotted earlier was found out only now
+        let repairs: &[DirectorySwap] = if self.faults_ended_at.is_some() {
+            &[DirectorySwap::Restored] // what rotted earlier was found out only now
         } else {
-            &[Directory::Mended, Directory::Emptied]
+            &[DirectorySwap::Restored, DirectorySwap::Emptied]
         };
-        let what = self.aftermath.pick(repairs);
-        let time = self.aftermath.time(Duration::from_millis(100), Duration::from_secs(4));
-        self.nodes[at].locked_out = true;
-        self.after(time, Event::Directory(at, what, 0));
+        let what = self.follow_up_rng.pick(repairs);
+        let time = self.follow_up_rng.duration_between(Duration::from_millis(100), Duration::from_secs(4));
+        self.nodes[node_index].is_held_down = true;
+        self.schedule_after(time, Event::SwapDirectory(node_index, what, 0));
     }
 
     // ---- Directories ----
 
     /// Stops a random node, and replaces its directory.
-    pub fn swap_directory(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
-        if !matches!(self.nodes[at].harm, Harm::None) || self.nodes[at].locked_out {
+    pub fn swap_random_directory(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
+        if !matches!(self.nodes[at].damage, DiskDamage::None) || self.nodes[at].is_held_down {
             return;
         }
         // Two nodes or one cannot spare what an older directory lacks.
         let what = match self.nodes.len() {
-            1 | 2 => Directory::Copied,
+            1 | 2 => DirectorySwap::Copied,
             _ => {
-                let all = [Directory::Older, Directory::Older, Directory::Emptied, Directory::Copied];
-                self.nemesis.pick(&all)
+                let all = [
+                    DirectorySwap::RolledBack,
+                    DirectorySwap::RolledBack,
+                    DirectorySwap::Emptied,
+                    DirectorySwap::Copied,
+                ];
+                self.fault_rng.pick(&all)
             }
         };
-        self.swap(at, what);
+        self.stop_for_directory_swap(at, what);
     }
 
     /// The swap happens as soon as the fault atlas permits it.
-    pub fn swap(&mut self, at: usize, what: Directory) {
+    pub fn stop_for_directory_swap(&mut self, node_index: usize, swap: DirectorySwap) {
         let crash = self.draw_crash();
-        self.crash(at, crash);
-        self.nodes[at].locked_out = true;
-        self.after(Duration::from_millis(50), Event::Directory(at, what, 0));
+        self.crash(node_index, crash);
+        self.nodes[node_index].is_held_down = true;
+        self.schedule_after(Duration::from_millis(50), Event::SwapDirectory(node_index, swap, 0));
     }
 
-    pub fn directory(&mut self, at: usize, what: Directory, tries: u32) {
-        if !self.nodes[at].locked_out {
+    pub fn try_directory_swap(&mut self, node_index: usize, swap: DirectorySwap, tries: u32) {
+        if !self.nodes[node_index].is_held_down {
             return;
         }
-        let done = self.put_in_place(at, what);
-        if !done && tries < PATIENCE && (self.calm.is_none() || self.nodes[at].has_begun_anew) {
+        let done = self.replace_directory(node_index, swap);
+        if !done
+            && tries < SWAP_RETRIES_MAX
+            && (self.faults_ended_at.is_none() || self.nodes[node_index].has_bootstrapped_again)
+        {
             // Until the others hold what would be lost.
-            return self.after(Duration::from_millis(100), Event::Directory(at, what, tries + 1));
+            return self.schedule_after(
+                Duration::from_millis(100),
+                Event::SwapDirectory(node_index, swap, tries + 1),
+            );
         }
-        (self.nodes[at].locked_out, self.nodes[at].has_begun_anew) = (false, false);
-        self.after(Duration::from_millis(10), Event::Start(at));
+        (self.nodes[node_index].is_held_down, self.nodes[node_index].has_bootstrapped_again) = (false, false);
+        self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
     }
 
-    fn put_in_place(&mut self, at: usize, what: Directory) -> bool {
-        let seed = self.disks.number();
-        let node = &mut self.nodes[at];
-        let disk = match (what, &node.harm) {
-            (Directory::Mended, Harm::Spoiled(sound)) => copied(sound, seed),
-            (Directory::Mended, Harm::None | Harm::Latent) => return true,
-            (Directory::Older, _) => match node.backups.first() {
-                Some(backup) => copied(backup, seed),
+    fn replace_directory(&mut self, node_index: usize, swap: DirectorySwap) -> bool {
+        let seed = self.disk_rng.next_u64();
+        let node = &mut self.nodes[node_index];
+        let disk = match (swap, &node.damage) {
+            (DirectorySwap::Restored, DiskDamage::Unopenable(sound)) => copy_disk(sound, seed),
+            (DirectorySwap::Restored, DiskDamage::None | DiskDamage::Latent) => return true,
+            (DirectorySwap::RolledBack, _) => match node.directory_copies.first() {
+                Some(backup) => copy_disk(backup, seed),
                 None => return true,
             },
-            (Directory::Emptied, _) => ModelFs::new(seed),
-            (Directory::Copied, _) => copied(&node.disk, seed),
+            (DirectorySwap::Emptied, _) => ModelFs::new(seed),
+            (DirectorySwap::Copied, _) => copy_disk(&node.disk, seed),
         };
-        let found = verdict(node, &disk);
-        if matches!(found, Verdict::Refused(_)) || !self.permits(at, &found) {
+        let found = recovery_outcome(node, &disk);
+        if matches!(found, RecoveryOutcome::Refused(_)) || !self.is_damage_allowed(node_index, &found) {
             return false;
         }
-        let node = &mut self.nodes[at];
-        node.backups.clear();
-        if what == Directory::Emptied {
-            (node.was_emptied, node.has_begun_anew) = (true, false);
+        let node = &mut self.nodes[node_index];
+        node.directory_copies.clear();
+        if swap == DirectorySwap::Emptied {
+            (node.was_emptied, node.has_bootstrapped_again) = (true, false);
         }
-        self.trace.note(self.now, at, "directory", what as u64, 0);
-        self.trace.sometimes(match what {
-            Directory::Older => "a directory was rolled back",
-            Directory::Emptied => "a directory was emptied",
-            Directory::Copied => "a node went on from a copy of its directory",
-            Directory::Mended => "a sound copy was brought back",
+        self.trace.record_event(self.now, node_index, "directory", swap as u64, 0);
+        self.trace.sometimes(match swap {
+            DirectorySwap::RolledBack => "a directory was rolled back",
+            DirectorySwap::Emptied => "a directory was emptied",
+            DirectorySwap::Copied => "a node went on from a copy of its directory",
+            DirectorySwap::Restored => "a sound copy was brought back",
         });
         let sound = disk.kill();
         // A copy has its original's damage, detected or not.
-        self.nodes[at].excuse.harmed &= what != Directory::Emptied;
-        self.settle(at, disk, sound, found, Harm::None);
+        self.nodes[node_index].allowance.is_disk_damaged &= swap != DirectorySwap::Emptied;
+        self.adopt_damaged_disk(node_index, disk, sound, found, DiskDamage::None);
         true
     }
 
     /// Starts a second process on a running node's directory, and another node on a copy of it. Both must be refused.
-    pub fn strangers(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
+    pub fn check_foreign_opens_are_refused(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
         let node = &self.nodes[at];
-        if node.life.is_none() {
+        if node.process.is_none() {
             return;
         }
         // Where calls of this disk were made to fail, one of the stranger's may.
-        let refuses = |words: &Result<(), String>, why| {
-            words.as_ref().is_err_and(|words| node.excuse.is_given() || words.contains(why))
+        let refuses = |message: &Result<(), String>, why| {
+            message.as_ref().is_err_and(|message| node.allowance.allows_failure() || message.contains(why))
         };
-        let words = node.open_on(&node.disk).map(|_| ()).map_err(|error| error.to_string());
-        assert!(refuses(&words, "in use"), "a second process: {words:?}");
+        let message = node.open_on_disk(&node.disk).map(|_| ()).map_err(|error| error.to_string());
+        assert!(refuses(&message, "in use"), "a second process: {message:?}");
         let other = (at + 1) % self.nodes.len();
         if other != at {
             let copy = node.disk.kill();
             let config = &self.nodes[other].config;
             let opened = open::open_sized(&copy, &config.clone().into(), CLUSTER, &node.sizes).map(|_| ());
-            let words = opened.map_err(|error| error.to_string());
-            assert!(refuses(&words, "belongs to node"), "a foreign copy: {words:?}");
+            let message = opened.map_err(|error| error.to_string());
+            assert!(refuses(&message, "belongs to node"), "a foreign copy: {message:?}");
             self.trace.sometimes("a copy was started as another node");
         }
         self.trace.sometimes("a second process was started on a directory");
@@ -280,7 +318,7 @@ impl World {
 }
 
 /// Every file as readers see it, on another disk.
-pub fn copied(disk: &ModelFs, seed: u64) -> ModelFs {
+pub fn copy_disk(disk: &ModelFs, seed: u64) -> ModelFs {
     let copy = ModelFs::new(seed);
     for path in disk.files() {
         if let Some(bytes) = disk.peek(&path) {
@@ -291,7 +329,7 @@ pub fn copied(disk: &ModelFs, seed: u64) -> ModelFs {
 }
 
 /// The files that count, with their bytes.
-pub fn files(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
+pub fn log_and_snapshot_files(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
     let counts = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         name.starts_with("seg-") || name.starts_with("snap-") || name == "NODE"
@@ -304,19 +342,19 @@ pub fn files(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// A bit in a segment, snapshot or NODE file, usually before its trailing zeros.
-fn place(disk: &ModelFs, dice: &mut Dice) -> Option<(PathBuf, usize, u8)> {
-    let files = files(disk);
-    let (path, bytes) = files.get(dice.place(files.len()))?;
+fn draw_bit_position(disk: &ModelFs, rng: &mut Rng) -> Option<(PathBuf, usize, u8)> {
+    let files = log_and_snapshot_files(disk);
+    let (path, bytes) = files.get(rng.index_below(files.len()))?;
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    let end = if dice.below(8) == 0 { bytes.len() } else { end };
-    Some((path.clone(), dice.place(end.max(1)), dice.below(8) as u8))
+    let end = if rng.below(8) == 0 { bytes.len() } else { end };
+    Some((path.clone(), rng.index_below(end.max(1)), rng.below(8) as u8))
 }
 
 /// Applies one kind of damage to one file. Returns its coverage mark, if there was a file to damage.
-pub fn spoil(disk: &ModelFs, dice: &mut Dice) -> Option<&'static str> {
-    let (path, byte, bit) = place(disk, dice)?;
-    let kind = file_kind(disk, &path);
-    match dice.below(8) {
+pub fn damage_random_file(disk: &ModelFs, rng: &mut Rng) -> Option<&'static str> {
+    let (path, byte, bit) = draw_bit_position(disk, rng)?;
+    let kind = bit_flip_mark(disk, &path);
+    match rng.below(8) {
         0 => {
             disk.make_unreadable(&path, byte as u64 / 512);
             Some("a sector became unreadable")
@@ -344,15 +382,15 @@ pub fn spoil(disk: &ModelFs, dice: &mut Dice) -> Option<&'static str> {
 }
 
 /// The coverage marks of a flipped bit, by the kind of file.
-const ROTTED: [&str; 4] = [
+const BIT_FLIP_MARKS: [&str; 4] = [
     "bits rotted in a snapshot",
     "bits rotted in NODE",
     "bits rotted in a sealed segment",
     "bits rotted in the last segment",
 ];
 
-fn file_kind(disk: &ModelFs, path: &Path) -> &'static str {
-    let [snapshot, node, sealed, last] = ROTTED;
+fn bit_flip_mark(disk: &ModelFs, path: &Path) -> &'static str {
+    let [snapshot, node, sealed, last] = BIT_FLIP_MARKS;
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     if name.starts_with("snap-") {
         return snapshot;

@@ -7,9 +7,9 @@ use raftmap_storage::model::Random;
 
 /// A generator for one purpose.
 #[derive(Debug)]
-pub struct Dice(Random);
+pub struct Rng(Random);
 
-impl Dice {
+impl Rng {
     /// The generator of `purpose` in the world of `seed`.
     pub fn new(seed: u64, purpose: &str) -> Self {
         let mut hasher = blake3::Hasher::new();
@@ -18,7 +18,7 @@ impl Dice {
         Self(Random::new(digest.iter().take(8).fold(0, |seed, byte| seed << 8 | u64::from(*byte))))
     }
 
-    pub fn number(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
@@ -28,7 +28,7 @@ impl Dice {
     }
 
     /// An index below `length`.
-    pub fn place(&mut self, length: usize) -> usize {
+    pub fn index_below(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }
 
@@ -38,16 +38,16 @@ impl Dice {
     }
 
     /// True `parts` times in a thousand.
-    pub fn permille(&mut self, parts: u64) -> bool {
+    pub fn chance_per_mille(&mut self, parts: u64) -> bool {
         self.below(1_000) < parts
     }
 
     pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.place(from.len())]
+        from[self.index_below(from.len())]
     }
 
     /// A time between two, in microseconds, small ones as likely as large ones by order of magnitude.
-    pub fn time(&mut self, low: Duration, high: Duration) -> Duration {
+    pub fn duration_between(&mut self, low: Duration, high: Duration) -> Duration {
         let (low, high) = (low.as_micros().max(1) as u64, high.as_micros().max(1) as u64);
         let doublings = (high / low).max(1).ilog2();
         let top = (low << self.below(u64::from(doublings) + 1)).saturating_mul(2).min(high);
@@ -55,10 +55,10 @@ impl Dice {
     }
 
     /// Any order of the numbers below `count`.
-    pub fn shuffled(&mut self, count: usize) -> Vec<usize> {
+    pub fn permutation(&mut self, count: usize) -> Vec<usize> {
         let mut order: Vec<usize> = (0..count).collect();
         for at in (1..count).rev() {
-            order.swap(at, self.place(at + 1));
+            order.swap(at, self.index_below(at + 1));
         }
         order
     }

@@ -12,134 +12,141 @@ use raftmap::storage::snapshot::SnapshotError;
 use raftmap::storage::types::frame_len;
 use raftmap::wire::client::{Answer, Refusal, Response};
 
-use crate::atlas::Harm;
+use crate::atlas::DiskDamage;
 use crate::damage::is_segment;
-use crate::shadow::Log;
-use crate::table_jobs::{is_on_tables, with_fault};
-use crate::world::{Inner, World};
+use crate::shadow::ModelLog;
+use crate::table_jobs::{is_table_job, with_fault};
+use crate::world::{NodeEvent, World};
 
 /// The fewest batches between two comparisons of the durable state with the disk. Recovery also compares them after each crash,
 /// but by then a premature durability report may have come true.
-const LOOK_EVERY: u64 = 128;
+const DISK_CHECK_BATCHES: u64 = 128;
 /// The same where the seed wants it often.
-const LOOK_OFTEN: u64 = 32;
+const FREQUENT_DISK_CHECK_BATCHES: u64 = 32;
 /// Bytes of a disk that may be read for this, for each batch.
-const BYTES_A_BATCH: u64 = 512;
+const CHECKED_BYTES_PER_BATCH: u64 = 512;
 
 /// When the disk calls of a node's threads began. Each thread waits for its own alone: a sync that began
 /// later may end first.
 #[derive(Default)]
-pub struct Calls {
+pub struct DiskCallStarts {
     sync: Duration,
     chore: Duration,
     job: Duration,
     /// When the latest sync began that has ended.
-    synced: Duration,
+    last_completed_sync: Duration,
 }
 
 impl World {
     // ---- The log's threads ----
 
-    pub fn writer_turn(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        let clock = node.clock(self.now);
-        let Some(life) = &mut node.life else { return };
-        let done = match life.writer.turn(clock) {
+    pub fn run_log_writer(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        let clock = node.monotonic_time(self.now);
+        let Some(process) = &mut node.process else { return };
+        let done = match process.writer.step(clock) {
             Ok(done) => done,
-            Err(error) => return self.halt_log(at, &error),
+            Err(error) => return self.on_log_failure(node_index, &error),
         };
-        if done.chore {
-            life.calls.chore = self.now;
+        if done.started_maintenance {
+            process.disk_call_starts.chore = self.now;
         }
-        if done.syncs {
-            life.calls.sync = self.now;
+        if done.started_sync {
+            process.disk_call_starts.sync = self.now;
         }
-        self.tell(at, done.tell);
-        if done.chore {
-            let time = self.lengthy(at, self.setup.chores);
-            self.inside(at, time, Inner::Chore);
-            if self.nodes[at].doomed {
-                return self.die(at);
+        self.report_writer_result(node_index, done.input);
+        if done.started_maintenance {
+            let time = self.draw_long_disk_duration(node_index, self.setup.maintenance_slowdown);
+            self.schedule_node_event(node_index, time, NodeEvent::Chore);
+            if self.nodes[node_index].crashes_in_next_job {
+                return self.crash_and_restart(node_index);
             }
         }
-        if done.syncs {
-            let time = self.disk_time(at);
-            self.inside(at, time, Inner::Sync);
+        if done.started_sync {
+            let time = self.draw_sync_duration(node_index);
+            self.schedule_node_event(node_index, time, NodeEvent::Sync);
         }
-        if let Some(until) = done.until {
-            self.set_alarm(at, until.saturating_sub(clock));
+        if let Some(until) = done.wait_until {
+            self.set_writer_alarm(node_index, until.saturating_sub(clock));
         }
     }
 
     /// Has the thread woken after `wait` by the node's clock, unless it wakes before that anyway. A little
     /// late, as timers are: never because of rounding too early.
-    fn set_alarm(&mut self, at: usize, wait: Duration) {
-        let time = self.nodes[at].truly(wait) + Duration::from_micros(1);
+    fn set_writer_alarm(&mut self, node_index: usize, wait: Duration) {
+        let time = self.nodes[node_index].to_true_duration(wait) + Duration::from_micros(1);
         let due = self.now + time;
-        let Some(life) = &mut self.nodes[at].life else { return };
-        if life.writer.alarm.is_none_or(|earlier| due < earlier) {
-            life.writer.alarm = Some(due);
-            self.inside(at, time, Inner::Alarm);
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        if process.writer.wake_at.is_none_or(|earlier| due < earlier) {
+            process.writer.wake_at = Some(due);
+            self.schedule_node_event(node_index, time, NodeEvent::Alarm);
         }
     }
 
-    pub fn alarm(&mut self, at: usize) {
+    pub fn on_writer_alarm(&mut self, node_index: usize) {
         let now = self.now;
-        let Some(life) = &mut self.nodes[at].life else { return };
+        let Some(process) = &mut self.nodes[node_index].process else { return };
         // Another one may have come first.
-        if life.writer.alarm.take_if(|due| *due <= now).is_some() {
-            self.writer_turn(at);
+        if process.writer.wake_at.take_if(|due| *due <= now).is_some() {
+            self.run_log_writer(node_index);
         }
     }
 
-    pub(crate) fn disk_time(&mut self, at: usize) -> Duration {
-        let node = &self.nodes[at];
-        node.sync * node.slowness * self.latencies.between(500, 1_500) as u32 / 1_000
+    pub(crate) fn draw_sync_duration(&mut self, node_index: usize) -> Duration {
+        let node = &self.nodes[node_index];
+        node.sync_duration * node.disk_slowdown * self.latency_rng.between(500, 1_500) as u32 / 1_000
     }
 
     /// `times` as long as a sync, but capped on disks that are already slow, so that no job outlasts the world.
-    pub(crate) fn lengthy(&mut self, at: usize, times: u32) -> Duration {
-        let time = self.disk_time(at);
+    pub(crate) fn draw_long_disk_duration(&mut self, node_index: usize, times: u32) -> Duration {
+        let time = self.draw_sync_duration(node_index);
         time.max((time * times).min(Duration::from_secs(1)))
     }
 
-    pub fn synced(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        let clock = node.clock(self.now);
-        let Some(life) = &mut node.life else { return };
-        life.calls.synced = life.calls.sync;
-        match life.writer.sync(clock) {
+    pub fn on_sync_completed(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        let clock = node.monotonic_time(self.now);
+        let Some(process) = &mut node.process else { return };
+        process.disk_call_starts.last_completed_sync = process.disk_call_starts.sync;
+        match process.writer.complete_sync(clock) {
             Ok(tell) => {
-                self.tell(at, tell);
-                self.writer_turn(at);
+                self.report_writer_result(node_index, tell);
+                self.run_log_writer(node_index);
             }
-            Err(error) => self.halt_log(at, &error),
+            Err(error) => self.on_log_failure(node_index, &error),
         }
     }
 
-    fn tell(&mut self, at: usize, tell: Option<Input>) {
+    fn report_writer_result(&mut self, node_index: usize, tell: Option<Input>) {
         if let Some(input) = tell {
-            self.count_durable(at, &input);
-            self.push(at, input);
+            self.check_durability_report(node_index, &input);
+            self.push_input(node_index, input);
         }
     }
 
-    fn count_durable(&mut self, at: usize, input: &Input) {
+    fn check_durability_report(&mut self, node_index: usize, input: &Input) {
         match input {
             Input::Durable(Durable { through, sealed, .. }) => {
                 if sealed.is_some() {
                     self.trace.sometimes("a segment was sealed");
                 }
                 if let Some(through) = through {
-                    self.trace.note(self.now, at, "synced", through.0, 0);
-                    let checked = self.nodes[at].shadow.synced(through.0).and_then(|()| self.is_synced(at));
-                    self.must(checked);
-                    let node = &mut self.nodes[at];
-                    if node.short_of.take_if(|last| *last <= node.shadow.durable.last()).is_some() {
-                        node.refilled = Some(self.now);
+                    self.trace.record_event(self.now, node_index, "synced", through.0, 0);
+                    let checked = self.nodes[node_index]
+                        .shadow
+                        .mark_durable_through(through.0)
+                        .and_then(|()| self.check_log_is_synced(node_index));
+                    self.expect_check(checked);
+                    let node = &mut self.nodes[node_index];
+                    if node
+                        .last_index_before_loss
+                        .take_if(|last| *last <= node.shadow.durable.last())
+                        .is_some()
+                    {
+                        node.caught_up_at = Some(self.now);
                     }
-                    if self.setup.watched && self.looks_after(at, through.0) {
-                        self.look_at_disk(at);
+                    if self.setup.checks_invariants && self.is_disk_check_due(node_index, through.0) {
+                        self.check_disk_has_durable_log(node_index);
                     }
                 }
             }
@@ -151,13 +158,13 @@ impl World {
 
     /// Everything reported durable has left the page cache. Only the SYNCED frame after it may be unsynced. The disk's contents
     /// are checked less often.
-    fn is_synced(&self, at: usize) -> Result<(), String> {
-        let node = &self.nodes[at];
-        if !self.setup.watched || matches!(node.harm, Harm::Latent) {
+    fn check_log_is_synced(&self, node_index: usize) -> Result<(), String> {
+        let node = &self.nodes[node_index];
+        if !self.setup.checks_invariants || matches!(node.damage, DiskDamage::Latent) {
             return Ok(());
         }
         let unsynced = node.disk.unsynced(is_segment);
-        if unsynced.len() <= 1 && unsynced.iter().all(|bytes| is_witness(bytes)) {
+        if unsynced.len() <= 1 && unsynced.iter().all(|bytes| is_synced_or_open_frame(bytes)) {
             return Ok(());
         }
         let bytes: usize = unsynced.iter().map(Vec::len).sum();
@@ -165,163 +172,188 @@ impl World {
     }
 
     /// Whether to check the disk after this batch. The check reads the whole disk, so it is rarer on a fuller disk.
-    fn looks_after(&mut self, at: usize, batch: u64) -> bool {
-        let node = &mut self.nodes[at];
-        let Some(life) = &mut node.life else { return false };
-        let least = if self.setup.looks_often { LOOK_OFTEN } else { LOOK_EVERY };
-        let due = |every: u64| batch / every > life.looked / every;
+    fn is_disk_check_due(&mut self, node_index: usize, batch: u64) -> bool {
+        let node = &mut self.nodes[node_index];
+        let Some(process) = &mut node.process else { return false };
+        let least =
+            if self.setup.checks_disks_often { FREQUENT_DISK_CHECK_BATCHES } else { DISK_CHECK_BATCHES };
+        let due = |every: u64| batch / every > process.last_checked_batch / every;
         // How much the disk holds is asked only where that may matter.
-        if !due(least) || !self.setup.looks_often && !due(least.max(node.disk.used() / BYTES_A_BATCH)) {
+        if !due(least)
+            || !self.setup.checks_disks_often && !due(least.max(node.disk.used() / CHECKED_BYTES_PER_BATCH))
+        {
             return false;
         }
-        life.looked = batch;
+        process.last_checked_batch = batch;
         true
     }
 
     /// Everything that the log has just reported durable is on the disk itself, and within the log's bound.
-    fn look_at_disk(&mut self, at: usize) {
-        let node = &self.nodes[at];
-        if matches!(node.harm, Harm::Latent) {
+    fn check_disk_has_durable_log(&mut self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        if matches!(node.damage, DiskDamage::Latent) {
             return;
         }
         self.trace.sometimes("a disk was looked at while its node ran");
-        let kept = node.look(&node.disk.cut(Cut::LoseAll)).and_then(|recovered| {
-            node.shadow.keeps(&Log::of(&recovered)?)?;
-            self.watch.bytes(node, frames_of(&recovered))
+        let kept = node.recover_copy(&node.disk.cut(Cut::LoseAll)).and_then(|recovered| {
+            node.shadow.check_durable_state_kept(&ModelLog::from_recovered(&recovered)?)?;
+            self.checker.check_log_size(node, log_frame_bytes(&recovered))
         });
-        self.must(kept.map_err(|error| format!("{} after a sync: {error}", node.id())));
+        self.expect_check(kept.map_err(|error| format!("{} after a sync: {error}", node.id())));
     }
 
-    pub fn chore(&mut self, at: usize) {
-        let before = self.segments(at);
-        if let Some(life) = &mut self.nodes[at].life {
-            if life.calls.synced > life.calls.chore {
+    pub fn run_segment_maintenance(&mut self, node_index: usize) {
+        let before = self.segment_count(node_index);
+        if let Some(process) = &mut self.nodes[node_index].process {
+            if process.disk_call_starts.last_completed_sync > process.disk_call_starts.chore {
                 self.trace.sometimes("a later sync ended before a chore");
             }
-            life.writer.run_chore();
-            if self.segments(at) < before {
-                self.purged(at);
+            process.writer.run_maintenance();
+            if self.segment_count(node_index) < before {
+                self.check_log_after_purge(node_index);
             }
-            self.writer_turn(at);
+            self.run_log_writer(node_index);
         }
     }
 
-    fn segments(&self, at: usize) -> usize {
-        self.nodes[at].disk.files().iter().filter(|path| is_segment(path)).count()
+    fn segment_count(&self, node_index: usize) -> usize {
+        self.nodes[node_index].disk.files().iter().filter(|path| is_segment(path)).count()
     }
 
     /// Segments went: the log must still begin somewhere if the power goes now.
-    fn purged(&mut self, at: usize) {
+    fn check_log_after_purge(&mut self, node_index: usize) {
         self.trace.sometimes("segments were purged");
-        let node = &self.nodes[at];
-        if !self.setup.watched || matches!(node.harm, Harm::Latent) || node.excuse.is_given() {
+        let node = &self.nodes[node_index];
+        if !self.setup.checks_invariants
+            || matches!(node.damage, DiskDamage::Latent)
+            || node.allowance.allows_failure()
+        {
             return;
         }
-        let left = node.look(&node.disk.cut(Cut::LoseAll)).and_then(|recovered| Log::of(&recovered));
-        let kept = left.and_then(|left| node.shadow.keeps(&left));
-        self.must(kept.map_err(|error| format!("{} after a purge: {error}", node.id())));
+        let left = node
+            .recover_copy(&node.disk.cut(Cut::LoseAll))
+            .and_then(|recovered| ModelLog::from_recovered(&recovered));
+        let kept = left.and_then(|left| node.shadow.check_durable_state_kept(&left));
+        self.expect_check(kept.map_err(|error| format!("{} after a purge: {error}", node.id())));
     }
 
     // ---- The jobs' thread ----
 
-    pub fn start_job(&mut self, at: usize, job: Job) {
-        let Some(life) = &mut self.nodes[at].life else { return };
+    pub fn start_job(&mut self, node_index: usize, job: Job) {
+        let Some(process) = &mut self.nodes[node_index].process else { return };
         let job = match job {
             Job::ReadEvicted(read_job) => {
-                life.read_jobs.push_back(read_job);
-                return if life.read_jobs.len() == 1 {
-                    self.begin_errand(at)
+                process.read_jobs.push_back(read_job);
+                return if process.read_jobs.len() == 1 {
+                    self.schedule_evicted_read(node_index)
                 };
             }
-            job if is_on_tables(&job) => return self.start_table_job(at, job),
+            job if is_table_job(&job) => return self.start_table_job(node_index, job),
             job => job,
         };
         let writes = matches!(job, Job::WriteSnapshot { .. });
-        life.jobs.push_back(job);
-        if life.jobs.len() == 1 {
-            self.begin_job(at);
-            if writes && self.nodes[at].doomed {
-                self.die(at);
+        process.jobs.push_back(job);
+        if process.jobs.len() == 1 {
+            self.schedule_next_job(node_index);
+            if writes && self.nodes[node_index].crashes_in_next_job {
+                self.crash_and_restart(node_index);
             }
         }
     }
 
-    fn begin_errand(&mut self, at: usize) {
-        let time = self.lengthy(at, self.setup.reads);
-        self.inside(at, time, Inner::ReadJob);
+    fn schedule_evicted_read(&mut self, node_index: usize) {
+        let time = self.draw_long_disk_duration(node_index, self.setup.read_slowdown);
+        self.schedule_node_event(node_index, time, NodeEvent::ReadJob);
     }
 
-    pub fn read_job(&mut self, at: usize) {
-        let Some(life) = &mut self.nodes[at].life else { return };
-        let input = life.read_jobs.pop_front().and_then(ReadJob::run);
-        if !life.read_jobs.is_empty() {
-            self.begin_errand(at);
+    pub fn run_evicted_read(&mut self, node_index: usize) {
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        let input = process.read_jobs.pop_front().and_then(ReadJob::run);
+        if !process.read_jobs.is_empty() {
+            self.schedule_evicted_read(node_index);
         }
         if let Some(input) = input {
-            let input = self.as_read_back(at, input);
-            self.push(at, input);
+            let input = self.maybe_fail_evicted_read(node_index, input);
+            self.push_input(node_index, input);
         }
     }
 
-    fn begin_job(&mut self, at: usize) {
-        let time = self.disk_time(at) * 4 + self.lateness();
-        if let Some(life) = &mut self.nodes[at].life {
-            life.calls.job = self.now;
+    fn schedule_next_job(&mut self, node_index: usize) {
+        let time = self.draw_sync_duration(node_index) * 4 + self.draw_job_delay();
+        if let Some(process) = &mut self.nodes[node_index].process {
+            process.disk_call_starts.job = self.now;
         }
-        self.inside(at, time, Inner::Job);
+        self.schedule_node_event(node_index, time, NodeEvent::Job);
     }
 
-    pub fn job(&mut self, at: usize) {
-        let Some(life) = &mut self.nodes[at].life else { return };
-        let Some(job) = life.jobs.pop_front() else { return };
-        if matches!(job, Job::WriteSnapshot { .. }) && life.calls.synced > life.calls.job {
+    pub fn run_next_job(&mut self, node_index: usize) {
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        let Some(job) = process.jobs.pop_front() else { return };
+        if matches!(job, Job::WriteSnapshot { .. })
+            && process.disk_call_starts.last_completed_sync > process.disk_call_starts.job
+        {
             self.trace.sometimes("a later sync ended before a snapshot was written");
         }
-        if !life.jobs.is_empty() {
-            self.begin_job(at);
+        if !process.jobs.is_empty() {
+            self.schedule_next_job(node_index);
         }
-        self.run_job(at, job);
+        self.run_job(node_index, job);
     }
 
-    pub(crate) fn run_job(&mut self, at: usize, job: Job) {
+    pub(crate) fn run_job(&mut self, node_index: usize, job: Job) {
         match job {
-            Job::WriteSnapshot { image, configuration } => self.write_snapshot(at, image, &configuration),
+            Job::WriteSnapshot { image, configuration } => {
+                self.write_snapshot(node_index, image, &configuration)
+            }
             Job::Discard { map } => drop(map),
             Job::ReadEvicted(_) | Job::Tables(_) => unreachable!("it has a thread of its own"),
             Job::HoldImage { .. } | Job::GivePart { .. } => unreachable!("no client here takes backups"),
             Job::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
-                self.send_snapshot(at, peer, term, (snapshot, tables, stream), configuration.membership());
+                self.send_snapshot(
+                    node_index,
+                    peer,
+                    term,
+                    (snapshot, tables, stream),
+                    configuration.membership(),
+                );
             }
             Job::Digest { client, id, image } => {
-                let digest = self.nodes[at].unless_rotten(self.nodes[at].inspect(|| image.digest()));
+                let digest = self.nodes[node_index]
+                    .ok_unless_damaged(self.nodes[node_index].without_disk_faults(|| image.digest()));
                 let answer = digest.map(|digest| Answer::Digest { applied: image.applied().index, digest });
-                self.reply(at, client, Response { id, body: answer.ok_or(Refusal::Busy) });
+                self.send_client_response(
+                    node_index,
+                    client,
+                    Response { id, body: answer.ok_or(Refusal::Busy) },
+                );
             }
         }
     }
 
-    fn write_snapshot(&mut self, at: usize, image: Image, configuration: &Configuration) {
-        let (fault, node) = (self.draw_job_fault(true), &self.nodes[at]);
-        let (id, Some(life)) = (node.id(), &node.life) else { return };
+    fn write_snapshot(&mut self, node_index: usize, image: Image, configuration: &Configuration) {
+        let (fault, node) = (self.draw_job_fault(true), &self.nodes[node_index]);
+        let (id, Some(process)) = (node.id(), &node.process) else { return };
         let (index, has_tables) = (image.applied().index, image.has_tables());
-        life.arrivals.drop_obsolete(index);
+        process.arrivals.drop_obsolete(index);
         // An image whose table was written at an earlier try has let go of its pairs.
         let has_pairs = !has_tables || image.frozen().is_some();
-        let digest = (self.setup.watched && has_pairs).then(|| node.inspect(|| image.digest()));
-        let digest = digest.and_then(|digest| node.unless_rotten(digest));
+        let digest =
+            (self.setup.checks_invariants && has_pairs).then(|| node.without_disk_faults(|| image.digest()));
+        let digest = digest.and_then(|digest| node.ok_unless_damaged(digest));
         let inputs =
-            with_fault(&node.disk, fault, || life.table_jobs.write_snapshot(node, image, configuration));
+            with_fault(&node.disk, fault, || process.table_jobs.write_snapshot(node, image, configuration));
         for input in inputs {
-            let is_excused = self.nodes[at].excuse.is_given();
+            let is_excused = self.nodes[node_index].allowance.allows_failure();
             match &input {
-                Input::SnapshotWritten(Ok(snapshot)) if self.setup.watched => {
-                    let checked = self.watch.snapshot(id, *snapshot, has_tables);
-                    let checked =
-                        checked.and_then(|()| digest.map_or(Ok(()), |it| self.watch.digest(id, index, it)));
-                    self.must(checked);
+                Input::SnapshotWritten(Ok(snapshot)) if self.setup.checks_invariants => {
+                    let checked = self.checker.check_snapshot_id(id, *snapshot, has_tables);
+                    let checked = checked.and_then(|()| {
+                        digest.map_or(Ok(()), |it| self.checker.check_map_digest(id, index, it))
+                    });
+                    self.expect_check(checked);
                 }
                 Input::SnapshotWritten(Err(error)) if fault.is_some() => {
-                    self.nodes[at].was_full |= matches!(error, SnapshotError::NoSpace { .. });
+                    self.nodes[node_index].was_full |= matches!(error, SnapshotError::NoSpace { .. });
                     self.trace.sometimes("a snapshot could not be written");
                 }
                 Input::SnapshotWritten(Err(SnapshotError::Exists { .. })) if self.setup.tables.is_some() => {}
@@ -333,17 +365,17 @@ impl World {
             }
             // The replica runs between a table and its snapshot file.
             if has_tables && matches!(input, Input::SnapshotWritten(_)) {
-                let time = self.disk_time(at) * 2;
-                self.report_later(at, time, input);
+                let time = self.draw_sync_duration(node_index) * 2;
+                self.deliver_job_result_later(node_index, time, input);
             } else {
-                self.push(at, input);
+                self.push_input(node_index, input);
             }
         }
     }
 }
 
 /// Whether the bytes are one frame that records an earlier sync: SYNCED, or OPEN at the start of a segment (FORMAT.md).
-fn is_witness(bytes: &[u8]) -> bool {
+fn is_synced_or_open_frame(bytes: &[u8]) -> bool {
     // In a recycled file the zeros up to the end of the page are a change too, and the first bytes may happen to be none.
     let length = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
     match bytes[0] {
@@ -354,7 +386,7 @@ fn is_witness(bytes: &[u8]) -> bool {
 }
 
 /// Bytes of the frames above the snapshot, and of one hard state.
-fn frames_of(recovered: &Recovered) -> u64 {
+fn log_frame_bytes(recovered: &Recovered) -> u64 {
     let entries = recovered
         .log
         .iter()

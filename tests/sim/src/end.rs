@@ -11,61 +11,61 @@ use raftmap::raft::membership::request::AdminRequest;
 use raftmap::storage::model::Cut;
 use raftmap::storage::types::NodeId;
 
-use crate::atlas::{Harm, spoiled};
-use crate::damage::copied;
+use crate::atlas::{DiskDamage, unopenable_nodes};
+use crate::damage::copy_disk;
 use crate::history;
-use crate::net::End;
-use crate::node::Node;
+use crate::net::LinkEnd;
+use crate::node::SimNode;
 use crate::world::{Event, World};
 
 /// How long clients continue after the faults have ended.
-const AFTERMATH: Duration = Duration::from_millis(800);
+const LOAD_AFTER_FAULTS: Duration = Duration::from_millis(800);
 /// The cluster must have converged within this time.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// A member that has applied nothing for so long is not catching up.
-const STALLED: Duration = Duration::from_secs(1);
+const CATCH_UP_STALL: Duration = Duration::from_secs(1);
 /// A member that lacks more entries than this counts as far behind.
-const FAR: u64 = 100;
+const FAR_BEHIND_ENTRIES: u64 = 100;
 /// How long members that are far behind may be catching up: several may share a slow disk, an entry at a time.
 const CATCHING_UP_MAX: Duration = Duration::from_secs(4_000);
 /// Up to this election timeout, the cluster version rises by itself within the recovery timeout.
-const HASTY: Duration = Duration::from_millis(250);
+const SHORT_ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(250);
 /// How often convergence is checked.
-const LOOK: Duration = Duration::from_millis(50);
+const CONVERGENCE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Syncs of a disk that hangs take this many times as long.
-const HUNG: u32 = 1_000_000;
+const HUNG_DISK_SLOWDOWN: u32 = 1_000_000;
 
 /// How a node stays broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum PermanentFault {
     Dead,
     CutOff,
     Stopped,
     DiskHangs,
 }
 
-fn leads(node: &Node) -> bool {
-    node.life.as_ref().is_some_and(|life| life.replica.soft_state().role == RoleKind::Leader)
+fn is_leader(node: &SimNode) -> bool {
+    node.process.as_ref().is_some_and(|process| process.replica.soft_state().role == RoleKind::Leader)
 }
 
 /// Segments that a disk may hold at the end beyond twice the log's bound: a snapshot is due at four, for only
 /// whole ones go; the one being written; a spare.
-const SEGMENTS_LEFT: u64 = 6;
+const EXTRA_SEGMENTS_MAX: u64 = 6;
 /// Bytes of a segment that hold no frames.
-const SEGMENT_HEADER: u64 = 4096;
+const SEGMENT_HEADER_BYTES: u64 = 4096;
 /// The snapshot in force, the one before it, and one that never came whole.
-const SNAPSHOTS_LEFT: u64 = 3;
+const SNAPSHOT_FILES_MAX: u64 = 3;
 
 /// An interrupted transfer's file is removed when the next transfer begins.
-const UNFINISHED_LEFT: usize = 1;
+const TEMPORARY_FILES_MAX: usize = 1;
 
-fn is_unfinished(path: &Path) -> bool {
+fn is_temporary_file(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("tmp-"))
 }
 
 /// The index that all healthy members have applied since the faults ended.
 #[derive(Debug, Default)]
-pub struct Gained {
+pub struct CatchUpProgress {
     applied: u64,
     since: Duration,
     /// For how long the slowest member was far behind and making progress.
@@ -74,190 +74,212 @@ pub struct Gained {
 
 impl World {
     /// Ends the faults. From here on, the cluster must converge.
-    pub fn calm_down(&mut self) {
-        self.trace.note(self.now, 0, "calm", 0, 0);
-        self.calm = Some(self.now);
-        self.links.calm();
+    pub fn end_faults(&mut self) {
+        self.trace.record_event(self.now, 0, "calm", 0, 0);
+        self.faults_ended_at = Some(self.now);
+        self.links.end_faults();
         if self.has_operator() {
-            return self.operator_goes_home();
+            return self.end_operator_mistakes();
         }
-        if self.rests_before_total_damage() || self.ends_in_total_damage() {
+        if self.maybe_heal_before_total_damage() || self.maybe_end_in_total_damage() {
             return;
         }
-        if self.setup.speaks.need_to_meet() && !self.setup.speaks.may_change() {
-            self.upgrade();
+        if self.setup.protocols.needs_handshake() && !self.setup.protocols.allows_membership_changes() {
+            self.upgrade_all_to_protocol_2();
         }
-        if self.setup.faults.crippled {
-            self.cripple();
+        if self.setup.faults.broken_minority {
+            self.break_minority_permanently();
         }
         for at in 0..self.nodes.len() {
-            if !self.broken.contains(&at) {
-                self.mend(at);
+            if !self.broken_nodes.contains(&at) {
+                self.heal_and_restart_node(at);
             }
         }
         // With long election timeouts, force the first configuration instead of waiting for it.
-        if self.setup.speaks.may_change() && self.setup.timing.election_max > HASTY {
-            self.want(AdminRequest::Revoke([1; 32]));
+        if self.setup.protocols.allows_membership_changes()
+            && self.setup.timing.election_max > SHORT_ELECTION_TIMEOUT_MAX
+        {
+            self.queue_admin_request(AdminRequest::Revoke([1; 32]));
         }
-        self.come_to_an_end();
+        self.schedule_wind_down();
     }
 
     /// Clients continue for a while, and then the cluster must converge.
-    pub fn come_to_an_end(&mut self) {
-        self.after(AFTERMATH, Event::StopClients);
-        self.after(AFTERMATH, Event::Look);
+    pub fn schedule_wind_down(&mut self) {
+        self.schedule_after(LOAD_AFTER_FAULTS, Event::StopClients);
+        self.schedule_after(LOAD_AFTER_FAULTS, Event::PollConvergence);
     }
 
     /// A minority stays as it is, or becomes worse.
-    fn cripple(&mut self) {
+    fn break_minority_permanently(&mut self) {
         let minority = (self.nodes.len() - 1) / 2;
-        self.broken = spoiled(&self.nodes).take(minority).collect();
-        if !self.broken.is_empty() {
+        self.broken_nodes = unopenable_nodes(&self.nodes).take(minority).collect();
+        if !self.broken_nodes.is_empty() {
             self.trace.sometimes("the end came with a damaged node");
         }
-        let room = minority - self.broken.len();
-        let more = self.nemesis.between(room.min(1) as u64, room as u64) as usize;
-        let sound =
-            self.nemesis.shuffled(self.nodes.len()).into_iter().filter(|at| !self.broken.contains(at));
+        let room = minority - self.broken_nodes.len();
+        let more = self.fault_rng.between(room.min(1) as u64, room as u64) as usize;
+        let sound = self
+            .fault_rng
+            .permutation(self.nodes.len())
+            .into_iter()
+            .filter(|at| !self.broken_nodes.contains(at));
         for at in sound.take(more).collect::<Vec<_>>() {
-            self.broken.insert(at);
-            let fate = self.nemesis.pick(&[Fate::Dead, Fate::CutOff, Fate::Stopped, Fate::DiskHangs]);
-            self.suffer(at, fate);
+            self.broken_nodes.insert(at);
+            let fate = self.fault_rng.pick(&[
+                PermanentFault::Dead,
+                PermanentFault::CutOff,
+                PermanentFault::Stopped,
+                PermanentFault::DiskHangs,
+            ]);
+            self.apply_permanent_fault(at, fate);
         }
     }
 
-    fn suffer(&mut self, at: usize, fate: Fate) {
+    fn apply_permanent_fault(&mut self, node_index: usize, fate: PermanentFault) {
         match fate {
-            Fate::Dead => {
+            PermanentFault::Dead => {
                 let crash = self.draw_crash();
-                self.crash(at, crash);
+                self.crash(node_index, crash);
                 self.trace.sometimes("the end came with a dead node");
             }
-            Fate::CutOff => {
-                self.links.sever(End::Node(at));
+            PermanentFault::CutOff => {
+                self.links.isolate_permanently(LinkEnd::Node(node_index));
                 self.trace.sometimes("the end came with a node cut off");
             }
-            Fate::Stopped => match &mut self.nodes[at].life {
-                Some(life) => {
-                    life.paused.get_or_insert_default();
+            PermanentFault::Stopped => match &mut self.nodes[node_index].process {
+                Some(process) => {
+                    process.paused.get_or_insert_default();
                     self.trace.sometimes("the end came with a stopped process");
                 }
                 None => self.trace.sometimes("the end came with a dead node"),
             },
-            Fate::DiskHangs => {
-                self.nodes[at].slowness = HUNG;
+            PermanentFault::DiskHangs => {
+                self.nodes[node_index].disk_slowdown = HUNG_DISK_SLOWDOWN;
                 self.trace.sometimes("the end came with a disk that hangs");
             }
         }
     }
 
-    pub fn mend(&mut self, at: usize) {
-        self.heal_disk(at);
-        let seed = self.disks.number();
-        let node = &mut self.nodes[at];
-        (node.locked_out, node.relapses) = (false, 0);
-        if let Harm::Spoiled(sound) = &node.harm {
-            node.disk = copied(sound, seed);
-            node.harm = Harm::None;
+    pub fn heal_and_restart_node(&mut self, node_index: usize) {
+        self.heal_disk(node_index);
+        let seed = self.disk_rng.next_u64();
+        let node = &mut self.nodes[node_index];
+        (node.is_held_down, node.crash_loop_crashes_left) = (false, 0);
+        if let DiskDamage::Unopenable(sound) = &node.damage {
+            node.disk = copy_disk(sound, seed);
+            node.damage = DiskDamage::None;
         }
-        let life = node.lives;
-        self.at(self.now, Event::Resume(at, life));
-        self.at(self.now, Event::Start(at));
+        let process_number = node.process_number;
+        self.schedule_at(self.now, Event::Resume(node_index, process_number));
+        self.schedule_at(self.now, Event::Start(node_index));
     }
 
-    pub fn look(&mut self) {
-        self.end_changes();
-        self.undo_rot_beyond_repair();
-        match self.settled() {
-            Ok(()) => self.over = true,
+    pub fn poll_convergence(&mut self) {
+        self.end_membership_changes();
+        self.undo_unrepairable_table_damage();
+        match self.check_converged() {
+            Ok(()) => self.is_finished = true,
             Err(why) => {
-                let since = self.now - self.calm.unwrap_or(self.now);
-                let patience = match self.setup.speaks.may_change() {
+                let since = self.now - self.faults_ended_at.unwrap_or(self.now);
+                let timeout = match self.setup.protocols.allows_membership_changes() {
                     // Before another disk gets a seat, the old one was silent for 20 times the longest election timeout.
                     // And several newcomers may read a long log back, an entry at a time.
-                    true => 20 * PATIENCE,
+                    true => 20 * RECOVERY_TIMEOUT,
                     // With a bound of 1,000 bytes a member takes a few entries from one snapshot to the next.
                     // Where the bound was lifted, it reads a long log back in appends of that size.
-                    false if self.setup.rebound => 10 * PATIENCE,
-                    false => PATIENCE,
+                    false if self.setup.varies_log_bound => 10 * RECOVERY_TIMEOUT,
+                    false => RECOVERY_TIMEOUT,
                 };
-                let patience = if self.last_one_gains() { 20 * PATIENCE } else { patience };
-                let patience = patience + self.gained.catching_up.min(CATCHING_UP_MAX);
-                assert!(since < patience, "{since:?} after the last fault: {why}");
+                let timeout =
+                    if self.is_slowest_member_catching_up() { 20 * RECOVERY_TIMEOUT } else { timeout };
+                let timeout = timeout + self.catch_up.catching_up.min(CATCHING_UP_MAX);
+                assert!(since < timeout, "{since:?} after the last fault: {why}");
                 // A client that has not been served yet continues, and so do all clients while a broken node leads: only the
                 // next write reveals a hung disk.
-                let led = self.healthy().any(leads);
+                let led = self.healthy_nodes().any(is_leader);
                 for at in 0..self.clients.len() {
-                    if self.clients[at].is_quiet() && !(self.got_through(at) && self.has_written() && led) {
+                    if self.clients[at].is_stopped_and_idle()
+                        && !(self.was_served_since_faults_ended(at)
+                            && self.has_write_since_faults_ended()
+                            && led)
+                    {
                         self.clients[at].stopped = false;
-                        self.issue(at);
+                        self.issue_random_call(at);
                         self.clients[at].stopped = true;
                     }
                 }
-                self.after(LOOK, Event::Look);
+                self.schedule_after(CONVERGENCE_CHECK_INTERVAL, Event::PollConvergence);
             }
         }
     }
 
     /// Whether the slowest member has just made progress. Small appends, each read from a slow disk, take long.
-    fn last_one_gains(&mut self) -> bool {
-        let applied = |node: &Node| node.life.as_ref().map_or(0, |life| life.replica.map().applied_index().0);
-        let least = self.healthy().map(applied).min().unwrap_or(0);
-        if least > self.gained.applied {
-            let is_far = self.healthy().any(|node| applied(node) > least + FAR);
-            let took = if is_far { (self.now - self.gained.since).min(STALLED) } else { Duration::ZERO };
-            let catching_up = self.gained.catching_up + took;
-            self.gained = Gained { applied: least, since: self.now, catching_up };
+    fn is_slowest_member_catching_up(&mut self) -> bool {
+        let applied = |node: &SimNode| {
+            node.process.as_ref().map_or(0, |process| process.replica.map().applied_index().0)
+        };
+        let least = self.healthy_nodes().map(applied).min().unwrap_or(0);
+        if least > self.catch_up.applied {
+            let is_far = self.healthy_nodes().any(|node| applied(node) > least + FAR_BEHIND_ENTRIES);
+            let took =
+                if is_far { (self.now - self.catch_up.since).min(CATCH_UP_STALL) } else { Duration::ZERO };
+            let catching_up = self.catch_up.catching_up + took;
+            self.catch_up = CatchUpProgress { applied: least, since: self.now, catching_up };
         }
-        self.now - self.gained.since < STALLED && self.healthy().any(|node| applied(node) > least)
+        self.now - self.catch_up.since < CATCH_UP_STALL
+            && self.healthy_nodes().any(|node| applied(node) > least)
     }
 
-    fn got_through(&self, client: usize) -> bool {
-        self.calm.is_some_and(|calm| self.last_done[client] > calm)
+    fn was_served_since_faults_ended(&self, client: usize) -> bool {
+        self.faults_ended_at.is_some_and(|calm| self.last_answered_call_start[client] > calm)
     }
 
-    fn has_written(&self) -> bool {
-        self.calm.is_some_and(|calm| self.last_write > calm)
+    fn has_write_since_faults_ended(&self) -> bool {
+        self.faults_ended_at.is_some_and(|calm| self.last_write > calm)
     }
 
-    fn healthy(&self) -> impl Iterator<Item = &Node> {
-        let counts = |(at, node): &(usize, &Node)| !self.broken.contains(at) && !node.is_out;
+    fn healthy_nodes(&self) -> impl Iterator<Item = &SimNode> {
+        let counts = |(at, node): &(usize, &SimNode)| !self.broken_nodes.contains(at) && !node.is_retired;
         self.nodes.iter().enumerate().filter(counts).map(|(_, node)| node)
     }
 
     /// There is one leader, all healthy nodes have the same state and no pending work, and every call has ended.
-    fn settled(&self) -> Result<(), String> {
+    fn check_converged(&self) -> Result<(), String> {
         for (at, client) in self.clients.iter().enumerate() {
-            if !client.is_quiet() || !self.got_through(at) {
+            if !client.is_stopped_and_idle() || !self.was_served_since_faults_ended(at) {
                 return Err(format!("client {at} still waits"));
             }
         }
-        if !self.has_written() {
+        if !self.has_write_since_faults_ended() {
             return Err("no write was acknowledged".into());
         }
-        self.members_have_settled()?;
-        self.followers_have_all()?;
+        self.check_membership_converged()?;
+        self.check_watchers_caught_up()?;
         let mut states = Vec::new();
-        for node in self.healthy() {
-            let life = node.life.as_ref().ok_or_else(|| format!("node {} does not run", node.id()))?;
-            self.promises.kept(&self.connections, node)?;
-            let held = life.replica.held();
-            let busy = life.writer.has_orders() || life.writer.is_syncing() || !life.jobs.is_empty();
+        for node in self.healthy_nodes() {
+            let process = node.process.as_ref().ok_or_else(|| format!("node {} does not run", node.id()))?;
+            self.unanswered.check_all_answered(&self.connections, node)?;
+            let held = process.replica.held();
+            let busy = process.writer.has_orders() || process.writer.is_syncing() || !process.jobs.is_empty();
             if held != Default::default() || busy {
                 return Err(format!("node {} still holds {held:?}, or has work: {busy}", node.id()));
             }
-            node.tables_have_settled()?;
-            self.is_repaired(node)?;
-            if life.replica.status().no_space {
+            node.check_tables_merged()?;
+            self.check_tables_repaired(node)?;
+            if process.replica.status().no_space {
                 return Err(format!("node {} calls its disk full, and it has room", node.id()));
             }
-            let raft = life.replica.raft().status();
+            let raft = process.replica.raft().status();
             if raft.last.index != raft.committed {
                 return Err(format!("node {} has a log to {}", node.id(), raft.last));
             }
             states.push((node.id(), raft.term, raft.role, raft.leader, raft.committed, raft.applied));
         }
-        if self.transfers.values().any(|transfer| transfer.ends().iter().all(|at| !self.broken.contains(at)))
+        if self
+            .transfers
+            .values()
+            .any(|transfer| transfer.sender_and_receiver().iter().all(|at| !self.broken_nodes.contains(at)))
         {
             return Err("a snapshot is still on its way".into());
         }
@@ -272,46 +294,48 @@ impl World {
     }
 
     /// Checks the final invariants, when all nodes run except those that stay broken.
-    pub fn judge(&mut self) {
+    pub fn check_final_state(&mut self) {
         for at in 0..self.nodes.len() {
-            self.note_struck(at);
-            if self.broken.contains(&at) || self.nodes[at].is_out {
+            self.mark_triggered_disk_faults(at);
+            if self.broken_nodes.contains(&at) || self.nodes[at].is_retired {
                 continue;
             }
             let node = &self.nodes[at];
-            let Some(life) = &node.life else { panic!("node {} does not run at the end", node.id()) };
-            let (applied, digest) = (life.replica.map().applied_index(), node.digest(life.replica.map()));
+            let Some(process) = &node.process else { panic!("node {} does not run at the end", node.id()) };
+            let (applied, digest) =
+                (process.replica.map().applied_index(), node.map_digest(process.replica.map()));
             let digest = digest.expect("all damage is repaired");
-            self.model.iter().for_each(|model| model.check(&life.replica.map().blocking_clone()));
-            self.must(self.keeps_little(at));
-            let checked = self.watch.digest(node.id(), applied, digest);
-            self.must(checked);
+            self.model.iter().for_each(|model| model.assert_equals_map(&process.replica.map().blocking_clone()));
+            self.expect_check(self.check_disk_usage_bound(at));
+            let checked = self.checker.check_map_digest(node.id(), applied, digest);
+            self.expect_check(checked);
             // The disk after a power cut at the very end.
-            let latent = matches!(node.harm, Harm::Latent);
+            let latent = matches!(node.damage, DiskDamage::Latent);
             let disk = if latent { node.disk.kill() } else { node.disk.cut(Cut::LoseAll) };
-            let recovered = self.must(self.nodes[at].look(&disk));
-            let checked = self.nodes[at].shadow.reborn(&recovered);
-            self.must(checked);
+            let recovered = self.expect_check(self.nodes[at].recover_copy(&disk));
+            let checked = self.nodes[at].shadow.check_and_adopt_recovered(&recovered);
+            self.expect_check(checked);
             if self.setup.tables.is_some() {
-                self.check_cover(at);
+                self.check_tables_survive_power_cut(at);
             }
         }
         let newest = self
-            .healthy()
-            .filter_map(|node| node.life.as_ref())
-            .map(|life| life.replica.raft().configuration());
+            .healthy_nodes()
+            .filter_map(|node| node.process.as_ref())
+            .map(|process| process.replica.raft().configuration());
         let newest = newest.max_by_key(|configuration| configuration.cluster_version).expect("somebody runs");
-        self.must(self.watch.whole(&self.nodes, newest));
-        if self.setup.restores {
-            self.restore();
+        self.expect_check(self.checker.check_committed_entries_on_quorum(&self.nodes, newest));
+        if self.setup.ends_with_restore {
+            self.lose_all_machines_and_restore();
         }
-        self.read_all();
-        self.judge_history();
+        self.append_final_reads();
+        self.check_linearizability();
     }
 
     /// The map itself is the last to answer.
-    fn read_all(&mut self) {
-        let map = self.healthy().find_map(|node| node.life.as_ref()).expect("somebody runs").replica.map();
+    fn append_final_reads(&mut self) {
+        let map =
+            self.healthy_nodes().find_map(|node| node.process.as_ref()).expect("somebody runs").replica.map();
         let map = map.blocking_clone();
         let keys: BTreeSet<&String> = self.history.iter().map(|call| &call.key).collect();
         let read = |key: &String| {
@@ -319,38 +343,40 @@ impl World {
             Some((key.clone(), (found.version, String::from_utf8_lossy(&found.value).into_owned())))
         };
         let last: BTreeMap<_, _> = keys.into_iter().filter_map(read).collect();
-        self.history.extend(history::closing(&self.history, &last, map.applied_index().0));
+        self.history.extend(history::final_reads(&self.history, &last, map.applied_index().0));
     }
 
     /// The clients' history is linearizable.
-    pub fn judge_history(&mut self) {
-        let verdict = history::judge(&self.history);
-        self.must(if verdict.is_clean() { Ok(()) } else { Err(verdict.to_string()) });
+    pub fn check_linearizability(&mut self) {
+        let verdict = history::check_history(&self.history);
+        self.expect_check(if verdict.is_clean() { Ok(()) } else { Err(verdict.to_string()) });
         self.checked.extend([
-            (history::CALLS, verdict.operations),
-            (history::ORDERED, verdict.checks.ordered),
-            (history::WITNESSED, verdict.checks.answers.checks),
-            (history::UNWITNESSED, verdict.checks.answers.unknown),
-            (history::SEARCHED, verdict.checks.windows.checks),
-            (history::UNSEARCHED, verdict.checks.windows.unknown),
-            (history::STATES, self.watch.compared),
+            (history::CALLS_LABEL, verdict.operations),
+            (history::ORDER_CHECKS_LABEL, verdict.checks.ordered),
+            (history::WITNESS_CHECKS_LABEL, verdict.checks.answers.checks),
+            (history::INCONCLUSIVE_WITNESS_CHECKS_LABEL, verdict.checks.answers.unknown),
+            (history::SEARCH_CHECKS_LABEL, verdict.checks.windows.checks),
+            (history::INCONCLUSIVE_SEARCH_CHECKS_LABEL, verdict.checks.windows.unknown),
+            (history::DIGEST_CHECKS_LABEL, self.checker.digests_compared),
         ]);
     }
 
     /// Entries that the snapshot covers are gone from the disk too, in whole segments.
-    fn keeps_little(&self, at: usize) -> Result<(), String> {
-        let node = &self.nodes[at];
-        let Some(bound) = self.watch.bound(node).filter(|_| !matches!(node.harm, Harm::Latent)) else {
+    fn check_disk_usage_bound(&self, node_index: usize) -> Result<(), String> {
+        let node = &self.nodes[node_index];
+        let Some(bound) = self.checker.log_bound(node).filter(|_| !matches!(node.damage, DiskDamage::Latent))
+        else {
             return Ok(());
         };
         let files = node.disk.files();
         // A segment that is kept for reuse has a temporary name too, but begins with its OPEN. It counts towards the bytes below.
-        let was_used =
-            |bytes: Vec<u8>| bytes.starts_with(b"RAFTMAP") && bytes.get(SEGMENT_HEADER as usize) == Some(&1);
+        let was_used = |bytes: Vec<u8>| {
+            bytes.starts_with(b"RAFTMAP") && bytes.get(SEGMENT_HEADER_BYTES as usize) == Some(&1)
+        };
         let is_kept = |path: &Path| node.disk.peek(path).is_some_and(was_used);
-        let unfinished = files.iter().filter(|path| is_unfinished(path) && !is_kept(path)).count();
+        let unfinished = files.iter().filter(|path| is_temporary_file(path) && !is_kept(path)).count();
         // A stream has a snapshot file and a table.
-        if unfinished > UNFINISHED_LEFT + usize::from(self.setup.tables.is_some()) {
+        if unfinished > TEMPORARY_FILES_MAX + usize::from(self.setup.tables.is_some()) {
             return Err(format!("{} ends with {unfinished} unfinished files: {files:?}", node.id()));
         }
         let size = |path: &PathBuf| node.disk.peek(path).map_or(0, |bytes| bytes.len() as u64);
@@ -358,8 +384,8 @@ impl World {
         let snapshot = snapshots.map(size).max().unwrap_or(0);
         // A segment's header takes a quarter of the smallest ones.
         let segment = self.setup.sizes.log.segment_bytes;
-        let segments = (2 * bound).div_ceil(segment - SEGMENT_HEADER) + SEGMENTS_LEFT;
-        let most = segments * segment + SNAPSHOTS_LEFT * (snapshot + node.table_bytes());
+        let segments = (2 * bound).div_ceil(segment - SEGMENT_HEADER_BYTES) + EXTRA_SEGMENTS_MAX;
+        let most = segments * segment + SNAPSHOT_FILES_MAX * (snapshot + node.table_bytes());
         let used = node.disk.used();
         if used <= most {
             return Ok(());
@@ -370,14 +396,14 @@ impl World {
 
     /// Terms rise by elections, and elections take time; where messages come through in time, they also need
     /// a reason.
-    pub fn judge_terms(&self) {
+    pub fn check_term_growth(&self) {
         let shortest = self.setup.timing.election_min;
         let elections = (self.now.as_millis() / shortest.as_millis()) as u64;
-        self.must(self.watch.terms(8 + self.upsets + elections / 2));
+        self.expect_check(self.checker.check_term_at_most(8 + self.election_budget + elections / 2));
         let (net, faults) = (&self.setup.net, &self.setup.faults);
         let slow = net.uneven || faults.bad_link || faults.slow_disk;
         if net.loss == 0 && net.late == 0 && !slow {
-            self.must(self.watch.terms(8 + self.upsets));
+            self.expect_check(self.checker.check_term_at_most(8 + self.election_budget));
         }
     }
 }

@@ -5,22 +5,27 @@ use std::collections::BTreeMap;
 
 use raftmap::storage::types::{Entry, Index, NodeId, Term};
 
-use crate::shadow::{Log, Mark, marks};
+use crate::shadow::{EntryFingerprint, ModelLog, fingerprints};
 
 /// Every entry that was ever written: its checksum, and the term of the one before it where that was known.
 #[derive(Debug, Default)]
-pub struct Entries(BTreeMap<(Index, Term), (u32, Option<Term>)>);
+pub struct WrittenEntries(BTreeMap<(Index, Term), (u32, Option<Term>)>);
 
-impl Entries {
+impl WrittenEntries {
     /// A sole voter leads before its vote is durable, because no other node learns of it. A crash may lose the term and its
     /// entries.
-    pub fn forget_above(&mut self, term: Term) {
+    pub fn forget_terms_above(&mut self, term: Term) {
         self.0.retain(|(_, of), _| *of <= term);
     }
 
     /// A node writes these; `log` is its log with them.
-    pub fn written(&mut self, id: NodeId, log: &Log, entries: &[Entry]) -> Result<(), String> {
-        for (index, (term, own)) in entries.iter().flat_map(marks) {
+    pub fn check_log_matching(
+        &mut self,
+        id: NodeId,
+        log: &ModelLog,
+        entries: &[Entry],
+    ) -> Result<(), String> {
+        for (index, (term, own)) in entries.iter().flat_map(fingerprints) {
             let before = log.term_at(index.prev());
             let (crc, first) = self.0.entry((index, term)).or_insert((own, before));
             if *crc != own {
@@ -43,11 +48,11 @@ impl Entries {
 }
 
 /// Leader Completeness (Raft paper 5.4): a leader has every entry that was committed in earlier terms.
-pub fn complete(
+pub fn check_leader_completeness(
     id: NodeId,
     term: Term,
-    log: &Log,
-    committed: &[Mark],
+    log: &ModelLog,
+    committed: &[EntryFingerprint],
     committed_in: &[Term],
 ) -> Result<(), String> {
     let from = log.base.index.0 as usize;

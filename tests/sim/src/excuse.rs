@@ -7,64 +7,65 @@ use std::time::Duration;
 use crate::world::{Event, World};
 
 /// The shortest interval between two checks of the disk's health.
-const LOOK: Duration = Duration::from_millis(300);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The disk operations that may be queued, measured in typical syncs.
-const UNDER_WAY: u32 = 16;
+const IN_FLIGHT_SYNCS_MAX: u32 = 16;
 
 /// See the module's description.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Excuse {
+pub struct FailureAllowance {
     /// A fault is or was on order, not long ago.
-    holds: bool,
+    has_recent_fault: bool,
     /// Its disk was damaged. Even if it opens, a later read may hit the damage.
-    pub harmed: bool,
+    pub is_disk_damaged: bool,
     /// At the last check the disk was healthy, and the process ran and had seen every failure.
-    well: bool,
+    was_healthy: bool,
     /// The slowest that its disk was meanwhile.
-    slowness: u32,
+    slowdown_max: u32,
 }
 
-impl Excuse {
+impl FailureAllowance {
     /// It may fail.
-    pub fn is_given(&self) -> bool {
-        self.holds || self.harmed
+    pub fn allows_failure(&self) -> bool {
+        self.has_recent_fault || self.is_disk_damaged
     }
 
     /// Whether it may stop for this reason. With damage alone, the reason must name the offset in a file.
-    pub fn covers(&self, why: &str) -> bool {
-        self.holds || self.harmed && why.contains("offset")
+    pub fn allows_stop_reason(&self, why: &str) -> bool {
+        self.has_recent_fault || self.is_disk_damaged && why.contains("offset")
     }
 }
 
 impl World {
     /// A fault is ordered for this node's disk.
-    pub fn excuse(&mut self, at: usize) {
-        let begun = std::mem::replace(&mut self.nodes[at].excuse.holds, true);
-        self.nodes[at].excuse.well = false;
+    pub fn allow_disk_failures(&mut self, node_index: usize) {
+        let begun = std::mem::replace(&mut self.nodes[node_index].allowance.has_recent_fault, true);
+        self.nodes[node_index].allowance.was_healthy = false;
         if !begun {
-            self.nodes[at].excuse.slowness = 1;
-            self.look_at_excuse(at);
+            self.nodes[node_index].allowance.slowdown_max = 1;
+            self.schedule_allowance_check(node_index);
         }
     }
 
     /// The allowance ends at the second consecutive check that finds the disk healthy.
-    pub fn end_excuse(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        let life = node.life.as_ref();
-        let knows_all = life.is_none_or(|life| life.paused.is_none() && !life.writer.will_fail());
+    pub fn maybe_end_failure_allowance(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        let process = node.process.as_ref();
+        let knows_all =
+            process.is_none_or(|process| process.paused.is_none() && !process.writer.has_unseen_failure());
         let well = node.disk.is_fault_free() && knows_all;
-        let before = std::mem::replace(&mut node.excuse.well, well);
+        let before = std::mem::replace(&mut node.allowance.was_healthy, well);
         if well && before {
-            node.excuse.holds = false;
+            node.allowance.has_recent_fault = false;
             return self.trace.sometimes("a disk's faults were over and nobody is excused by them");
         }
-        self.look_at_excuse(at);
+        self.schedule_allowance_check(node_index);
     }
 
-    fn look_at_excuse(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        node.excuse.slowness = node.excuse.slowness.max(node.slowness);
-        let under_way = node.sync * node.excuse.slowness * UNDER_WAY;
-        self.after(under_way.max(LOOK), Event::EndExcuse(at));
+    fn schedule_allowance_check(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        node.allowance.slowdown_max = node.allowance.slowdown_max.max(node.disk_slowdown);
+        let under_way = node.sync_duration * node.allowance.slowdown_max * IN_FLIGHT_SYNCS_MAX;
+        self.schedule_after(under_way.max(HEALTH_CHECK_INTERVAL), Event::EndFailureAllowance(node_index));
     }
 }

@@ -6,18 +6,18 @@ use raftmap::node::replica::Input;
 use raftmap::raft::RoleKind;
 use raftmap::storage::model::{Cut, Effect, Fault, Op};
 
-use crate::atlas::Harm;
-use crate::dice::Dice;
+use crate::atlas::DiskDamage;
+use crate::dice::Rng;
 use crate::life::Crash;
-use crate::net::{Bad, End, SHAPES};
-use crate::setup::Faults;
+use crate::net::{LinkDegradation, LinkEnd, PARTITION_SHAPES};
+use crate::setup::EnabledFaults;
 use crate::world::{Event, World};
 
 /// A slow disk takes at most about as long for a sync: far less than the end of a world waits.
-const SLOWEST: Duration = Duration::from_secs(1);
+const SLOW_SYNC_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum FaultKind {
     Crash,
     Pause,
     Partition,
@@ -34,43 +34,43 @@ enum Kind {
     ClientCrash,
     Leave,
     Members,
-    Slip,
+    OperatorMistake,
 }
 
 /// Those that the seed allows.
-fn kinds(faults: &Faults, nodes: usize) -> Vec<Kind> {
+fn enabled_fault_kinds(faults: &EnabledFaults, nodes: usize) -> Vec<FaultKind> {
     let kinds = [
-        (Kind::Crash, faults.kill || faults.power),
-        (Kind::Pause, faults.pause),
-        (Kind::Partition, faults.partition && nodes > 1),
-        (Kind::SlowDisk, faults.slow_disk),
-        (Kind::BadCall, faults.bad_calls),
-        (Kind::FullDisk, faults.full_disk),
-        (Kind::BadLink, faults.bad_link && nodes > 1),
-        (Kind::CrashLoop, faults.crash_loop),
-        (Kind::Leap, faults.leap),
-        (Kind::HarmRunning, faults.harm),
-        (Kind::HarmResting, faults.harm && nodes > 1),
-        (Kind::Directory, faults.directory),
-        (Kind::Strangers, faults.directory),
-        (Kind::ClientCrash, faults.clients),
-        (Kind::Leave, faults.leave),
-        (Kind::Members, faults.members),
+        (FaultKind::Crash, faults.kill || faults.power_cut),
+        (FaultKind::Pause, faults.pause),
+        (FaultKind::Partition, faults.partition && nodes > 1),
+        (FaultKind::SlowDisk, faults.slow_disk),
+        (FaultKind::BadCall, faults.failing_disk_calls),
+        (FaultKind::FullDisk, faults.full_disk),
+        (FaultKind::BadLink, faults.bad_link && nodes > 1),
+        (FaultKind::CrashLoop, faults.crash_loop),
+        (FaultKind::Leap, faults.clock_jump),
+        (FaultKind::HarmRunning, faults.disk_damage),
+        (FaultKind::HarmResting, faults.disk_damage && nodes > 1),
+        (FaultKind::Directory, faults.directory_swap),
+        (FaultKind::Strangers, faults.directory_swap),
+        (FaultKind::ClientCrash, faults.client_crash),
+        (FaultKind::Leave, faults.graceful_stop),
+        (FaultKind::Members, faults.membership_changes),
         // Three cards in the deck.
-        (Kind::Slip, faults.slips),
-        (Kind::Slip, faults.slips),
-        (Kind::Slip, faults.slips),
+        (FaultKind::OperatorMistake, faults.operator_mistakes),
+        (FaultKind::OperatorMistake, faults.operator_mistakes),
+        (FaultKind::OperatorMistake, faults.operator_mistakes),
     ];
     kinds.into_iter().filter(|(_, on)| *on).map(|(kind, _)| kind).collect()
 }
 
 /// Their names.
-pub fn names(faults: &Faults, nodes: usize) -> Vec<String> {
-    kinds(faults, nodes).into_iter().map(|kind| format!("{kind:?}")).collect()
+pub fn enabled_fault_names(faults: &EnabledFaults, nodes: usize) -> Vec<String> {
+    enabled_fault_kinds(faults, nodes).into_iter().map(|kind| format!("{kind:?}")).collect()
 }
 
 /// Faults that are armed and take effect later, if at all. These marks show that they did.
-pub const LATER: [(&str, &[&str]); 11] = [
+pub const DELAYED_FAULT_MARKS: [(&str, &[&str]); 11] = [
     ("BadLink", &["one direction of a link was slow"]),
     ("CrashLoop", &["a node was in a crash loop"]),
     (
@@ -111,11 +111,11 @@ pub const LATER: [(&str, &[&str]); 11] = [
         ],
     ),
     ("FullDisk", &["a write found the disk full"]),
-    (TORN, &["the power was cut and sectors torn"]),
-    (IN_RECOVERY, &["a recovery was crashed"]),
-    (TOTAL, &["every copy of a record was damaged and every node halted"]),
+    (TORN_WRITES, &["the power was cut and sectors torn"]),
+    (CRASH_IN_RECOVERY, &["a recovery was crashed"]),
+    (TOTAL_DAMAGE, &["every copy of a record was damaged and every node halted"]),
     (
-        CRIPPLED,
+        BROKEN_MINORITY,
         &[
             "the end came with a damaged node",
             "the end came with a dead node",
@@ -127,249 +127,263 @@ pub const LATER: [(&str, &[&str]); 11] = [
 ];
 
 /// Faults outside the schedule, which accompany a crash, a recovery or the end of the world.
-pub const TORN: &str = "torn";
-pub const IN_RECOVERY: &str = "in recovery";
-pub const CRIPPLED: &str = "crippled";
-pub const TOTAL: &str = "total damage";
+pub const TORN_WRITES: &str = "torn";
+pub const CRASH_IN_RECOVERY: &str = "in recovery";
+pub const BROKEN_MINORITY: &str = "crippled";
+pub const TOTAL_DAMAGE: &str = "total damage";
 /// There is no sense in waiting for these.
-pub const AT_THE_END: [&str; 2] = [CRIPPLED, TOTAL];
+pub const FINAL_PHASE_FAULTS: [&str; 2] = [BROKEN_MINORITY, TOTAL_DAMAGE];
 
 /// Those of them that the seed enables.
-pub fn manners(faults: &Faults, nodes: usize) -> impl Iterator<Item = &'static str> {
+pub fn enabled_unscheduled_faults(
+    faults: &EnabledFaults,
+    nodes: usize,
+) -> impl Iterator<Item = &'static str> {
     let manners = [
-        (TORN, faults.torn && faults.power),
-        (IN_RECOVERY, faults.in_recovery > 0 && (faults.kill || faults.power || faults.crash_loop)),
-        (CRIPPLED, faults.crippled && nodes > 2 && !faults.total),
-        (TOTAL, faults.total),
+        (TORN_WRITES, faults.torn_writes && faults.power_cut),
+        (
+            CRASH_IN_RECOVERY,
+            faults.recovery_crash_per_mille > 0 && (faults.kill || faults.power_cut || faults.crash_loop),
+        ),
+        (BROKEN_MINORITY, faults.broken_minority && nodes > 2 && !faults.total_damage),
+        (TOTAL_DAMAGE, faults.total_damage),
     ];
     manners.into_iter().filter(|(_, on)| *on).map(|(name, _)| name)
 }
 
 impl World {
-    pub fn fault(&mut self) {
-        if self.calm.is_some() {
+    pub fn inject_next_fault(&mut self) {
+        if self.faults_ended_at.is_some() {
             return;
         }
-        self.next_fault();
-        self.perhaps_rot();
-        let kinds = kinds(&self.setup.faults, self.setup.nodes);
-        self.strike(&kinds, |world, kind| {
-            world.keep_backup();
-            world.keep_copies();
-            world.upsets += 2;
+        self.schedule_next_fault();
+        self.maybe_damage_tables();
+        let kinds = enabled_fault_kinds(&self.setup.faults, self.setup.nodes);
+        self.inject_scheduled_fault(&kinds, |world, kind| {
+            world.maybe_copy_directory();
+            world.copy_settled_directories();
+            world.election_budget += 2;
             match kind {
-                Kind::Crash => world.crash_some(),
-                Kind::Pause => world.pause(),
-                Kind::Partition => world.partition(),
-                Kind::SlowDisk => world.slow_disk(),
-                Kind::BadCall => world.bad_call(),
-                Kind::FullDisk => world.full_disk(),
-                Kind::BadLink => world.bad_link(),
-                Kind::CrashLoop => world.crash_loop(),
-                Kind::Leap => world.upset_clock(),
-                Kind::HarmRunning => world.harm_running(),
-                Kind::HarmResting => world.harm_resting(),
-                Kind::Directory => world.swap_directory(),
-                Kind::Strangers => world.strangers(),
-                Kind::ClientCrash => world.restart_client(),
-                Kind::Leave => world.ask_to_stop(),
-                Kind::Members => world.change_members(),
-                Kind::Slip => world.slip(),
+                FaultKind::Crash => world.crash_random_nodes(),
+                FaultKind::Pause => world.pause_random_nodes(),
+                FaultKind::Partition => world.partition_network(),
+                FaultKind::SlowDisk => world.slow_down_random_disk(),
+                FaultKind::BadCall => world.fail_random_disk_call(),
+                FaultKind::FullDisk => world.fill_random_disk(),
+                FaultKind::BadLink => world.degrade_random_link(),
+                FaultKind::CrashLoop => world.start_crash_loop(),
+                FaultKind::Leap => world.inject_clock_fault(),
+                FaultKind::HarmRunning => world.damage_running_node(),
+                FaultKind::HarmResting => world.stop_and_damage_node(),
+                FaultKind::Directory => world.swap_random_directory(),
+                FaultKind::Strangers => world.check_foreign_opens_are_refused(),
+                FaultKind::ClientCrash => world.restart_random_client(),
+                FaultKind::Leave => world.request_graceful_stop(),
+                FaultKind::Members => world.inject_membership_change(),
+                FaultKind::OperatorMistake => world.inject_operator_mistake(),
             }
             if world.has_operator() {
-                world.keep_snapshots();
+                world.maybe_snapshot_volumes();
             }
         });
     }
 
     /// Copies a directory, for a later rollback.
-    fn keep_backup(&mut self) {
-        if self.setup.faults.directory {
-            let at = self.nemesis.place(self.nodes.len());
+    fn maybe_copy_directory(&mut self) {
+        if self.setup.faults.directory_swap {
+            let at = self.fault_rng.index_below(self.nodes.len());
             let node = &mut self.nodes[at];
-            if node.backups.len() < 2 && matches!(node.harm, Harm::None) && !node.locked_out {
-                node.backups.push(node.disk.kill());
+            if node.directory_copies.len() < 2
+                && matches!(node.damage, DiskDamage::None)
+                && !node.is_held_down
+            {
+                node.directory_copies.push(node.disk.kill());
             }
         }
     }
 
-    fn bad_link(&mut self) {
+    fn degrade_random_link(&mut self) {
         // An operator leaves many machines unused, and their links carry nothing.
-        let running: Vec<usize> = (0..self.nodes.len()).filter(|at| self.nodes[*at].life.is_some()).collect();
+        let running: Vec<usize> =
+            (0..self.nodes.len()).filter(|at| self.nodes[*at].process.is_some()).collect();
         let ends =
             if self.has_operator() && running.len() > 1 { running } else { (0..self.nodes.len()).collect() };
-        let first = self.nemesis.place(ends.len());
+        let first = self.fault_rng.index_below(ends.len());
         let (from, to) = (
             ends[first],
-            ends[(first + self.nemesis.between(1, ends.len() as u64 - 1) as usize) % ends.len()],
+            ends[(first + self.fault_rng.between(1, ends.len() as u64 - 1) as usize) % ends.len()],
         );
-        let by = self.nemesis.time(Duration::from_millis(20), Duration::from_secs(2));
-        let loss = self.nemesis.pick(&[0, 0, 300, 700]);
-        let doubled = self.nemesis.pick(&[0, 0, 500]);
-        self.links.worsen(End::Node(from), End::Node(to), Bad { slower: by, loss, doubled });
-        let time = self.nemesis.time(Duration::from_millis(100), Duration::from_secs(4));
-        self.after(time, Event::MendLink(from, to));
+        let by = self.fault_rng.duration_between(Duration::from_millis(20), Duration::from_secs(2));
+        let loss = self.fault_rng.pick(&[0, 0, 300, 700]);
+        let doubled = self.fault_rng.pick(&[0, 0, 500]);
+        self.links.degrade_link(
+            LinkEnd::Node(from),
+            LinkEnd::Node(to),
+            LinkDegradation { extra_delay: by, loss, duplicated: doubled },
+        );
+        let time = self.fault_rng.duration_between(Duration::from_millis(100), Duration::from_secs(4));
+        self.schedule_after(time, Event::RestoreLink(from, to));
     }
 
-    fn crash_loop(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
-        self.nodes[at].relapses = self.nemesis.between(3, 12);
+    fn start_crash_loop(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
+        self.nodes[at].crash_loop_crashes_left = self.fault_rng.between(3, 12);
         let crash = self.draw_crash();
         self.crash(at, crash);
-        self.after(Duration::from_millis(20), Event::Start(at));
+        self.schedule_after(Duration::from_millis(20), Event::Start(at));
     }
 
     /// One, often the leader; or several; or all at once.
-    fn victims(&mut self) -> Vec<usize> {
+    fn draw_target_nodes(&mut self) -> Vec<usize> {
         let count = self.nodes.len();
-        match self.nemesis.below(8) {
+        match self.fault_rng.below(8) {
             0 => (0..count).collect(),
             1 => {
-                let some = self.nemesis.between(1, count as u64) as usize;
-                self.nemesis.shuffled(count).into_iter().take(some).collect()
+                let some = self.fault_rng.between(1, count as u64) as usize;
+                self.fault_rng.permutation(count).into_iter().take(some).collect()
             }
             2..=4 => self.leader().into_iter().collect(),
-            _ => vec![self.nemesis.place(count)],
+            _ => vec![self.fault_rng.index_below(count)],
         }
     }
 
     /// A node that considers itself the leader.
     pub fn leader(&self) -> Option<usize> {
         let leads = |at: &usize| {
-            let life = self.nodes[*at].life.as_ref();
-            life.is_some_and(|life| life.replica.soft_state().role == RoleKind::Leader)
+            let process = self.nodes[*at].process.as_ref();
+            process.is_some_and(|process| process.replica.soft_state().role == RoleKind::Leader)
         };
         (0..self.nodes.len()).find(leads)
     }
 
-    fn crash_some(&mut self) {
-        for at in self.victims() {
-            if self.nemesis.below(3) == 0 && self.nodes[at].life.is_some() {
-                self.nodes[at].doomed = true;
+    fn crash_random_nodes(&mut self) {
+        for at in self.draw_target_nodes() {
+            if self.fault_rng.below(3) == 0 && self.nodes[at].process.is_some() {
+                self.nodes[at].crashes_in_next_job = true;
                 self.trace.sometimes("a node will die in the midst of writing");
                 continue;
             }
             let crash = self.draw_crash();
             self.crash(at, crash);
-            let time = self.nemesis.time(Duration::from_millis(5), Duration::from_secs(2));
-            self.after(time, Event::Start(at));
+            let time = self.fault_rng.duration_between(Duration::from_millis(5), Duration::from_secs(2));
+            self.schedule_after(time, Event::Start(at));
         }
     }
 
     /// In order, which a leader does when another one leads, or when none takes over.
-    fn ask_to_stop(&mut self) {
-        let at = self.leader().unwrap_or_else(|| self.nemesis.place(self.nodes.len()));
-        if self.nodes[at].life.is_some() {
+    fn request_graceful_stop(&mut self) {
+        let at = self.leader().unwrap_or_else(|| self.fault_rng.index_below(self.nodes.len()));
+        if self.nodes[at].process.is_some() {
             self.trace.sometimes("a node was asked to stop");
-            self.push(at, Input::Leave);
+            self.push_input(at, Input::Leave);
         }
     }
 
     pub fn draw_crash(&mut self) -> Crash {
-        draw_crash(&self.setup.faults, &mut self.nemesis)
+        draw_crash(&self.setup.faults, &mut self.fault_rng)
     }
 
     /// Of a process that ends when no fault strikes, but after one.
-    pub fn draw_later_crash(&mut self) -> Crash {
-        draw_crash(&self.setup.faults, &mut self.aftermath)
+    pub fn draw_follow_up_crash(&mut self) -> Crash {
+        draw_crash(&self.setup.faults, &mut self.follow_up_rng)
     }
 
-    fn pause(&mut self) {
-        for at in self.victims() {
-            let number = self.nodes[at].lives;
-            let Some(life) = &mut self.nodes[at].life else { continue };
-            if life.paused.is_none() {
-                life.paused = Some(Vec::new());
+    fn pause_random_nodes(&mut self) {
+        for at in self.draw_target_nodes() {
+            let number = self.nodes[at].process_number;
+            let Some(process) = &mut self.nodes[at].process else { continue };
+            if process.paused.is_none() {
+                process.paused = Some(Vec::new());
                 self.trace.sometimes("a node was paused");
-                let time = self.nemesis.time(Duration::from_millis(20), Duration::from_secs(3));
-                self.after(time, Event::Resume(at, number));
+                let time = self.fault_rng.duration_between(Duration::from_millis(20), Duration::from_secs(3));
+                self.schedule_after(time, Event::Resume(at, number));
             }
         }
     }
 
-    fn partition(&mut self) {
-        let shape = self.nemesis.pick(&SHAPES);
-        self.links.heal();
+    fn partition_network(&mut self) {
+        let shape = self.fault_rng.pick(&PARTITION_SHAPES);
+        self.links.heal_partitions();
         let leader = self.leader().unwrap_or(0);
-        self.links.cut(shape, self.nodes.len(), self.clients.len(), leader, &mut self.nemesis);
-        if self.links.parts_nodes() {
+        self.links.partition(shape, self.nodes.len(), self.clients.len(), leader, &mut self.fault_rng);
+        if self.links.is_any_node_link_cut() {
             self.trace.sometimes("the network was cut");
-            self.trace.sometimes(shape.name());
+            self.trace.sometimes(shape.coverage_mark());
         }
-        let time = self.nemesis.time(Duration::from_millis(50), Duration::from_secs(4));
-        self.after(time, Event::HealLinks);
+        let time = self.fault_rng.duration_between(Duration::from_millis(50), Duration::from_secs(4));
+        self.schedule_after(time, Event::HealLinks);
     }
 
-    fn slow_disk(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
+    fn slow_down_random_disk(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
         // Operations in flight do not speed up when the disk is healed.
-        let most = SLOWEST.as_micros() / self.nodes[at].sync.as_micros().max(1);
-        self.nodes[at].slowness = self.nemesis.pick(&[5, 50, 500]).min(most as u32).max(1);
-        if self.nodes[at].life.is_some() {
+        let most = SLOW_SYNC_MAX.as_micros() / self.nodes[at].sync_duration.as_micros().max(1);
+        self.nodes[at].disk_slowdown = self.fault_rng.pick(&[5, 50, 500]).min(most as u32).max(1);
+        if self.nodes[at].process.is_some() {
             self.trace.sometimes("a disk was slow");
         }
-        let time = self.nemesis.time(Duration::from_millis(50), Duration::from_secs(3));
-        self.after(time, Event::HealDisk(at));
+        let time = self.fault_rng.duration_between(Duration::from_millis(50), Duration::from_secs(3));
+        self.schedule_after(time, Event::HealDisk(at));
     }
 
-    fn bad_call(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
+    fn fail_random_disk_call(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
         // Each effect where it makes a difference.
-        let seed = self.nemesis.number();
-        let (on, effect) = match self.nemesis.below(8) {
+        let seed = self.fault_rng.next_u64();
+        let (on, effect) = match self.fault_rng.below(8) {
             0 => (None, Effect::Eio),
             1 => (None, Effect::Enospc),
             2 => (Some(Op::WriteAt), Effect::Short),
-            3 => (Some(self.nemesis.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncDropped),
-            4 => (Some(self.nemesis.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncDroppedSome(seed)),
-            5 => (Some(self.nemesis.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncKept),
-            6 => (Some(Op::WriteAt), self.nemesis.pick(&[Effect::Eio, Effect::Enospc])),
+            3 => (Some(self.fault_rng.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncDropped),
+            4 => (Some(self.fault_rng.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncDroppedSome(seed)),
+            5 => (Some(self.fault_rng.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncKept),
+            6 => (Some(Op::WriteAt), self.fault_rng.pick(&[Effect::Eio, Effect::Enospc])),
             _ => (Some(Op::ReadAt), Effect::Eio),
         };
-        let after = self.nemesis.below(12);
-        let lasting = self.nemesis.below(4) == 0;
-        self.excuse(at);
+        let after = self.fault_rng.below(12);
+        let lasting = self.fault_rng.below(4) == 0;
+        self.allow_disk_failures(at);
         self.nodes[at].disk.fail(Fault { on, after, effect, lasting });
         self.trace.sometimes("a disk call was made to fail");
         if lasting {
-            self.nodes[at].failing = Some(0);
-            let time = self.nemesis.time(Duration::from_millis(100), Duration::from_secs(3));
-            self.after(time, Event::HealDisk(at));
+            self.nodes[at].lasting_fault_count = Some(0);
+            let time = self.fault_rng.duration_between(Duration::from_millis(100), Duration::from_secs(3));
+            self.schedule_after(time, Event::HealDisk(at));
         }
     }
 
-    fn full_disk(&mut self) {
-        let at = self.nemesis.place(self.nodes.len());
-        self.excuse(at);
+    fn fill_random_disk(&mut self) {
+        let at = self.fault_rng.index_below(self.nodes.len());
+        self.allow_disk_failures(at);
         let node = &mut self.nodes[at];
-        let left = self.nemesis.pick(&[0, 500, 4_000, 20_000]);
+        let left = self.fault_rng.pick(&[0, 500, 4_000, 20_000]);
         node.disk.set_quota(Some(node.disk.used() + left));
         node.was_full = true;
         self.trace.sometimes("a disk was full");
-        let time = self.nemesis.time(Duration::from_millis(300), Duration::from_secs(4));
-        self.after(time, Event::HealDisk(at));
+        let time = self.fault_rng.duration_between(Duration::from_millis(300), Duration::from_secs(4));
+        self.schedule_after(time, Event::HealDisk(at));
     }
 
-    pub fn heal_disk(&mut self, at: usize) {
-        if self.broken.contains(&at) {
+    pub fn heal_disk(&mut self, node_index: usize) {
+        if self.broken_nodes.contains(&node_index) {
             return;
         }
-        self.note_struck(at);
-        let node = &mut self.nodes[at];
-        (node.slowness, node.doomed, node.failing) = (1, false, None);
+        self.mark_triggered_disk_faults(node_index);
+        let node = &mut self.nodes[node_index];
+        (node.disk_slowdown, node.crashes_in_next_job, node.lasting_fault_count) = (1, false, None);
         node.disk.set_quota(None);
         node.disk.heal();
     }
 }
 
-fn draw_crash(faults: &Faults, dice: &mut Dice) -> Crash {
-    let power = faults.power && (!faults.kill || dice.below(2) == 0);
-    match dice.below(5) {
+fn draw_crash(faults: &EnabledFaults, rng: &mut Rng) -> Crash {
+    let power = faults.power_cut && (!faults.kill || rng.below(2) == 0);
+    match rng.below(5) {
         0 | 1 if !power => Crash::Kill,
         _ if !power => Crash::Evict,
         0 => Crash::Power(Cut::LoseAll),
         1 => Crash::Power(Cut::KeepAll),
-        2 | 3 if faults.torn => Crash::Power(Cut::Torn(dice.number())),
-        _ => Crash::Power(Cut::Some(dice.number())),
+        2 | 3 if faults.torn_writes => Crash::Power(Cut::Torn(rng.next_u64())),
+        _ => Crash::Power(Cut::Some(rng.next_u64())),
     }
 }

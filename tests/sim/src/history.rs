@@ -9,36 +9,39 @@ use raftmap::check::{
 use raftmap::lines;
 
 /// Labels in the tally for the number of calls, of checks, and of inconclusive checks.
-pub const CALLS: &str = "calls";
-pub const ORDERED: &str = "keys by order";
-pub const WITNESSED: &str = "answers by witness";
-pub const SEARCHED: &str = "windows by search";
-pub const STATES: &str = "states by digest";
-pub const UNWITNESSED: &str = "answers without an end";
-pub const UNSEARCHED: &str = "windows without an end";
+pub const CALLS_LABEL: &str = "calls";
+pub const ORDER_CHECKS_LABEL: &str = "keys by order";
+pub const WITNESS_CHECKS_LABEL: &str = "answers by witness";
+pub const SEARCH_CHECKS_LABEL: &str = "windows by search";
+pub const DIGEST_CHECKS_LABEL: &str = "states by digest";
+pub const INCONCLUSIVE_WITNESS_CHECKS_LABEL: &str = "answers without an end";
+pub const INCONCLUSIVE_SEARCH_CHECKS_LABEL: &str = "windows without an end";
 
 /// Those checks that may have no end, of one world or of many by these counts.
-pub fn checks(count: impl Fn(&str) -> u64) -> Checks {
+pub fn checks_from_counts(count: impl Fn(&str) -> u64) -> Checks {
     let budget = |checks, unknown| Budget { checks: count(checks), unknown: count(unknown) };
-    let (answers, windows) = (budget(WITNESSED, UNWITNESSED), budget(SEARCHED, UNSEARCHED));
-    Checks { ordered: count(ORDERED), answers, windows }
+    let (answers, windows) = (
+        budget(WITNESS_CHECKS_LABEL, INCONCLUSIVE_WITNESS_CHECKS_LABEL),
+        budget(SEARCH_CHECKS_LABEL, INCONCLUSIVE_SEARCH_CHECKS_LABEL),
+    );
+    Checks { ordered: count(ORDER_CHECKS_LABEL), answers, windows }
 }
 
 /// A call of a client.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct RecordedCall {
     pub client: u32,
     pub key: String,
-    pub what: What,
+    pub kind: CallKind,
     pub invoked: Duration,
     /// When the call returned; `None`: never.
     pub returned: Option<Duration>,
-    pub end: End,
+    pub outcome: CallOutcome,
 }
 
 /// The operation of a call. Tokens are unique.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum CallKind {
     Append { token: String },
     Put { value: String },
     Compare { version: u64, value: String },
@@ -48,7 +51,7 @@ pub enum What {
 
 /// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum CallOutcome {
     /// It may or may not have taken effect.
     Unknown,
     /// Definitely nothing, ever.
@@ -64,80 +67,88 @@ pub enum End {
 }
 
 /// The client id of the final reads.
-const THE_MAP: u32 = u32::MAX;
+const FINAL_READER: u32 = u32::MAX;
 
 /// A final read of each key, with the value in `last`, the map at index `applied`.
-pub fn closing(calls: &[Call], last: &BTreeMap<String, (u64, String)>, applied: u64) -> Vec<Call> {
+pub fn final_reads(
+    calls: &[RecordedCall],
+    last: &BTreeMap<String, (u64, String)>,
+    applied: u64,
+) -> Vec<RecordedCall> {
     let ends = calls.iter().map(|call| call.returned.unwrap_or(call.invoked));
     let now = ends.max().unwrap_or_default() + Duration::from_nanos(1);
     let keys: BTreeSet<&String> = calls.iter().map(|call| &call.key).collect();
-    let read = |key: &String| Call {
-        client: THE_MAP,
+    let read = |key: &String| RecordedCall {
+        client: FINAL_READER,
         key: key.clone(),
-        what: What::Read,
+        kind: CallKind::Read,
         invoked: now,
         returned: Some(now),
-        end: End::Read { index: applied, found: last.get(key).cloned() },
+        outcome: CallOutcome::Read { index: applied, found: last.get(key).cloned() },
     };
     keys.into_iter().map(read).collect()
 }
 
-/// Checks linearizability, including the [`closing`] reads.
-pub fn judge(calls: &[Call]) -> Verdict {
+/// Checks linearizability, including the [`final_reads`] reads.
+pub fn check_history(calls: &[RecordedCall]) -> Verdict {
     let mut history = History::default();
     for (number, call) in (1..).zip(calls) {
-        let operation = operation(number, call, history.key(call.key.as_bytes()));
+        let operation = to_checker_operation(number, call, history.key(call.key.as_bytes()));
         let place = history.push(operation);
-        if call.client == THE_MAP {
-            history.set_last(place, seen(call).unwrap_or_default().as_bytes().to_vec());
+        if call.client == FINAL_READER {
+            history.set_last(place, value_read(call).unwrap_or_default().as_bytes().to_vec());
         }
     }
     check(&history)
 }
 
 /// As `raftmap check` reads it.
-pub fn json_lines(calls: &[Call]) -> impl Iterator<Item = String> {
-    let line = |(number, call): (u32, &Call)| {
-        let value = match &call.what {
-            What::Append { token: text } | What::Put { value: text } | What::Compare { value: text, .. } => {
-                Some(text.as_str())
-            }
-            What::Delete => None,
-            What::Read => seen(call),
+pub fn json_lines(calls: &[RecordedCall]) -> impl Iterator<Item = String> {
+    let line = |(number, call): (u32, &RecordedCall)| {
+        let value = match &call.kind {
+            CallKind::Append { token: text }
+            | CallKind::Put { value: text }
+            | CallKind::Compare { value: text, .. } => Some(text.as_str()),
+            CallKind::Delete => None,
+            CallKind::Read => value_read(call),
         };
         // Its key's number stands in no line.
-        lines::line(&operation(number, call, KeyId(0)), call.key.as_bytes(), value.map(str::as_bytes))
+        lines::line(
+            &to_checker_operation(number, call, KeyId(0)),
+            call.key.as_bytes(),
+            value.map(str::as_bytes),
+        )
     };
     (1..).zip(calls).map(line)
 }
 
 /// The value that a read returned.
-fn seen(call: &Call) -> Option<&str> {
-    match &call.end {
-        End::Read { found, .. } => found.as_ref().map(|(_, text)| text.as_str()),
+fn value_read(call: &RecordedCall) -> Option<&str> {
+    match &call.outcome {
+        CallOutcome::Read { found, .. } => found.as_ref().map(|(_, text)| text.as_str()),
         _ => None,
     }
 }
 
-fn operation(number: u32, call: &Call, key: KeyId) -> Operation {
+fn to_checker_operation(number: u32, call: &RecordedCall, key: KeyId) -> Operation {
     let value = |text: &String| Content::of(text.as_bytes());
-    let asked = match &call.what {
-        What::Append { token } => Ask::Append(value(token)),
-        What::Put { value: text } => Ask::Put(value(text)),
-        What::Compare { version, value: text } => Ask::Compare { version: *version, value: value(text) },
-        What::Delete => Ask::Delete,
-        What::Read => Ask::Get,
+    let asked = match &call.kind {
+        CallKind::Append { token } => Ask::Append(value(token)),
+        CallKind::Put { value: text } => Ask::Put(value(text)),
+        CallKind::Compare { version, value: text } => Ask::Compare { version: *version, value: value(text) },
+        CallKind::Delete => Ask::Delete,
+        CallKind::Read => Ask::Get,
     };
     let returned_ns = call.returned.unwrap_or(Duration::MAX).as_nanos() as u64;
     let done = |index: &u64, reply| Outcome::Done { returned_ns, index: *index, reply };
-    let outcome = match &call.end {
-        End::Unknown => Outcome::Unknown,
-        End::NotDone => Outcome::Refused { returned_ns },
-        End::Written { index } => done(index, Reply::Stored { version: *index }),
-        End::Removed { index, existed } => done(index, Reply::Deleted { existed: *existed }),
-        End::Mismatch { index, current } => done(index, Reply::Mismatch { current: *current }),
-        End::Read { index, found: None } => done(index, Reply::Absent),
-        End::Read { index, found: Some((version, text)) } => {
+    let outcome = match &call.outcome {
+        CallOutcome::Unknown => Outcome::Unknown,
+        CallOutcome::NotDone => Outcome::Refused { returned_ns },
+        CallOutcome::Written { index } => done(index, Reply::Stored { version: *index }),
+        CallOutcome::Removed { index, existed } => done(index, Reply::Deleted { existed: *existed }),
+        CallOutcome::Mismatch { index, current } => done(index, Reply::Mismatch { current: *current }),
+        CallOutcome::Read { index, found: None } => done(index, Reply::Absent),
+        CallOutcome::Read { index, found: Some((version, text)) } => {
             done(index, Reply::Found { version: *version, value: value(text) })
         }
     };

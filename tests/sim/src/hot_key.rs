@@ -14,112 +14,117 @@ use raftmap::wire::turn::{Cover, Ticket, TurnRequest};
 use raftmap::{Condition, Transacted, Transaction, Turn, Versioned};
 
 use crate::recipes::Recipe;
-use crate::setup::{Faults, Setup, Speaks};
+use crate::setup::{EnabledFaults, Protocols, Setup};
 use crate::world::{Event, World};
 
-const KEY: &str = "hot";
+const HOT_KEY: &str = "hot";
 /// The tasks of each client. The last one adds without reading.
-pub const TASKS: u8 = 3;
+pub const TASKS_PER_CLIENT: u8 = 3;
 /// The first attempt has no turn, and a turn may be too short for a slow network until it has doubled.
 const CONFLICTS_MAX: u32 = 4;
 const DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default)]
-enum Next {
+enum IncrementStep {
     #[default]
     Read,
-    Take(Ticket),
+    TakeTurn(Ticket),
     Commit(Option<Versioned>, Option<Ticket>),
 }
 
 #[derive(Debug, Default)]
-struct Task {
-    next: Next,
+struct IncrementTask {
+    next: IncrementStep,
     /// Those of the current increment, since its last stall or fault.
     conflicts: u32,
-    length: Duration,
-    begun: Duration,
+    turn_length: Duration,
+    started_at: Duration,
 }
 
 /// One client's tasks.
 #[derive(Debug, Default)]
-pub struct HotKey {
-    tasks: BTreeMap<u8, Task>,
-    open: BTreeMap<CallId, u8>,
+pub struct HotKeyTasks {
+    tasks: BTreeMap<u8, IncrementTask>,
+    calls_in_flight: BTreeMap<CallId, u8>,
 }
 
-impl HotKey {
+impl HotKeyTasks {
     /// Whether no increment is under way.
-    pub fn is_quiet(&self) -> bool {
-        self.open.is_empty() && self.tasks.values().all(|task| matches!(task.next, Next::Read))
+    pub fn is_idle(&self) -> bool {
+        self.calls_in_flight.is_empty()
+            && self.tasks.values().all(|task| matches!(task.next, IncrementStep::Read))
     }
 }
 
 impl Setup {
     /// A world whose members all have turns, and whose clients contend for one key.
-    pub fn with_hot_key(seed: u64, calm: Calm) -> Self {
+    pub fn with_hot_key(seed: u64, calm: FaultFreePeriod) -> Self {
         let has_recipes = |setup: &Self| {
-            setup.recipes
-                && setup.packs.is_none()
-                && setup.speaks == Speaks::Second
+            setup.runs_recipes
+                && setup.pack_delay.is_none()
+                && setup.protocols == Protocols::AllV2
                 && setup.operator.is_none()
                 && setup.tables.is_none()
         };
         let mut setup = (64 * seed..).map(Self::draw).find(has_recipes).expect("some worlds have them");
         setup.hot_key = Some(calm);
-        if calm == Calm::Always {
-            (setup.faults, setup.net.loss, setup.net.late, setup.memory) = (Faults::none(), 0, 0, None);
+        if calm == FaultFreePeriod::Always {
+            (setup.faults, setup.net.loss, setup.net.late, setup.memory) =
+                (EnabledFaults::none(), 0, 0, None);
         }
-        setup.safety = setup.safety.min(Duration::from_secs(4));
+        setup.fault_duration = setup.fault_duration.min(Duration::from_secs(4));
         setup
     }
 }
 
 impl World {
     /// Makes a task's next call. A client that is stopped finishes its increment.
-    pub fn increment(&mut self, at: usize, number: u8) {
-        let (now, client) = (self.now, &mut self.clients[at]);
+    pub fn issue_increment_step(&mut self, client_index: usize, number: u8) {
+        let (now, client) = (self.now, &mut self.clients[client_index]);
         let (task, machine) = (client.recipes.hot_key.tasks.entry(number).or_default(), &mut client.machine);
-        let (keys, deadline) = (vec![WantedKey(KEY.into())], now + DEADLINE);
+        let (keys, deadline) = (vec![WantedKey(HOT_KEY.into())], now + DEADLINE);
         let call = match task.next.clone() {
-            Next::Read if client.stopped => return,
-            Next::Read if number == TASKS - 1 => {
-                machine.start_transaction(now, deadline, Transaction::new().add(KEY, 1))
+            IncrementStep::Read if client.stopped => return,
+            IncrementStep::Read if number == TASKS_PER_CLIENT - 1 => {
+                machine.start_transaction(now, deadline, Transaction::new().add(HOT_KEY, 1))
             }
-            Next::Read => {
-                (task.conflicts, task.length, task.begun) = (0, Duration::ZERO, now);
+            IncrementStep::Read => {
+                (task.conflicts, task.turn_length, task.started_at) = (0, Duration::ZERO, now);
                 machine.start_unconfirmed_read(
                     now,
                     deadline,
                     Query::Select(Select { conditions: Vec::new(), wanted: Wanted::Ttls(keys) }),
                 )
             }
-            Next::Take(ticket) => {
-                let (cover, length_ms) = (Cover { keys, ranges: Vec::new() }, task.length.as_millis() as u32);
+            IncrementStep::TakeTurn(ticket) => {
+                let (cover, length_ms) =
+                    (Cover { keys, ranges: Vec::new() }, task.turn_length.as_millis() as u32);
                 machine.start_request(
                     now,
                     deadline,
                     Ask::Turn(TurnRequest::Take { ticket, cover, length_ms }.into()),
                 )
             }
-            Next::Commit(found, ticket) => {
+            IncrementStep::Commit(found, ticket) => {
                 let (sum, version) = found.map_or((0, 0), |found| {
                     (String::from_utf8_lossy(&found.value).parse().unwrap(), found.version)
                 });
-                let increment =
-                    Transaction::new().when(Condition::at(KEY, version)).put(KEY, (sum + 1u64).to_string());
+                let increment = Transaction::new()
+                    .when(Condition::at(HOT_KEY, version))
+                    .put(HOT_KEY, (sum + 1u64).to_string());
                 machine.start_transaction_in_turn(now, deadline, increment, ticket)
             }
         };
-        client.recipes.hot_key.open.insert(call, number);
-        self.client_acts(at);
+        client.recipes.hot_key.calls_in_flight.insert(call, number);
+        self.run_client_outputs(client_index);
     }
 
     /// Returns whether the call was one of a task's.
-    pub fn incremented(&mut self, at: usize, call: CallId, ending: &CallOutcome) -> bool {
-        let is_calm = self.calm.is_some() || self.setup.hot_key == Some(Calm::Always);
-        let (now, client) = (self.now, &mut self.clients[at]);
-        let (Some(number), Some(model)) = (client.recipes.hot_key.open.remove(&call), &self.model) else {
+    pub fn on_increment_step_finished(&mut self, client_index: usize, call: CallId, ending: &CallOutcome) -> bool {
+        let is_calm = self.faults_ended_at.is_some() || self.setup.hot_key == Some(FaultFreePeriod::Always);
+        let (now, client) = (self.now, &mut self.clients[client_index]);
+        let (Some(number), Some(model)) = (client.recipes.hot_key.calls_in_flight.remove(&call), &self.model)
+        else {
             return false;
         };
         let task = client.recipes.hot_key.tasks.entry(number).or_default();
@@ -127,58 +132,61 @@ impl World {
         task.next = match (std::mem::take(&mut task.next), ending) {
             (next, CallOutcome::Done(Answer::Selected { index, selected: Selected::Ttls(found) })) => {
                 let found = found[0].clone().map(|found| found.found);
-                assert_eq!(found.as_ref(), model.get(KEY.as_bytes(), index.0));
-                match (next, client.dice.below(24)) {
-                    (Next::Take(_), 0) => {
+                assert_eq!(found.as_ref(), model.value_at(HOT_KEY.as_bytes(), index.0));
+                match (next, client.rng.below(24)) {
+                    (IncrementStep::TakeTurn(_), 0) => {
                         self.trace.sometimes("a client abandoned its turn");
-                        Next::Read
+                        IncrementStep::Read
                     }
-                    (Next::Take(ticket), stall) => {
-                        task.begun = now;
+                    (IncrementStep::TakeTurn(ticket), stall) => {
+                        task.started_at = now;
                         if stall == 1 {
-                            (pause, task.conflicts) = (task.length * 2, 0);
+                            (pause, task.conflicts) = (task.turn_length * 2, 0);
                         }
-                        Next::Commit(found, Some(ticket))
+                        IncrementStep::Commit(found, Some(ticket))
                     }
-                    _ => Next::Commit(found, None),
+                    _ => IncrementStep::Commit(found, None),
                 }
             }
             (next, CallOutcome::Done(Answer::Queued)) => next,
             (_, CallOutcome::Done(Answer::Transacted { index, result })) => {
                 assert_eq!(
-                    model.entry(index.0).outcome,
+                    model.applied_entry(index.0).outcome,
                     Some(Outcome::Transacted { at: *index, result: *result })
                 );
                 *self.checked.entry("answers on a hot key").or_default() += 1;
                 if matches!(result, Ok(Transacted::Unmet { .. })) {
                     task.conflicts = if is_calm { task.conflicts + 1 } else { 0 };
-                    assert!(task.conflicts <= CONFLICTS_MAX, "client {at} starves on a hot key: {task:?}");
-                    task.length = Turn::length_after_conflict(task.length, now - task.begun);
-                    Next::Take(Ticket(client.dice.below(u64::MAX)))
+                    assert!(
+                        task.conflicts <= CONFLICTS_MAX,
+                        "client {client_index} starves on a hot key: {task:?}"
+                    );
+                    task.turn_length = Turn::length_after_conflict(task.turn_length, now - task.started_at);
+                    IncrementStep::TakeTurn(Ticket(client.rng.below(u64::MAX)))
                 } else {
-                    pause = client.dice.time(Duration::ZERO, Duration::from_millis(20));
-                    Next::Read
+                    pause = client.rng.duration_between(Duration::ZERO, Duration::from_millis(20));
+                    IncrementStep::Read
                 }
             }
             (_, ending) => {
                 assert!(
-                    self.setup.hot_key != Some(Calm::Always),
+                    self.setup.hot_key != Some(FaultFreePeriod::Always),
                     "a call on a hot key has failed: {ending:?}"
                 );
                 client.machine.forget_call(now, call);
                 pause = Duration::from_millis(20);
-                Next::Read
+                IncrementStep::Read
             }
         };
-        let life = client.lives;
-        self.after(pause, Event::Recipe(at, life, Recipe::HotKey(number)));
+        let process_number = client.process_number;
+        self.schedule_after(pause, Event::Recipe(client_index, process_number, Recipe::HotKey(number)));
         true
     }
 }
 
 /// When a world with a hot key has no faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Calm {
+pub enum FaultFreePeriod {
     /// At its end, as every world.
     AtTheEnd,
     /// From its start on: no call on the key may fail.

@@ -7,29 +7,31 @@ use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
 use raftmap::storage::types::Index;
 
-use crate::node::Node;
-use crate::shadow::{Log, Mark};
+use crate::node::SimNode;
+use crate::shadow::{EntryFingerprint, ModelLog};
 
 /// Lost disks, with their last durable logs.
-pub type Lost = Vec<(Incarnation, Log)>;
+pub type LostDisks = Vec<(Incarnation, ModelLog)>;
 
 /// Whether `incarnation`, as a configuration names it, is this one.
-pub fn is(incarnation: Incarnation, one: Incarnation) -> bool {
+pub fn matches_incarnation(incarnation: Incarnation, one: Incarnation) -> bool {
     incarnation.id == one.id && (incarnation.disk == ANY_DISK || incarnation.disk == one.disk)
 }
 
 /// Whether the majorities of one of these configurations hold this entry. A leader may have appended the next configuration
 /// since the one by which it counted.
-pub fn hold(
-    nodes: &[Node],
-    lost: &Lost,
+pub fn quorum_holds_entry(
+    nodes: &[SimNode],
+    lost: &LostDisks,
     configurations: &[&Arc<Configuration>],
     index: Index,
-    mark: Mark,
+    mark: EntryFingerprint,
 ) -> bool {
     let holds = |incarnation: Incarnation| {
-        nodes.iter().any(|node| node.has_seat(incarnation) && node.shadow.durable.holds(index, mark))
-            || lost.iter().any(|(gone, log)| is(incarnation, *gone) && log.holds(index, mark))
+        nodes.iter().any(|node| node.is_incarnation(incarnation) && node.shadow.durable.holds(index, mark))
+            || lost
+                .iter()
+                .any(|(gone, log)| matches_incarnation(incarnation, *gone) && log.holds(index, mark))
     };
     configurations.iter().any(|configuration| configuration.is_quorum(holds))
 }
@@ -37,20 +39,20 @@ pub fn hold(
 /// Committed configurations, in order. A disk that one of them dropped is in none that follows. A disk that never received an
 /// entry cannot be distinguished from a new one.
 #[derive(Debug, Default)]
-pub struct Configurations {
+pub struct CommittedConfigurations {
     newest: Option<(Index, Arc<Configuration>)>,
     dropped: BTreeSet<Incarnation>,
 }
 
-impl Configurations {
+impl CommittedConfigurations {
     pub fn newest(&self) -> Option<&Arc<Configuration>> {
         self.newest.as_ref().map(|(_, configuration)| configuration)
     }
 
     /// This one is in force at a committed entry.
-    pub fn committed(
+    pub fn check_no_dropped_disk_returns(
         &mut self,
-        nodes: &[Node],
+        nodes: &[SimNode],
         index: Index,
         configuration: &Arc<Configuration>,
     ) -> Result<(), String> {
@@ -68,7 +70,9 @@ impl Configurations {
         let named = incarnations(configuration);
         if let Some((_, before)) = &self.newest {
             let is_empty = |incarnation: Incarnation| {
-                nodes.iter().any(|node| node.has_seat(incarnation) && node.shadow.durable.last() == Index(0))
+                nodes
+                    .iter()
+                    .any(|node| node.is_incarnation(incarnation) && node.shadow.durable.last() == Index(0))
             };
             self.dropped.extend(
                 incarnations(before).difference(&named).filter(|incarnation| !is_empty(**incarnation)),

@@ -7,84 +7,86 @@ use std::time::Duration;
 
 use raftmap::node::io::inbox::Bounds;
 
-use crate::setup::{Setup, WAKEUP};
+use crate::setup::{Setup, WAKE_DELAY_MAX};
 
 /// Its `Display` form is the flags that `raftmap-sim replay` takes after the seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Less {
-    /// Kinds of faults, and of [`HARMS`].
-    pub without: BTreeSet<String>,
+pub struct Reduction {
+    /// Kinds of faults, and of [`BACKGROUND_FAULTS`].
+    pub disabled_kinds: BTreeSet<String>,
     /// Faults by their number in the schedule.
-    pub skip: BTreeSet<u64>,
+    pub skipped_faults: BTreeSet<u64>,
     pub nodes: Option<usize>,
     pub clients: Option<usize>,
     pub keys: Option<u64>,
     /// Milliseconds until faults end.
-    pub until: Option<u64>,
+    pub until_ms: Option<u64>,
 }
 
 /// Faults that are always active, and not on the schedule.
-pub const HARMS: [&str; 18] = [
+pub const BACKGROUND_FAULTS: [&str; 18] = [
     "members", "loss", "doubled", "late", "broken", "uneven", "inbox", "bounds", "drift", "offsets",
     "wakeup", "torn", "recovery", "crippled", "total", "open", "pipeline", "leaving",
 ];
 
-impl Less {
-    pub fn leaves_out(&self, number: u64, kind: &str) -> bool {
-        self.skip.contains(&number) || self.without.contains(kind)
+impl Reduction {
+    pub fn skips_fault(&self, number: u64, kind: &str) -> bool {
+        self.skipped_faults.contains(&number) || self.disabled_kinds.contains(kind)
     }
 
     /// The setup, with less in it.
-    pub fn of(self, mut setup: Setup) -> Setup {
-        let without = |harm: &str| self.without.contains(harm);
-        if without("members") && setup.speaks.need_to_meet() {
-            setup = Setup { sabotage: setup.sabotage, ..Setup::fixed(setup.seed) };
+    pub fn apply_to(self, mut setup: Setup) -> Setup {
+        let without = |harm: &str| self.disabled_kinds.contains(harm);
+        if without("members") && setup.protocols.needs_handshake() {
+            setup = Setup { planted_bug: setup.planted_bug, ..Setup::draw_with_static_members(setup.seed) };
         }
         setup.nodes = self.nodes.unwrap_or(setup.nodes);
         setup.load.clients = self.clients.unwrap_or(setup.load.clients);
         setup.load.keys = self.keys.unwrap_or(setup.load.keys);
-        setup.safety = self.until.map_or(setup.safety, Duration::from_millis);
+        setup.fault_duration = self.until_ms.map_or(setup.fault_duration, Duration::from_millis);
         let net = &mut setup.net;
         net.loss = if without("loss") { 0 } else { net.loss };
-        net.doubled = if without("doubled") { 0 } else { net.doubled };
+        net.duplicated = if without("doubled") { 0 } else { net.duplicated };
         net.late = if without("late") { 0 } else { net.late };
         net.broken = if without("broken") { 0 } else { net.broken };
         net.uneven &= !without("uneven");
-        setup.faults.torn &= !without("torn");
-        setup.faults.in_recovery = if without("recovery") { 0 } else { setup.faults.in_recovery };
-        setup.faults.crippled &= !without("crippled");
-        setup.faults.total &= !without("total");
-        setup.faults.leave &= !without("leaving");
-        setup.load.open &= !without("open");
-        setup.rebound &= !without("bounds");
+        setup.faults.torn_writes &= !without("torn");
+        setup.faults.recovery_crash_per_mille =
+            if without("recovery") { 0 } else { setup.faults.recovery_crash_per_mille };
+        setup.faults.broken_minority &= !without("crippled");
+        setup.faults.total_damage &= !without("total");
+        setup.faults.graceful_stop &= !without("leaving");
+        setup.load.is_open_loop &= !without("open");
+        setup.varies_log_bound &= !without("bounds");
         if without("inbox") {
             setup.inbox = Bounds::default();
         }
         if without("drift") {
-            setup.clocks.fill(1_000);
+            setup.clock_rates.fill(1_000);
         }
         if without("offsets") {
-            setup.offsets.fill(Duration::ZERO);
+            setup.clock_offsets.fill(Duration::ZERO);
         }
         if without("wakeup") {
-            setup.wakeup = WAKEUP;
+            setup.wake_delay_max = WAKE_DELAY_MAX;
         }
         if without("pipeline") {
             setup.load.pipeline = 1;
         }
-        setup.less = self;
+        setup.reduction = self;
         setup
     }
 }
 
-impl fmt::Display for Less {
+impl fmt::Display for Reduction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { without, skip, nodes, clients, keys, until } = self;
+        let Self { disabled_kinds: without, skipped_faults: skip, nodes, clients, keys, until_ms: until } =
+            self;
         if !without.is_empty() {
-            write!(f, " --without {}", list(without))?;
+            write!(f, " --without {}", comma_separated(without))?;
         }
         if !skip.is_empty() {
-            write!(f, " --skip {}", list(skip))?;
+            write!(f, " --skip {}", comma_separated(skip))?;
         }
         let numbers = [
             ("nodes", nodes.map(|nodes| nodes as u64)),
@@ -101,11 +103,11 @@ impl fmt::Display for Less {
     }
 }
 
-fn list<T: ToString>(items: &BTreeSet<T>) -> String {
+fn comma_separated<T: ToString>(items: &BTreeSet<T>) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Items between commas.
-pub fn items<T: FromStr + Ord>(text: &str) -> Option<BTreeSet<T>> {
+pub fn parse_comma_separated<T: FromStr + Ord>(text: &str) -> Option<BTreeSet<T>> {
     text.split(',').map(|item| item.parse().ok()).collect()
 }

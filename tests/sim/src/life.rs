@@ -8,15 +8,15 @@ use raftmap::storage::StoreError;
 use raftmap::storage::model::{Cut, Effect, ModelFs, Op, Step};
 use raftmap::storage::snapshot::file_name;
 
-use crate::atlas::Harm;
-use crate::damage::files;
-use crate::meetings::BEGAN_ANEW;
+use crate::atlas::DiskDamage;
+use crate::damage::log_and_snapshot_files;
+use crate::meetings::SECOND_BOOTSTRAP_MESSAGE;
 use crate::tables;
 use crate::world::{Event, World};
 
 /// The disk work that a crash interrupts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Midst {
+enum InterruptedWork {
     Sync,
     Chore,
     Snapshot,
@@ -33,138 +33,149 @@ pub enum Crash {
 }
 
 impl World {
-    pub fn start(&mut self, at: usize) {
-        let node = &self.nodes[at];
-        if node.life.is_some()
-            || node.locked_out
-            || node.is_out
+    pub fn start_node(&mut self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        if node.process.is_some()
+            || node.is_held_down
+            || node.is_retired
             || node.refuses_to_start
-            || self.broken.contains(&at)
+            || self.broken_nodes.contains(&node_index)
         {
             return;
         }
-        if self.awaits_repair(at) {
-            return self.after(Duration::from_millis(200), Event::Start(at));
+        if self.defer_start_or_quarantine(node_index) {
+            return self.schedule_after(Duration::from_millis(200), Event::Start(node_index));
         }
-        if matches!(self.nodes[at].harm, Harm::Spoiled(_)) {
-            let before = files(&self.nodes[at].disk);
-            let Err(error) = self.nodes[at].open(self.now) else {
-                panic!("node {} starts, and is damaged", at + 1);
+        if matches!(self.nodes[node_index].damage, DiskDamage::Unopenable(_)) {
+            let before = log_and_snapshot_files(&self.nodes[node_index].disk);
+            let Err(error) = self.nodes[node_index].open(self.now) else {
+                panic!("node {} starts, and is damaged", node_index + 1);
             };
             // Where calls were made to fail, one may come before the damage is seen.
-            let unseen = self.nodes[at].excuse.is_given() && !error.contains("/disk/");
-            return if unseen { self.start_later(at) } else { self.refused(at, &before, &error) };
+            let unseen = self.nodes[node_index].allowance.allows_failure() && !error.contains("/disk/");
+            return if unseen {
+                self.retry_start_later(node_index)
+            } else {
+                self.check_refused_start(node_index, &before, &error)
+            };
         }
-        if self.nodes[at].lives > 0
-            && self.calm.is_none()
-            && self.aftermath.permille(self.setup.faults.in_recovery)
+        if self.nodes[node_index].process_number > 0
+            && self.faults_ended_at.is_none()
+            && self.follow_up_rng.chance_per_mille(self.setup.faults.recovery_crash_per_mille)
         {
-            return self.crash_in_recovery(at);
+            return self.crash_in_recovery(node_index);
         }
-        if let Err(error) = self.nodes[at].open(self.now) {
-            if self.has_operator() && self.operator_sees_refusal(at, &error)
-                || self.rot_prevents_start(at, &error)
+        if let Err(error) = self.nodes[node_index].open(self.now) {
+            if self.has_operator() && self.handle_refused_start(node_index, &error)
+                || self.handle_start_with_damaged_table(node_index, &error)
             {
                 return;
             }
-            assert!(self.nodes[at].excuse.is_given(), "node {} does not start: {error}", at + 1);
-            return self.start_later(at);
+            assert!(
+                self.nodes[node_index].allowance.allows_failure(),
+                "node {} does not start: {error}",
+                node_index + 1
+            );
+            return self.retry_start_later(node_index);
         }
-        self.note_set_aside(at);
-        let cut = Cut::Some(self.disks.number());
-        let node = &self.nodes[at];
-        self.trace.note(self.now, at, "starts", node.lives, 0);
+        self.check_quarantined_restore(node_index);
+        let cut = Cut::Some(self.disk_rng.next_u64());
+        let node = &self.nodes[node_index];
+        self.trace.record_event(self.now, node_index, "starts", node.process_number, 0);
         // The recovered state must survive another crash, even before anything else is written.
-        let latent = matches!(node.harm, Harm::Latent);
+        let latent = matches!(node.damage, DiskDamage::Latent);
         let left = if latent { node.disk.kill() } else { node.disk.cut(cut) };
-        let recovered = self.must(node.look(&left));
-        let last = node.life.as_ref().map(|life| life.replica.raft().status().last);
-        assert_eq!(last, Some(recovered.last), "node {}: opened, and then found again", at + 1);
-        let checked = self.nodes[at].shadow.reborn(&recovered);
-        self.must(checked);
-        if self.is_alone(at) {
-            self.watch.reborn_alone(recovered.hard_state.term);
+        let recovered = self.expect_check(node.recover_copy(&left));
+        let last = node.process.as_ref().map(|process| process.replica.raft().status().last);
+        assert_eq!(last, Some(recovered.last), "node {}: opened, and then found again", node_index + 1);
+        let checked = self.nodes[node_index].shadow.check_and_adopt_recovered(&recovered);
+        self.expect_check(checked);
+        if self.is_sole_voter(node_index) {
+            self.checker.on_sole_voter_restart(recovered.hard_state.term);
         }
         match self.has_operator() {
-            true => self.note_start(at),
-            false => self.restored(at),
+            true => self.record_node_start(node_index),
+            false => self.check_recovered_map(node_index),
         }
-        if self.setup.speaks.need_to_meet() {
-            self.call_others(at);
+        if self.setup.protocols.needs_handshake() {
+            self.poll_peer_connections(node_index);
         }
-        self.relapse(at);
-        self.tick(at);
-        self.writer_turn(at);
+        self.schedule_crash_loop_crash(node_index);
+        self.tick_node(node_index);
+        self.run_log_writer(node_index);
     }
 
     /// Whether this node is a quorum by itself.
-    fn is_alone(&self, at: usize) -> bool {
-        let Some(life) = &self.nodes[at].life else { return false };
-        let configuration = life.replica.raft().configuration();
-        configuration.is_quorum(|incarnation| self.nodes[at].has_seat(incarnation))
+    fn is_sole_voter(&self, node_index: usize) -> bool {
+        let Some(process) = &self.nodes[node_index].process else { return false };
+        let configuration = process.replica.raft().configuration();
+        configuration.is_quorum(|incarnation| self.nodes[node_index].is_incarnation(incarnation))
             && !configuration.members.is_empty()
     }
 
-    fn start_later(&mut self, at: usize) {
+    fn retry_start_later(&mut self, node_index: usize) {
         self.trace.sometimes("a node could not start for its disk");
-        let time = Duration::from_millis(self.aftermath.between(100, 500));
-        self.after(time, Event::Start(at));
+        let time = Duration::from_millis(self.follow_up_rng.between(100, 500));
+        self.schedule_after(time, Event::Start(node_index));
     }
 
     /// A map loaded from a snapshot must equal every other node's at that index.
-    fn restored(&mut self, at: usize) {
-        let Some(life) = &self.nodes[at].life else { return };
+    fn check_recovered_map(&mut self, node_index: usize) {
+        let Some(process) = &self.nodes[node_index].process else { return };
         let (applied, digest) =
-            (life.replica.map().applied_index(), self.nodes[at].digest(life.replica.map()));
-        if life.replica.map().has_tables() {
+            (process.replica.map().applied_index(), self.nodes[node_index].map_digest(process.replica.map()));
+        if process.replica.map().has_tables() {
             self.trace.sometimes("a node started on its tables");
         }
         if let Some(digest) = digest.filter(|_| applied.0 > 0) {
-            let checked = self.watch.digest(self.nodes[at].id(), applied, digest);
-            self.must(checked);
+            let checked = self.checker.check_map_digest(self.nodes[node_index].id(), applied, digest);
+            self.expect_check(checked);
         }
     }
 
     /// In a crash loop it soon dies again.
-    fn relapse(&mut self, at: usize) {
-        let Some(left) = self.nodes[at].relapses.checked_sub(1) else { return };
-        self.nodes[at].relapses = left;
+    fn schedule_crash_loop_crash(&mut self, node_index: usize) {
+        let Some(left) = self.nodes[node_index].crash_loop_crashes_left.checked_sub(1) else { return };
+        self.nodes[node_index].crash_loop_crashes_left = left;
         if left == 0 {
             self.trace.sometimes("a crash loop came to its end");
         }
-        let time = self.aftermath.time(Duration::from_millis(1), Duration::from_millis(300));
-        let life = self.nodes[at].lives;
-        self.after(time, Event::Relapse(at, life));
+        let time = self.follow_up_rng.duration_between(Duration::from_millis(1), Duration::from_millis(300));
+        let process_number = self.nodes[node_index].process_number;
+        self.schedule_after(time, Event::CrashLoopCrash(node_index, process_number));
     }
 
-    pub fn relapsed(&mut self, at: usize, life: u64) {
-        if self.nodes[at].lives == life && self.nodes[at].life.is_some() && self.calm.is_none() {
+    pub fn on_crash_loop_crash(&mut self, node_index: usize, process_number: u64) {
+        if self.nodes[node_index].process_number == process_number
+            && self.nodes[node_index].process.is_some()
+            && self.faults_ended_at.is_none()
+        {
             self.trace.sometimes("a node was in a crash loop");
-            let crash = self.draw_later_crash();
-            self.crash(at, crash);
-            let time = Duration::from_millis(self.aftermath.between(1, 50));
-            self.after(time, Event::Start(at));
+            let crash = self.draw_follow_up_crash();
+            self.crash(node_index, crash);
+            let time = Duration::from_millis(self.follow_up_rng.between(1, 50));
+            self.schedule_after(time, Event::Start(node_index));
         }
     }
 
     /// Opens the directory, and crashes after a random disk call of the recovery.
-    fn crash_in_recovery(&mut self, at: usize) {
+    fn crash_in_recovery(&mut self, node_index: usize) {
         self.trace.sometimes("a recovery was crashed");
-        let node = &self.nodes[at];
+        let node = &self.nodes[node_index];
         let disk = node.disk.clone();
         disk.record_states();
         // Only its traces matter.
-        let _unused = node.open_on(&disk).map(|_| ());
-        let crash = self.draw_later_crash();
-        self.leave_photo(at, &disk, crash);
-        let time = Duration::from_millis(self.aftermath.between(1, 100));
-        self.after(time, Event::Start(at));
+        let _unused = node.open_on_disk(&disk).map(|_| ());
+        let crash = self.draw_follow_up_crash();
+        self.crash_at_random_disk_call(node_index, &disk, crash);
+        let time = Duration::from_millis(self.follow_up_rng.between(1, 100));
+        self.schedule_after(time, Event::Start(node_index));
     }
 
     /// Crashes the disk as it was after a random call since `record_states`.
-    fn leave_photo(&mut self, at: usize, disk: &ModelFs, crash: Crash) {
+    fn crash_at_random_disk_call(&mut self, node_index: usize, disk: &ModelFs, crash: Crash) {
         let photos = disk.take_recorded_states();
-        let (call, photo) = &photos[self.disks.place(photos.len())];
+        let (call, photo) = &photos[self.disk_rng.index_below(photos.len())];
         let opens = |step: &Step| {
             step.number == *call
                 && step.op == Op::WriteAt
@@ -173,145 +184,150 @@ impl World {
         if disk.trace().iter().any(opens) {
             self.trace.sometimes("a node died behind the OPEN of a segment");
         }
-        self.fall(at, after(photo, crash), photo.kill(), crash);
+        self.adopt_crashed_disk(node_index, disk_after_crash(photo, crash), photo.kill(), crash);
     }
 
     /// Which faults on order really struck.
-    pub fn note_struck(&mut self, at: usize) {
-        for (op, effect) in self.nodes[at].disk.take_injected_faults() {
-            let Some(name) = struck(op, effect) else { continue };
+    pub fn mark_triggered_disk_faults(&mut self, node_index: usize) {
+        for (op, effect) in self.nodes[node_index].disk.take_injected_faults() {
+            let Some(name) = disk_fault_mark(op, effect) else { continue };
             self.trace.sometimes(name);
-            if let Some(failing) = &mut self.nodes[at].failing {
+            if let Some(failing) = &mut self.nodes[node_index].lasting_fault_count {
                 *failing += 1;
                 if *failing == 2 {
                     self.trace.sometimes("a disk failed until it was healed");
                 }
             }
         }
-        if self.nodes[at].disk.take_quota_hit() {
+        if self.nodes[node_index].disk.take_quota_hit() {
             self.trace.sometimes("a write found the disk full");
         }
     }
 
-    pub fn crash(&mut self, at: usize, crash: Crash) {
-        self.nodes[at].doomed = false;
-        let Some(mut life) = self.nodes[at].life.take() else { return };
-        self.trace.note(self.now, at, "crashes", self.nodes[at].lives, 0);
-        let tears = !self.nodes[at].disk.unsynced(|_| true).is_empty();
+    pub fn crash(&mut self, node_index: usize, crash: Crash) {
+        self.nodes[node_index].crashes_in_next_job = false;
+        let Some(mut process) = self.nodes[node_index].process.take() else { return };
+        self.trace.record_event(self.now, node_index, "crashes", self.nodes[node_index].process_number, 0);
+        let tears = !self.nodes[node_index].disk.unsynced(|_| true).is_empty();
         self.trace.sometimes(match crash {
             Crash::Kill => "a node was killed",
             Crash::Evict => "a node was killed and its cache dropped",
             Crash::Power(Cut::Torn(_)) if tears => "the power was cut and sectors torn",
             Crash::Power(_) => "the power was cut",
         });
-        self.note_struck(at);
-        self.upsets += 1;
-        let disk = self.nodes[at].disk.clone();
-        let mut midst: Vec<Midst> = Vec::new();
-        midst.extend(life.writer.is_syncing().then_some(Midst::Sync));
-        midst.extend(life.writer.chore.is_some().then_some(Midst::Chore));
-        let job = life.jobs.pop_front();
-        midst.extend(matches!(job, Some(Job::WriteSnapshot { .. })).then_some(Midst::Snapshot));
-        midst.extend(life.table_jobs.is_changing_files().then_some(Midst::Tables));
-        if midst.is_empty() || self.disks.below(4) == 0 {
-            self.fall(at, after(&disk, crash), disk.kill(), crash);
+        self.mark_triggered_disk_faults(node_index);
+        self.election_budget += 1;
+        let disk = self.nodes[node_index].disk.clone();
+        let mut midst: Vec<InterruptedWork> = Vec::new();
+        midst.extend(process.writer.is_syncing().then_some(InterruptedWork::Sync));
+        midst.extend(process.writer.chore.is_some().then_some(InterruptedWork::Chore));
+        let job = process.jobs.pop_front();
+        midst.extend(matches!(job, Some(Job::WriteSnapshot { .. })).then_some(InterruptedWork::Snapshot));
+        midst.extend(process.table_jobs.is_changing_files().then_some(InterruptedWork::Tables));
+        if midst.is_empty() || self.disk_rng.below(4) == 0 {
+            self.adopt_crashed_disk(node_index, disk_after_crash(&disk, crash), disk.kill(), crash);
         } else {
             disk.record_states();
             disk.keep_trace();
             let mut flushed = None;
-            match (self.disks.pick(&midst), job) {
-                (Midst::Sync, _) => {
-                    let _unheard = life.writer.sync(Duration::ZERO);
+            match (self.disk_rng.pick(&midst), job) {
+                (InterruptedWork::Sync, _) => {
+                    let _unheard = process.writer.complete_sync(Duration::ZERO);
                 }
-                (Midst::Snapshot, Some(Job::WriteSnapshot { image, configuration })) => {
+                (InterruptedWork::Snapshot, Some(Job::WriteSnapshot { image, configuration })) => {
                     flushed = image.frozen().map(|frozen| (frozen.name(), image.applied()));
-                    let _unheard = life.table_jobs.write_snapshot(&self.nodes[at], image, &configuration);
+                    let _unheard =
+                        process.table_jobs.write_snapshot(&self.nodes[node_index], image, &configuration);
                     self.trace.sometimes("a node died writing a snapshot");
                 }
-                (Midst::Tables, _) => {
-                    life.table_jobs.change_files();
+                (InterruptedWork::Tables, _) => {
+                    process.table_jobs.run_merges_and_sweeps();
                     self.trace.sometimes("a node died in a merge or a sweep");
                 }
-                (Midst::Chore | Midst::Snapshot, _) => {
-                    life.writer.run_chore();
+                (InterruptedWork::Chore | InterruptedWork::Snapshot, _) => {
+                    process.writer.run_maintenance();
                     self.trace.sometimes("a node died in a chore");
                 }
             }
             self.trace.sometimes("a node died in the midst of writing");
-            self.leave_photo(at, &disk, crash);
-            let node = &self.nodes[at];
+            self.crash_at_random_disk_call(node_index, &disk, crash);
+            let node = &self.nodes[node_index];
             if let Some((table, position)) = flushed
-                && tables::names(&node.disk).contains(&table)
+                && tables::table_names(&node.disk).contains(&table)
                 && !node.disk.files().contains(&node.dir().join(file_name(position)))
             {
                 self.trace.sometimes("a node died between a table and its snapshot file");
             }
         }
-        drop(life);
-        self.lose_clients(at);
+        drop(process);
+        self.schedule_client_disconnects(node_index);
     }
 
-    fn lose_clients(&mut self, at: usize) {
+    fn schedule_client_disconnects(&mut self, node_index: usize) {
         let lost: Vec<u64> = self
             .connections
             .open
             .iter()
-            .filter(|(_, connection)| connection.node == at)
+            .filter(|(_, connection)| connection.node == node_index)
             .map(|(number, _)| *number)
             .collect();
         for connection in lost {
-            let time = Duration::from_millis(self.schedule.pick(&[1, 1, 20, 300, 1_500]));
-            self.after(time, Event::Disconnect { connection });
+            let time = Duration::from_millis(self.scheduling_rng.pick(&[1, 1, 20, 300, 1_500]));
+            self.schedule_after(time, Event::Disconnect { connection });
         }
     }
 
-    pub fn halt_log(&mut self, at: usize, error: &StoreError) {
-        self.halt(at, &error.to_string());
+    pub fn on_log_failure(&mut self, node_index: usize, error: &StoreError) {
+        self.on_node_stopped_itself(node_index, &error.to_string());
     }
 
     /// The node stops by itself, and is started again.
-    pub fn halt(&mut self, at: usize, why: &str) {
+    pub fn on_node_stopped_itself(&mut self, node_index: usize, why: &str) {
         if self.has_operator() {
-            return self.operator_sees_stop(at, why);
+            return self.check_stop_is_justified(node_index, why);
         }
         // An initial member that its cluster has dropped may be fenced before a leader reports its removal.
-        let (node, is_fenced) = (&self.nodes[at], why.contains("This node is fenced"));
-        let is_out =
-            self.watch.configuration().is_some_and(|configuration| !configuration.names(node.incarnation()));
-        if node.life.as_ref().is_some_and(|life| life.is_dismissed) || is_fenced && is_out {
-            return self.retire(at);
+        let (node, is_fenced) = (&self.nodes[node_index], why.contains("This node is fenced"));
+        let is_out = self
+            .checker
+            .committed_configuration()
+            .is_some_and(|configuration| !configuration.names(node.incarnation()));
+        if node.process.as_ref().is_some_and(|process| process.is_dismissed) || is_fenced && is_out {
+            return self.retire_node(node_index);
         }
         // Without a cluster id, a node cannot know which other nodes have that second log.
-        let is_in_doubt = why.contains(BEGAN_ANEW) && self.nodes.iter().any(|node| node.was_emptied);
-        let is_excused = self.nodes[at].excuse.covers(why) || self.rot_excuses_stop(at, why);
-        assert!(is_in_doubt || is_excused, "node {} stops by itself: {why}", at + 1);
+        let is_in_doubt =
+            why.contains(SECOND_BOOTSTRAP_MESSAGE) && self.nodes.iter().any(|node| node.was_emptied);
+        let is_excused = self.nodes[node_index].allowance.allows_stop_reason(why)
+            || self.table_damage_explains_stop(node_index, why);
+        assert!(is_in_doubt || is_excused, "node {} stops by itself: {why}", node_index + 1);
         self.trace.sometimes("a node stopped by itself");
-        self.die(at);
+        self.crash_and_restart(node_index);
     }
 
     /// It ends in order, closes its connections, and is started again.
-    pub fn leave(&mut self, at: usize) {
-        let clients = self.connections.open.iter().filter(|(_, connection)| connection.node == at);
+    pub fn shut_down_and_restart(&mut self, node_index: usize) {
+        let clients = self.connections.open.iter().filter(|(_, connection)| connection.node == node_index);
         let clients: Vec<u64> = clients.map(|(number, _)| *number).collect();
         for connection in clients {
-            self.after(Duration::from_millis(1), Event::Disconnect { connection });
+            self.schedule_after(Duration::from_millis(1), Event::Disconnect { connection });
         }
-        self.hang_up_on_all(at);
-        self.crash(at, Crash::Kill);
-        let time = Duration::from_millis(self.aftermath.between(10, 1_000));
-        self.after(time, Event::Start(at));
+        self.disconnect_all_peers(node_index);
+        self.crash(node_index, Crash::Kill);
+        let time = Duration::from_millis(self.follow_up_rng.between(10, 1_000));
+        self.schedule_after(time, Event::Start(node_index));
     }
 
-    pub fn die(&mut self, at: usize) {
-        let crash = self.draw_later_crash();
-        self.crash(at, crash);
-        let time = Duration::from_millis(self.aftermath.between(10, 1_000));
-        self.after(time, Event::Start(at));
+    pub fn crash_and_restart(&mut self, node_index: usize) {
+        let crash = self.draw_follow_up_crash();
+        self.crash(node_index, crash);
+        let time = Duration::from_millis(self.follow_up_rng.between(10, 1_000));
+        self.schedule_after(time, Event::Start(node_index));
     }
 }
 
 /// A fault that struck, by name; `None` where it makes no difference to such a call.
-fn struck(op: Op, effect: Effect) -> Option<&'static str> {
+fn disk_fault_mark(op: Op, effect: Effect) -> Option<&'static str> {
     Some(match (op, effect) {
         (Op::SyncData, Effect::SyncDropped | Effect::SyncDroppedSome(_) | Effect::Eio | Effect::Enospc) => {
             "a sync failed and dropped its pages"
@@ -332,7 +348,7 @@ fn struck(op: Op, effect: Effect) -> Option<&'static str> {
     })
 }
 
-fn after(disk: &ModelFs, crash: Crash) -> ModelFs {
+fn disk_after_crash(disk: &ModelFs, crash: Crash) -> ModelFs {
     match crash {
         Crash::Kill => disk.kill(),
         Crash::Evict => disk.kill_and_evict(),

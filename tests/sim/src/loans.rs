@@ -11,32 +11,33 @@ use crate::incarnations;
 use crate::world::World;
 
 /// The ages that reads with bounded staleness ask for.
-const AGES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
+const STALENESS_BOUNDS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
 
 /// The index of the state that a linearizable read finds in this loan, if the loan serves one.
-pub fn newest(lent: &LentMap) -> Option<Index> {
+pub fn linearizable_read_index(lent: &LentMap) -> Option<Index> {
     lent.is_fresh_enough(Reads::Newest, ReadFloor::default(), Duration::default)
         .then(|| lent.map.applied_index())
 }
 
 impl World {
     /// A linearizable read sees every write that was acknowledged, and its node is the newest leader.
-    pub fn check_loans(&mut self) {
+    pub fn check_lent_maps(&mut self) {
         for at in 0..self.nodes.len() {
-            let (id, Some(life)) = (self.nodes[at].id(), &self.nodes[at].life) else { continue };
-            if let Some(index) = life.lends_newest.filter(|_| self.setup.watched) {
-                self.must(self.watch.reads.lent(id, life.led, index));
+            let (id, Some(process)) = (self.nodes[at].id(), &self.nodes[at].process) else { continue };
+            if let Some(index) = process.lent_linearizable_index.filter(|_| self.setup.checks_invariants) {
+                self.expect_check(self.checker.reads.check_lent_map(id, process.last_led_term, index));
             }
         }
     }
 
     /// A learner must not apply an entry that a linearizable read at its leader would still miss.
-    pub fn check_loan_beside(&self, at: usize, outbound: &Outbound) {
-        let lent = self.nodes[at].life.as_ref().and_then(|life| life.lends_newest);
+    pub fn check_lent_map_covers_commit(&self, node_index: usize, outbound: &Outbound) {
+        let lent =
+            self.nodes[node_index].process.as_ref().and_then(|process| process.lent_linearizable_index);
         if let (Some(index), Body::Append(Append { commit, .. }) | Body::Heartbeat { commit, .. }) =
             (lent, &outbound.message.body)
         {
-            let id = self.nodes[at].id();
+            let id = self.nodes[node_index].id();
             assert!(
                 *commit <= index,
                 "{id} tells of a commit at {commit}, and lends entry {index} as the newest"
@@ -45,12 +46,15 @@ impl World {
     }
 
     /// After a turn: a node that has failed lends nothing, and one that lends the newest state is a quorum by itself.
-    pub fn check_own_loan(&mut self, at: usize, has_failed: bool) {
-        let (own, Some(life)) = (self.nodes[at].incarnation(), &self.nodes[at].life) else { return };
-        assert!(!has_failed || life.lent.is_none(), "{} has failed, and still lends its map", own.id);
-        let configuration = life.replica.raft().configuration();
-        if life.lends_newest.is_some() {
-            let is_quorum = configuration.is_quorum(|voter| incarnations::is(voter, own));
+    pub fn check_node_may_lend_map(&mut self, node_index: usize, has_failed: bool) {
+        let (own, Some(process)) = (self.nodes[node_index].incarnation(), &self.nodes[node_index].process)
+        else {
+            return;
+        };
+        assert!(!has_failed || process.lent.is_none(), "{} has failed, and still lends its map", own.id);
+        let configuration = process.replica.raft().configuration();
+        if process.lent_linearizable_index.is_some() {
+            let is_quorum = configuration.is_quorum(|voter| incarnations::matches_incarnation(voter, own));
             assert!(
                 is_quorum,
                 "{} lends its map as the newest, and is no quorum of {configuration:?}",
@@ -61,14 +65,15 @@ impl World {
     }
 
     /// A read that needs no quorum sees what its client has seen, and is as fresh as it asks to be.
-    pub fn check_loans_for(&mut self, client: usize) {
+    pub fn check_lent_map_staleness(&mut self, client: usize) {
         let (Some(model), client, now) = (&self.model, &self.clients[client], self.now) else { return };
         let (floor, mut is_served) = (client.machine.read_floor(), false);
-        let bounded = AGES.map(|age| (Reads::Within(age), model.index_at(now.saturating_sub(age))));
-        for lent in self.nodes.iter().filter_map(|node| node.life.as_ref()?.lent.as_ref()) {
+        let bounded =
+            STALENESS_BOUNDS.map(|age| (Reads::Within(age), model.visible_index_at(now.saturating_sub(age))));
+        for lent in self.nodes.iter().filter_map(|node| node.process.as_ref()?.lent.as_ref()) {
             for (reads, due) in [(Reads::Own, 0), (Reads::Any, 0)].into_iter().chain(bounded) {
                 if lent.is_fresh_enough(reads, floor, || now) {
-                    let (index, due) = (lent.map.applied_index().0, due.max(client.recipes.seen));
+                    let (index, due) = (lent.map.applied_index().0, due.max(client.recipes.seen_index));
                     assert!(
                         index >= due,
                         "a lent map serves {reads:?} from {index}, and the read must see {due}"

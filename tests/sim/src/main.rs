@@ -11,10 +11,10 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 
-use raftmap_sim::history::{Call, json_lines};
-use raftmap_sim::less::{Less, items};
-use raftmap_sim::setup::{Sabotage, Setup};
-use raftmap_sim::shrink::Shrink;
+use raftmap_sim::history::{RecordedCall, json_lines};
+use raftmap_sim::less::{Reduction, parse_comma_separated};
+use raftmap_sim::setup::{PlantedBug, Setup};
+use raftmap_sim::shrink::Shrinker;
 use raftmap_sim::world::World;
 use raftmap_sim::{soak, speed};
 
@@ -33,27 +33,29 @@ raftmap-sim speed [--seed N] [--hours H]
     simulated hours per CPU-hour, of a quiet cluster of three at 200 writes a second";
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    run(&words).unwrap_or_else(|wrong| {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    run(&args).unwrap_or_else(|wrong| {
         eprintln!("{wrong}\n\n{USAGE}");
         ExitCode::from(2)
     })
 }
 
-fn run(words: &[String]) -> Result<ExitCode, String> {
-    let (command, words) = words.split_first().ok_or("a subcommand is missing")?;
-    let mut options = Options::new(words)?;
+fn run(args: &[String]) -> Result<ExitCode, String> {
+    let (command, args) = args.split_first().ok_or("a subcommand is missing")?;
+    let mut options = Flags::new(args)?;
     match command.as_str() {
-        "soak" => soak(options),
+        "soak" => soak_command(options),
         "replay" => {
-            let (history, setup) = (options.text("--history"), setup(&mut options)?);
-            options.end()?;
-            replay(setup, history)
+            let (history, setup) = (options.take_text("--history"), setup_from_flags(&mut options)?);
+            options.reject_unused()?;
+            replay_command(setup, history)
         }
-        "shrink" => Ok(shrink(setup(&mut options).and_then(|setup| options.end().map(|()| setup))?)),
+        "shrink" => Ok(shrink_command(
+            setup_from_flags(&mut options).and_then(|setup| options.reject_unused().map(|()| setup))?,
+        )),
         "speed" => {
-            let (seed, hours) = (options.value("--seed")?.unwrap_or(1), options.hours(0.05)?);
-            options.end()?;
+            let (seed, hours) = (options.take_number("--seed")?.unwrap_or(1), options.take_hours(0.05)?);
+            options.reject_unused()?;
             speed::measure(seed, hours).print();
             Ok(ExitCode::SUCCESS)
         }
@@ -61,49 +63,49 @@ fn run(words: &[String]) -> Result<ExitCode, String> {
     }
 }
 
-fn soak(mut options: Options<'_>) -> Result<ExitCode, String> {
-    let file = PathBuf::from(options.text("--tally").ok_or("a run needs --tally FILE")?);
-    let from = options.value("--from")?.unwrap_or(1_000_000);
-    let step = options.value("--step")?.unwrap_or(1);
-    let threads = options.value("--threads")?.unwrap_or(2);
-    let hours = options.hours(1.0)?;
-    options.end()?;
+fn soak_command(mut options: Flags<'_>) -> Result<ExitCode, String> {
+    let file = PathBuf::from(options.take_text("--tally").ok_or("a run needs --tally FILE")?);
+    let from = options.take_number("--from")?.unwrap_or(1_000_000);
+    let step = options.take_number("--step")?.unwrap_or(1);
+    let threads = options.take_number("--threads")?.unwrap_or(2);
+    let hours = options.take_hours(1.0)?;
+    options.reject_unused()?;
     // Failures are in the tally; each would be printed as it happens otherwise.
     std::panic::set_hook(Box::new(|_| ()));
     let tally = soak::run(&file, (from, step), hours, threads)?;
     tally.print();
-    let red = tally.faults_found();
+    let red = tally.failure_reasons();
     red.iter().for_each(|why| println!("RED: {why}"));
     Ok(if red.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn replay(setup: Setup, history: Option<&str>) -> Result<ExitCode, String> {
+fn replay_command(setup: Setup, history: Option<&str>) -> Result<ExitCode, String> {
     let cannot = |error| format!("{}: {error}", history.unwrap_or_default());
     let file = history.map(File::create_new).transpose().map_err(cannot)?;
     let mut world = World::new(setup);
-    let lived = world.lived();
-    file.map(|file| write(file, &world.history)).transpose().map_err(cannot)?;
+    let lived = world.try_run_to_end();
+    file.map(|file| write_history(file, &world.history)).transpose().map_err(cannot)?;
     Ok(match lived {
         Ok(report) => {
             println!("{report:#?}");
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            println!("{}{}", failure.story, failure.what);
+            println!("{}{}", failure.diagnostics, failure.message);
             ExitCode::FAILURE
         }
     })
 }
 
-fn write(file: File, calls: &[Call]) -> io::Result<()> {
+fn write_history(file: File, calls: &[RecordedCall]) -> io::Result<()> {
     let mut file = BufWriter::new(file);
     json_lines(calls).try_for_each(|line| writeln!(file, "{line}"))?;
     file.flush()
 }
 
-fn shrink(setup: Setup) -> ExitCode {
+fn shrink_command(setup: Setup) -> ExitCode {
     std::panic::set_hook(Box::new(|_| ()));
-    match Shrink::run(setup) {
+    match Shrinker::run(setup) {
         Some(shrunk) => {
             shrunk.print();
             ExitCode::FAILURE
@@ -116,59 +118,59 @@ fn shrink(setup: Setup) -> ExitCode {
 }
 
 /// A seed's setup, with less in it.
-fn setup(options: &mut Options<'_>) -> Result<Setup, String> {
-    let seed = options.value("--seed")?.ok_or("which --seed?")?;
-    let less = Less {
-        without: options.list("--without")?,
-        skip: options.list("--skip")?,
-        nodes: options.value("--nodes")?,
-        clients: options.value("--clients")?,
-        keys: options.value("--keys")?,
-        until: options.value("--until")?,
+fn setup_from_flags(options: &mut Flags<'_>) -> Result<Setup, String> {
+    let seed = options.take_number("--seed")?.ok_or("which --seed?")?;
+    let reduction = Reduction {
+        disabled_kinds: options.take_list("--without")?,
+        skipped_faults: options.take_list("--skip")?,
+        nodes: options.take_number("--nodes")?,
+        clients: options.take_number("--clients")?,
+        keys: options.take_number("--keys")?,
+        until_ms: options.take_number("--until")?,
     };
-    let mut setup = less.of(Setup::draw(seed));
-    if let Some(name) = options.text("--sabotage") {
-        let named = Sabotage::ALL.into_iter().find(|sabotage| format!("{sabotage:?}") == name);
-        setup.sabotage = Some(named.ok_or_else(|| format!("--sabotage is one of {:?}", Sabotage::ALL))?);
+    let mut setup = reduction.apply_to(Setup::draw(seed));
+    if let Some(name) = options.take_text("--sabotage") {
+        let named = PlantedBug::ALL.into_iter().find(|planted_bug| format!("{planted_bug:?}") == name);
+        setup.planted_bug = Some(named.ok_or_else(|| format!("--sabotage is one of {:?}", PlantedBug::ALL))?);
     }
     Ok(setup)
 }
 
 /// The arguments after the subcommand: pairs of a name and a value, in any order.
-struct Options<'a>(Vec<(&'a str, &'a str)>);
+struct Flags<'a>(Vec<(&'a str, &'a str)>);
 
-impl<'a> Options<'a> {
-    fn new(words: &'a [String]) -> Result<Self, String> {
+impl<'a> Flags<'a> {
+    fn new(args: &'a [String]) -> Result<Self, String> {
         let pair = |pair: &'a [String]| match pair {
             [name, value] if name.starts_with("--") => Ok((name.as_str(), value.as_str())),
             _ => Err(format!("{pair:?} is not an option and its value")),
         };
-        words.chunks(2).map(pair).collect::<Result<_, _>>().map(Self)
+        args.chunks(2).map(pair).collect::<Result<_, _>>().map(Self)
     }
 
-    fn text(&mut self, name: &str) -> Option<&'a str> {
+    fn take_text(&mut self, name: &str) -> Option<&'a str> {
         let at = self.0.iter().position(|(given, _)| *given == name)?;
         Some(self.0.remove(at).1)
     }
 
     /// The option's number, if it is given.
-    fn value<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, String> {
+    fn take_number<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, String> {
         let wrong = |text| format!("{name} is a number, not {text:?}");
-        self.text(name).map(|text| text.parse().map_err(|_| wrong(text))).transpose()
+        self.take_text(name).map(|text| text.parse().map_err(|_| wrong(text))).transpose()
     }
 
     /// Items between commas; none where it is not given.
-    fn list<T: FromStr + Ord>(&mut self, name: &str) -> Result<BTreeSet<T>, String> {
-        let Some(text) = self.text(name) else { return Ok(BTreeSet::new()) };
-        items(text).ok_or_else(|| format!("{name} is a list with commas, not {text:?}"))
+    fn take_list<T: FromStr + Ord>(&mut self, name: &str) -> Result<BTreeSet<T>, String> {
+        let Some(text) = self.take_text(name) else { return Ok(BTreeSet::new()) };
+        parse_comma_separated(text).ok_or_else(|| format!("{name} is a list with commas, not {text:?}"))
     }
 
-    fn hours(&mut self, usual: f64) -> Result<Duration, String> {
-        let hours: f64 = self.value("--hours")?.unwrap_or(usual);
+    fn take_hours(&mut self, usual: f64) -> Result<Duration, String> {
+        let hours: f64 = self.take_number("--hours")?.unwrap_or(usual);
         Duration::try_from_secs_f64(hours * 3_600.0).map_err(|error| format!("--hours {hours}: {error}"))
     }
 
-    fn end(self) -> Result<(), String> {
+    fn reject_unused(self) -> Result<(), String> {
         match self.0.first() {
             None => Ok(()),
             Some((name, _)) => Err(format!("there is no option {name} here")),

@@ -2,7 +2,7 @@
 //! branch is then untested.
 
 /// The 200 worlds of `random_worlds` meet them. Sorted.
-pub const USUAL: &[&str] = &[
+pub const COMMON_MARKS: &[&str] = &[
     "a bad link doubled a message",
     "a call ended as unknown",
     "a client began anew",
@@ -90,7 +90,7 @@ pub const USUAL: &[&str] = &[
 ];
 
 /// Those worlds may do without them, a long run may not. Sorted.
-pub const RARE: &[&str] = &[
+pub const RARE_MARKS: &[&str] = &[
     "a TTL was refused for its memory",
     "a batch of entries failed to read a table",
     "a batch of entries met damage",
@@ -292,5 +292,5 @@ pub const RARE: &[&str] = &[
 
 /// All of them.
 pub fn all() -> impl Iterator<Item = &'static str> {
-    USUAL.iter().chain(RARE).copied()
+    COMMON_MARKS.iter().chain(RARE_MARKS).copied()
 }

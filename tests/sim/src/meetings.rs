@@ -14,48 +14,48 @@ use raftmap::raft::membership::configuration::Address;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::handshake::{Handshake, Note};
 
-use crate::damage::Directory;
-use crate::net::End;
-use crate::setup::{address, place};
-use crate::world::{Event, Inner, World};
+use crate::damage::DirectorySwap;
+use crate::net::LinkEnd;
+use crate::setup::{node_address, node_index_of};
+use crate::world::{Event, NodeEvent, World};
 
 /// How often a node polls its connections.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A connection that is silent for this long is closed.
-const IDLE: Duration = Duration::from_millis(1_500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// An unanswered dial fails after this time.
-const HANDSHAKE: Duration = Duration::from_millis(500);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before the larger id of two dials again, and between two dials of an address after `--join`.
-const SECOND: Duration = Duration::from_secs(1);
+const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// In the refusal of an initial member that has bootstrapped a second time at level 1.
-pub const BEGAN_ANEW: &str = "bootstrapped another cluster";
+pub const SECOND_BOOTSTRAP_MESSAGE: &str = "bootstrapped another cluster";
 
 /// The peer connections of one process.
 #[derive(Debug, Default)]
-pub struct Meetings {
-    links: BTreeMap<NodeId, Link>,
+pub struct PeerConnections {
+    links: BTreeMap<NodeId, PeerLink>,
     /// When each target is dialled next; at once where it is not listed.
-    next_dial: BTreeMap<Target, Duration>,
+    next_dial: BTreeMap<DialTarget, Duration>,
 }
 
 /// The target of a dial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Target {
+enum DialTarget {
     Member(NodeId),
     /// An address after `--join`.
-    Place(usize),
+    JoinAddress(usize),
 }
 
 /// One end of a connection.
 #[derive(Debug)]
-struct Link {
+struct PeerLink {
     /// The same at both ends.
     number: u64,
-    other: usize,
-    life: u64,
+    peer_index: usize,
+    peer_process_number: u64,
     contact: Contact,
-    heard: Duration,
+    last_heard: Duration,
     /// Notes on their way from the other end, in order.
     notes: VecDeque<Note>,
 }
@@ -63,104 +63,117 @@ struct Link {
 /// A dial that is under way.
 #[derive(Clone, Debug)]
 pub struct Dial {
-    target: Target,
+    target: DialTarget,
     /// The places that are left to try, the next one first.
-    places: Vec<usize>,
+    remaining_nodes: Vec<usize>,
 }
 
 impl World {
-    fn link(&self, at: usize, id: NodeId) -> Option<&Link> {
-        self.nodes[at].life.as_ref()?.meetings.links.get(&id)
+    fn peer_link(&self, node_index: usize, id: NodeId) -> Option<&PeerLink> {
+        self.nodes[node_index].process.as_ref()?.peer_connections.links.get(&id)
     }
 
     /// The index of the node that this node reaches under an id; `None`: there is no connection.
-    pub fn behind(&self, at: usize, id: NodeId) -> Option<usize> {
-        if !self.setup.speaks.need_to_meet() {
+    pub fn node_reached_as(&self, node_index: usize, id: NodeId) -> Option<usize> {
+        if !self.setup.protocols.needs_handshake() {
             return Some(id.0 as usize - 1);
         }
-        self.link(at, id).map(|link| link.other)
+        self.peer_link(node_index, id).map(|link| link.peer_index)
     }
 
     /// Whether this node accepts messages from `other`.
-    pub fn has_met(&self, at: usize, other: usize) -> bool {
-        !self.setup.speaks.need_to_meet() || self.behind(at, self.nodes[other].id()) == Some(other)
+    pub fn accepts_messages_from(&self, node_index: usize, other: usize) -> bool {
+        !self.setup.protocols.needs_handshake()
+            || self.node_reached_as(node_index, self.nodes[other].id()) == Some(other)
     }
 
     /// Whether this node is connected to a later process of `other`.
-    pub fn has_met_since(&self, at: usize, other: usize, life: u64) -> bool {
-        self.link(at, self.nodes[other].id()).is_some_and(|link| link.other == other && link.life > life)
+    pub fn is_connected_to_later_process(
+        &self,
+        node_index: usize,
+        other: usize,
+        process_number: u64,
+    ) -> bool {
+        self.peer_link(node_index, self.nodes[other].id())
+            .is_some_and(|link| link.peer_index == other && link.peer_process_number > process_number)
     }
 
     /// The index of the node that is connected to this node under an id, if both ends of the connection are open.
-    pub fn connected_to(&self, at: usize, id: NodeId) -> Option<usize> {
-        let link = self.link(at, id)?;
-        self.link(link.other, self.nodes[at].id())
+    pub fn connected_node(&self, node_index: usize, id: NodeId) -> Option<usize> {
+        let link = self.peer_link(node_index, id)?;
+        self.peer_link(link.peer_index, self.nodes[node_index].id())
             .filter(|back| back.number == link.number)
-            .map(|_| link.other)
+            .map(|_| link.peer_index)
     }
 
     /// The number of that connection: no other one has it.
-    pub fn connection_number(&self, at: usize, id: NodeId) -> Option<u64> {
-        self.connected_to(at, id).and(self.link(at, id)).map(|link| link.number)
+    pub fn connection_number(&self, node_index: usize, id: NodeId) -> Option<u64> {
+        self.connected_node(node_index, id).and(self.peer_link(node_index, id)).map(|link| link.number)
     }
 
-    pub fn admission(&self, at: usize) -> Option<&Arc<Admission>> {
-        self.nodes[at].life.as_ref().map(|life| life.replica.membership().admission())
+    pub fn admission(&self, node_index: usize) -> Option<&Arc<Admission>> {
+        self.nodes[node_index].process.as_ref().map(|process| process.replica.membership().admission())
     }
 
     /// Whether the process runs and is not paused.
-    pub fn answers(&self, at: usize) -> bool {
-        self.nodes[at].life.as_ref().is_some_and(|life| life.paused.is_none())
+    pub fn is_responsive(&self, node_index: usize) -> bool {
+        self.nodes[node_index].process.as_ref().is_some_and(|process| process.paused.is_none())
     }
 
-    fn is_open(&self, one: usize, other: usize) -> bool {
-        !self.links.is_cut(End::Node(one), End::Node(other))
-            && !self.links.is_cut(End::Node(other), End::Node(one))
+    fn is_link_open_both_ways(&self, one: usize, other: usize) -> bool {
+        !self.links.is_cut(LinkEnd::Node(one), LinkEnd::Node(other))
+            && !self.links.is_cut(LinkEnd::Node(other), LinkEnd::Node(one))
     }
 
     /// Closes idle connections, starts the dials that are due, and schedules the next poll.
-    pub fn call_others(&mut self, at: usize) {
-        if self.nodes[at].has_begun_anew && self.now > self.nodes[at].life.as_ref().expect("it runs").born {
+    pub fn poll_peer_connections(&mut self, node_index: usize) {
+        if self.nodes[node_index].has_bootstrapped_again
+            && self.now > self.nodes[node_index].process.as_ref().expect("it runs").started_at
+        {
             self.trace.sometimes("a node that had bootstrapped again was given a new directory");
-            return self.swap(at, Directory::Emptied);
+            return self.stop_for_directory_swap(node_index, DirectorySwap::Emptied);
         }
-        let ids: Vec<NodeId> = self.meetings(at).links.keys().copied().collect();
+        let ids: Vec<NodeId> = self.peer_connections_mut(node_index).links.keys().copied().collect();
         for id in ids {
-            let is_alive =
-                self.connected_to(at, id).is_some_and(|other| self.answers(other) && self.is_open(at, other));
+            let is_alive = self.connected_node(node_index, id).is_some_and(|other| {
+                self.is_responsive(other) && self.is_link_open_both_ways(node_index, other)
+            });
             let now = self.now;
-            let Some(link) = self.meetings(at).links.get_mut(&id) else { continue };
+            let Some(link) = self.peer_connections_mut(node_index).links.get_mut(&id) else { continue };
             if is_alive {
-                link.heard = now;
-            } else if now >= link.heard + IDLE {
-                self.lose_link(at, id);
+                link.last_heard = now;
+            } else if now >= link.last_heard + IDLE_TIMEOUT {
+                self.drop_peer_link(node_index, id);
             }
         }
-        let connected: Vec<usize> = self.meetings(at).links.values().map(|link| link.other).collect();
-        connected.into_iter().for_each(|other| self.report_answer(at, other));
-        for dial in self.dials_due(at) {
-            self.meetings(at).next_dial.insert(dial.target, Duration::MAX);
-            self.dial(at, dial);
+        let connected: Vec<usize> =
+            self.peer_connections_mut(node_index).links.values().map(|link| link.peer_index).collect();
+        connected.into_iter().for_each(|other| self.report_address_answered(node_index, other));
+        for dial in self.dials_due(node_index) {
+            self.peer_connections_mut(node_index).next_dial.insert(dial.target, Duration::MAX);
+            self.dial_next_address(node_index, dial);
         }
-        self.inside(at, LOOK_EVERY, Inner::Call);
+        self.schedule_node_event(node_index, CONNECTION_POLL_INTERVAL, NodeEvent::PollPeers);
     }
 
     /// Reports the address of `other` as answered to a restored node that waits for its addresses.
-    fn report_answer(&mut self, at: usize, other: usize) {
-        if self.admission(at).is_some_and(|admission| admission.awaits() != Awaits::Nothing) {
-            self.push(at, Input::Link(PeerEvent::Answered(address(other).into())));
+    fn report_address_answered(&mut self, node_index: usize, other: usize) {
+        if self.admission(node_index).is_some_and(|admission| admission.awaits() != Awaits::Nothing) {
+            self.push_input(node_index, Input::Link(PeerEvent::Answered(node_address(other).into())));
         }
     }
 
-    fn meetings(&mut self, at: usize) -> &mut Meetings {
-        &mut self.nodes[at].life.as_mut().expect("it runs").meetings
+    fn peer_connections_mut(&mut self, node_index: usize) -> &mut PeerConnections {
+        &mut self.nodes[node_index].process.as_mut().expect("it runs").peer_connections
     }
 
-    fn dials_due(&self, at: usize) -> Vec<Dial> {
-        let (Some(life), own) = (&self.nodes[at].life, self.nodes[at].id()) else { return Vec::new() };
-        let (admission, Meetings { links, next_dial }) =
-            (life.replica.membership().admission(), &life.meetings);
-        let configuration = life.replica.raft().configuration();
+    fn dials_due(&self, node_index: usize) -> Vec<Dial> {
+        let (Some(process), own) = (&self.nodes[node_index].process, self.nodes[node_index].id()) else {
+            return Vec::new();
+        };
+        let (admission, PeerConnections { links, next_dial }) =
+            (process.replica.membership().admission(), &process.peer_connections);
+        let configuration = process.replica.raft().configuration();
         if !admission.seeks_peers()
             && configuration.named().all(|(id, _)| *id == own || links.contains_key(id))
             && !links.is_empty()
@@ -173,17 +186,26 @@ impl World {
         let members =
             admission.addresses_to_dial().into_iter().filter(|(id, _)| dials(id)).map(|(id, addresses)| {
                 Dial {
-                    target: Target::Member(id),
-                    places: addresses.iter().filter_map(|address| address.socket()).map(place).collect(),
+                    target: DialTarget::Member(id),
+                    remaining_nodes: addresses
+                        .iter()
+                        .filter_map(|address| address.socket())
+                        .map(node_index_of)
+                        .collect(),
                 }
             });
         let wanted_role = links.is_empty() || admission.seeks_peers();
-        let joined = admission.addresses_to_seek().iter().filter_map(|address| address.socket()).map(place);
-        let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.other != *to));
-        let sought = sought.map(|to| Dial { target: Target::Place(to), places: vec![to] });
+        let joined =
+            admission.addresses_to_seek().iter().filter_map(|address| address.socket()).map(node_index_of);
+        let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.peer_index != *to));
+        let sought = sought.map(|to| Dial { target: DialTarget::JoinAddress(to), remaining_nodes: vec![to] });
         let is_patient = admission.awaits() == Awaits::Nothing;
         let first = |target| {
-            if matches!(target, Target::Place(_)) && is_patient { life.born + SECOND } else { Duration::ZERO }
+            if matches!(target, DialTarget::JoinAddress(_)) && is_patient {
+                process.started_at + REDIAL_DELAY
+            } else {
+                Duration::ZERO
+            }
         };
         let is_due =
             |dial: &Dial| next_dial.get(&dial.target).copied().unwrap_or(first(dial.target)) <= self.now;
@@ -191,133 +213,166 @@ impl World {
     }
 
     /// Tries the next address.
-    fn dial(&mut self, from: usize, dial: Dial) {
-        let Some(to) = dial.places.first().copied() else { return self.dial_later(from, dial.target) };
-        let there = self.links.carry(End::Node(from), End::Node(to));
-        let back = self.links.carry(End::Node(to), End::Node(from));
-        let time = there.zip(back).filter(|_| self.answers(to)).map(|(there, back)| there + back);
-        let life = self.nodes[from].lives;
-        self.after(time.unwrap_or(HANDSHAKE), Event::Hello { from, life, dial, is_answered: time.is_some() });
+    fn dial_next_address(&mut self, from: usize, dial: Dial) {
+        let Some(to) = dial.remaining_nodes.first().copied() else {
+            return self.schedule_redial(from, dial.target);
+        };
+        let there = self.links.draw_stream_delay(LinkEnd::Node(from), LinkEnd::Node(to));
+        let back = self.links.draw_stream_delay(LinkEnd::Node(to), LinkEnd::Node(from));
+        let time = there.zip(back).filter(|_| self.is_responsive(to)).map(|(there, back)| there + back);
+        let process_number = self.nodes[from].process_number;
+        self.schedule_after(
+            time.unwrap_or(HANDSHAKE_TIMEOUT),
+            Event::DialFinished { from, process_number, dial, is_answered: time.is_some() },
+        );
     }
 
-    fn dial_later(&mut self, at: usize, target: Target) {
+    fn schedule_redial(&mut self, node_index: usize, target: DialTarget) {
         let longest = match target {
-            Target::Member(id) if self.nodes[at].id() < id => HANDSHAKE,
-            Target::Member(_) | Target::Place(_) => SECOND,
+            DialTarget::Member(id) if self.nodes[node_index].id() < id => HANDSHAKE_TIMEOUT,
+            DialTarget::Member(_) | DialTarget::JoinAddress(_) => REDIAL_DELAY,
         };
-        let next = self.now + self.schedule.time(longest / 8, longest);
-        self.meetings(at).next_dial.insert(target, next);
+        let next = self.now + self.scheduling_rng.duration_between(longest / 8, longest);
+        self.peer_connections_mut(node_index).next_dial.insert(target, next);
     }
 
     /// A dial has come through, or its time is over.
-    pub fn meet(&mut self, from: usize, mut dial: Dial, is_answered: bool) {
-        let to = dial.places.remove(0);
+    pub fn on_dial_finished(&mut self, from: usize, mut dial: Dial, is_answered: bool) {
+        let to = dial.remaining_nodes.remove(0);
         let is_needed = match dial.target {
-            Target::Member(id) => self.link(from, id).is_none(),
-            Target::Place(_) => self.link(from, self.nodes[to].id()).is_none_or(|link| {
-                link.other != to && self.admission(from).is_some_and(|it| it.checks_every_address())
+            DialTarget::Member(id) => self.peer_link(from, id).is_none(),
+            DialTarget::JoinAddress(_) => self.peer_link(from, self.nodes[to].id()).is_none_or(|link| {
+                link.peer_index != to && self.admission(from).is_some_and(|it| it.checks_every_address())
             }),
         };
-        let is_through = is_answered && self.answers(to) && self.nodes[from].id() != self.nodes[to].id();
+        let is_through =
+            is_answered && self.is_responsive(to) && self.nodes[from].id() != self.nodes[to].id();
         if !is_needed || is_through && self.shake_hands(from, to, dial.target) {
-            dial.places.clear();
+            dial.remaining_nodes.clear();
         }
-        if is_answered && self.answers(to) && matches!(dial.target, Target::Place(_)) {
-            self.report_answer(from, to);
+        if is_answered && self.is_responsive(to) && matches!(dial.target, DialTarget::JoinAddress(_)) {
+            self.report_address_answered(from, to);
         }
-        self.dial(from, dial);
+        self.dial_next_address(from, dial);
     }
 
     /// Both sides exchange and judge handshakes. Returns whether they are connected.
-    fn shake_hands(&mut self, from: usize, to: usize, target: Target) -> bool {
+    fn shake_hands(&mut self, from: usize, to: usize, target: DialTarget) -> bool {
         let (ours, theirs) = (self.nodes[from].id(), self.nodes[to].id());
-        let is_extended = !self.nodes[from].says_short_hello && !self.nodes[to].says_short_hello;
-        let is_wanted =
-            !matches!(target, Target::Member(id) if id != theirs) && self.link(from, theirs).is_none();
+        let is_extended = !self.nodes[from].sends_0_2_hello && !self.nodes[to].sends_0_2_hello;
+        let is_wanted = !matches!(target, DialTarget::Member(id) if id != theirs)
+            && self.peer_link(from, theirs).is_none();
         let is_fixed = self.admission(to).is_some_and(|admission| !admission.members_may_change());
         if is_fixed && ours > theirs || !is_wanted && !is_extended {
             return false;
         }
         let (at_acceptor, at_dialler) = (
-            self.contact(to, from, None, is_extended),
-            self.contact(from, to, Some(address(to).into()), is_extended),
+            self.exchange_handshake(to, from, None, is_extended),
+            self.exchange_handshake(from, to, Some(node_address(to).into()), is_extended),
         );
-        let accepts = self.admits(to, from, &at_acceptor);
+        let accepts = self.judge_handshake(to, from, &at_acceptor);
         // The older protocol refuses without a hello.
-        let takes = (accepts || is_extended) && self.admits(from, to, &at_dialler);
+        let takes = (accepts || is_extended) && self.judge_handshake(from, to, &at_dialler);
         if !(accepts && takes && is_wanted) {
             return false;
         }
         self.connections_made += 1;
         for (at, other, contact) in [(to, from, at_acceptor), (from, to, at_dialler)] {
-            self.before_connection(at, other);
-            self.hang_up_on(at, contact.id);
-            let (number, life, heard) = (self.connections_made, self.nodes[other].lives, self.now);
-            let link = Link { number, other, life, contact: contact.clone(), heard, notes: VecDeque::new() };
-            self.meetings(at).links.insert(contact.id, link);
-            self.push(at, Input::Link(PeerEvent::Connected(Contact { dialled: None, ..contact })));
+            self.check_new_peer_connection(at, other);
+            self.disconnect_peer(at, contact.id);
+            let (number, process_number, received) =
+                (self.connections_made, self.nodes[other].process_number, self.now);
+            let link = PeerLink {
+                number,
+                peer_index: other,
+                peer_process_number: process_number,
+                contact: contact.clone(),
+                last_heard: received,
+                notes: VecDeque::new(),
+            };
+            self.peer_connections_mut(at).links.insert(contact.id, link);
+            self.push_input(at, Input::Link(PeerEvent::Connected(Contact { dialled: None, ..contact })));
         }
-        self.trace.note(self.now, from, "meets", to as u64, self.nodes[from].lives);
+        self.trace.record_event(self.now, from, "meets", to as u64, self.nodes[from].process_number);
         true
     }
 
     /// Encodes the handshake of the node at `of`, and decodes it as the receiving node.
-    fn contact(&mut self, at: usize, of: usize, dialled: Option<Address>, is_extended: bool) -> Contact {
-        let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[at].id());
+    fn exchange_handshake(
+        &mut self,
+        node_index: usize,
+        of: usize,
+        dialled: Option<Address>,
+        is_extended: bool,
+    ) -> Contact {
+        let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[node_index].id());
         let bytes = if is_extended && dialled.is_none() {
-            speaker.calling_handshake(id, address(at)).encode()
+            speaker.calling_handshake(id, node_address(node_index)).encode()
         } else if is_extended {
-            speaker.handshake(id, address(at)).encode()
+            speaker.handshake(id, node_address(node_index)).encode()
         } else {
             speaker.hello(id).encode()
         };
         let bytes = bytes.expect("a handshake has bytes");
-        self.trace.bytes(&bytes);
-        let said = Handshake::decode(&bytes).expect("the simulated network corrupts nothing");
-        self.admission(at).expect("it runs").contact(self.nodes[of].id(), address(of), dialled, said)
+        self.trace.hash_bytes(&bytes);
+        let reported = Handshake::decode(&bytes).expect("the simulated network corrupts nothing");
+        self.admission(node_index).expect("it runs").contact(
+            self.nodes[of].id(),
+            node_address(of),
+            dialled,
+            reported,
+        )
     }
 
-    fn admits(&mut self, at: usize, other: usize, contact: &Contact) -> bool {
-        self.saw_handshake(at, other, contact);
-        let admission = self.admission(at).expect("it runs");
+    fn judge_handshake(&mut self, node_index: usize, other: usize, contact: &Contact) -> bool {
+        self.update_fencing_expectation(node_index, other, contact);
+        let admission = self.admission(node_index).expect("it runs");
         if let Err(refusal) = admission.judge(contact) {
             let peer = &mut self.nodes[other];
-            peer.has_begun_anew |= peer.was_emptied && refusal.words.contains(BEGAN_ANEW);
-            self.trace.note(self.now, at, "refuses", other as u64, 0);
-            self.push(at, Input::Link(PeerEvent::Refused(contact.clone(), refusal)));
+            peer.has_bootstrapped_again |=
+                peer.was_emptied && refusal.words.contains(SECOND_BOOTSTRAP_MESSAGE);
+            self.trace.record_event(self.now, node_index, "refuses", other as u64, 0);
+            self.push_input(node_index, Input::Link(PeerEvent::Refused(contact.clone(), refusal)));
             return false;
         }
-        if let Some(life) = self.nodes[at]
-            .life
+        if let Some(process) = self.nodes[node_index]
+            .process
             .as_ref()
             .filter(|_| contact.dialled.is_some() && admission.checks_every_address())
         {
             // The next input or tick wakes the replica.
             let dialled = Input::Link(PeerEvent::Dialled(contact.clone()));
-            life.inbox.push(Lane::Own, dialled).expect("it has no bound");
+            process.inbox.push(Lane::Own, dialled).expect("it has no bound");
         }
-        self.link(at, contact.id)
+        self.peer_link(node_index, contact.id)
             .is_none_or(|standing| admission.displaces(&standing.contact, contact).is_ok())
     }
 
     /// Closes a connection. The other side notices if the link is open.
-    pub fn hang_up_on(&mut self, at: usize, id: NodeId) {
-        if let Some(other) = self.connected_to(at, id).filter(|other| self.is_open(at, *other)) {
-            self.lose_link(other, self.nodes[at].id());
+    pub fn disconnect_peer(&mut self, node_index: usize, id: NodeId) {
+        if let Some(other) = self
+            .connected_node(node_index, id)
+            .filter(|other| self.is_link_open_both_ways(node_index, *other))
+        {
+            self.drop_peer_link(other, self.nodes[node_index].id());
         }
-        self.lose_link(at, id);
+        self.drop_peer_link(node_index, id);
     }
 
     /// The node ends all of its connections.
-    pub fn hang_up_on_all(&mut self, at: usize) {
-        let ids: Vec<NodeId> =
-            self.nodes[at].life.iter().flat_map(|life| life.meetings.links.keys().copied()).collect();
-        ids.into_iter().for_each(|id| self.hang_up_on(at, id));
+    pub fn disconnect_all_peers(&mut self, node_index: usize) {
+        let ids: Vec<NodeId> = self.nodes[node_index]
+            .process
+            .iter()
+            .flat_map(|process| process.peer_connections.links.keys().copied())
+            .collect();
+        ids.into_iter().for_each(|id| self.disconnect_peer(node_index, id));
     }
 
-    fn lose_link(&mut self, at: usize, id: NodeId) {
-        let pause = if self.nodes[at].id() < id { Duration::ZERO } else { SECOND };
-        let Some(Meetings { links, next_dial }) = self.nodes[at].life.as_mut().map(|life| &mut life.meetings)
+    fn drop_peer_link(&mut self, node_index: usize, id: NodeId) {
+        let pause = if self.nodes[node_index].id() < id { Duration::ZERO } else { REDIAL_DELAY };
+        let Some(PeerConnections { links, next_dial }) =
+            self.nodes[node_index].process.as_mut().map(|process| &mut process.peer_connections)
         else {
             return;
         };
@@ -325,33 +380,38 @@ impl World {
             return;
         }
         // A dial in progress continues.
-        if let Some(next) = next_dial.get_mut(&Target::Member(id)).filter(|next| **next != Duration::MAX) {
+        if let Some(next) = next_dial.get_mut(&DialTarget::Member(id)).filter(|next| **next != Duration::MAX)
+        {
             *next = self.now + pause;
         }
-        self.push(at, Input::Link(PeerEvent::Disconnected(id)));
+        self.push_input(node_index, Input::Link(PeerEvent::Disconnected(id)));
     }
 
     /// A note sets out. Notes arrive in order, or their connection ends.
     pub fn send_note(&mut self, from: usize, id: NodeId, note: &Note) {
-        let (Some(to), own) = (self.connected_to(from, id), self.nodes[from].id()) else { return };
+        let (Some(to), own) = (self.connected_node(from, id), self.nodes[from].id()) else { return };
         let bytes = note.encode().expect("a note has bytes");
-        self.trace.bytes(&bytes);
-        let link = self.meetings(to).links.get_mut(&own).expect("both ends stand");
+        self.trace.hash_bytes(&bytes);
+        let link = self.peer_connections_mut(to).links.get_mut(&own).expect("both ends stand");
         link.notes.push_back(Note::decode(&bytes).expect("the simulated network corrupts nothing"));
         let number = link.number;
-        let time = self.links.carry(End::Node(from), End::Node(to)).unwrap_or(LOOK_EVERY);
-        self.after(time, Event::Note { to, from: own, number });
+        let time = self
+            .links
+            .draw_stream_delay(LinkEnd::Node(from), LinkEnd::Node(to))
+            .unwrap_or(CONNECTION_POLL_INTERVAL);
+        self.schedule_after(time, Event::Note { to, from: own, number });
     }
 
-    pub fn note_arrives(&mut self, to: usize, from: NodeId, number: u64) {
-        let Some(other) = self.link(to, from).filter(|link| link.number == number).map(|link| link.other)
+    pub fn deliver_note(&mut self, to: usize, from: NodeId, number: u64) {
+        let Some(other) =
+            self.peer_link(to, from).filter(|link| link.number == number).map(|link| link.peer_index)
         else {
             return;
         };
-        if self.links.is_cut(End::Node(other), End::Node(to)) {
-            return self.after(LOOK_EVERY, Event::Note { to, from, number });
+        if self.links.is_cut(LinkEnd::Node(other), LinkEnd::Node(to)) {
+            return self.schedule_after(CONNECTION_POLL_INTERVAL, Event::Note { to, from, number });
         }
-        let note = self.meetings(to).links.get_mut(&from).and_then(|link| link.notes.pop_front());
-        note.into_iter().for_each(|note| self.push(to, Input::Link(PeerEvent::Note(from, note))));
+        let note = self.peer_connections_mut(to).links.get_mut(&from).and_then(|link| link.notes.pop_front());
+        note.into_iter().for_each(|note| self.push_input(to, Input::Link(PeerEvent::Note(from, note))));
     }
 }

@@ -16,347 +16,389 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, NodeId};
 use raftmap::wire::client::{Answer, Ask, Refusal, Request, Response};
 
-use crate::atlas::Harm;
-use crate::client::OWNER;
+use crate::atlas::DiskDamage;
+use crate::client::SESSION_OWNER;
 use crate::incarnations;
 use crate::life::Crash;
-use crate::mishaps::Mishaps;
-use crate::node::Node;
-use crate::operator::Command;
-use crate::setup::{Speaks, address, place};
+use crate::mishaps::DirectoryFaults;
+use crate::node::SimNode;
+use crate::operator::OperatorCommand;
+use crate::setup::{Protocols, node_address, node_index_of};
 use crate::world::{Event, World};
 
 /// Machines that run at once, at most.
 const MACHINES_MAX: usize = 7;
 /// How often an administrator retries an unfinished request.
-const WISH_EVERY: Duration = Duration::from_millis(200);
+const ADMIN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Client ids from here on belong to admin requests, and not to connections.
-const ASKERS: u64 = 1 << 40;
+const ADMIN_CLIENT_ID_BASE: u64 = 1 << 40;
 /// The approximate size of an admin request.
-const WISH_BYTES: usize = 128;
+const ADMIN_REQUEST_BYTES: usize = 128;
 
 /// The kinds of membership change that are injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Change {
+enum MembershipFault {
     Add,
-    Exchange,
-    Replace,
-    Empty,
+    ReplaceLiveMember,
+    ReplaceLostMachine,
+    WipeDisk,
     Move,
     Remove,
-    Lead,
-    Double,
+    TransferLeadership,
+    DuplicateId,
     Revoke,
 }
 
 /// The sender of a request about members.
 #[derive(Clone, Debug)]
-pub enum By {
+pub enum AdminRequester {
     /// A process of this node, whose request may follow a limited number of redirects.
-    Node { at: usize, life: u64, question: Question, hops: u32 },
+    Node { node_index: usize, process_number: u64, question: Question, redirects_left: u32 },
     /// A command of the operator.
-    Operator(Command),
+    Operator(OperatorCommand),
     /// An administrator, with the number of the request.
-    Person(u64),
+    Administrator(u64),
 }
 
 /// The membership requests of administrators and nodes.
 #[derive(Debug, Default)]
-pub struct Wishes {
+pub struct AdminRequests {
     /// The administrators' requests, until they are granted or finally refused.
-    wanted: std::collections::BTreeMap<u64, (AdminRequest, Option<usize>)>,
+    pending: std::collections::BTreeMap<u64, (AdminRequest, Option<usize>)>,
     /// Questions without an answer so far.
-    asked: std::collections::BTreeMap<u64, By>,
+    in_flight: std::collections::BTreeMap<u64, AdminRequester>,
     count: u64,
     /// Keys whose revocation was granted.
     revoked: Vec<[u8; 32]>,
     /// The actions taken, for the diagnostics of a failed world.
-    pub story: Vec<String>,
+    pub log: Vec<String>,
 }
 
-impl Wishes {
+impl AdminRequests {
     /// Whether no administrator's request is pending.
-    pub fn are_granted(&self) -> bool {
-        self.wanted.is_empty()
+    pub fn are_all_finished(&self) -> bool {
+        self.pending.is_empty()
     }
 }
 
 // ---- What is done ----
 
 impl World {
-    pub fn change_members(&mut self) {
-        const ALL: [Change; 9] = [
-            Change::Add,
-            Change::Exchange,
-            Change::Replace,
-            Change::Empty,
-            Change::Move,
-            Change::Remove,
-            Change::Lead,
-            Change::Double,
-            Change::Revoke,
+    pub fn inject_membership_change(&mut self) {
+        const ALL: [MembershipFault; 9] = [
+            MembershipFault::Add,
+            MembershipFault::ReplaceLiveMember,
+            MembershipFault::ReplaceLostMachine,
+            MembershipFault::WipeDisk,
+            MembershipFault::Move,
+            MembershipFault::Remove,
+            MembershipFault::TransferLeadership,
+            MembershipFault::DuplicateId,
+            MembershipFault::Revoke,
         ];
         // Any admin request raises the cluster version.
-        let Some(at) = self.any_voter().filter(|_| !self.has_mishap()) else { return self.revoke() };
-        self.upsets += 4;
-        if self.nemesis.below(2) == 0 && self.mishap(at) {
+        let Some(at) = self.draw_voter().filter(|_| !self.has_directory_fault()) else {
+            return self.revoke_key_or_set_quota();
+        };
+        self.election_budget += 4;
+        if self.fault_rng.below(2) == 0 && self.inject_directory_fault(at) {
             return;
         }
-        let change = self.nemesis.pick(&ALL);
-        self.admin_requests.story.push(format!("{:.2?} {change:?} {}", self.now, address(at)));
+        let change = self.fault_rng.pick(&ALL);
+        self.admin_requests.log.push(format!("{:.2?} {change:?} {}", self.now, node_address(at)));
         match change {
-            Change::Add => {
-                let count = self.nemesis.between(1, 4) as usize;
-                for _ in 0..count.min(MACHINES_MAX.saturating_sub(self.machines().count())) {
-                    self.add_any();
+            MembershipFault::Add => {
+                let count = self.fault_rng.between(1, 4) as usize;
+                for _ in 0..count.min(MACHINES_MAX.saturating_sub(self.existing_machines().count())) {
+                    self.add_random_member();
                 }
             }
-            Change::Exchange if self.is_spare(at) => {
-                self.add(WantedRole::Vote { replacing: Some(self.nodes[at].id()) });
+            MembershipFault::ReplaceLiveMember if self.may_leave_its_address(at) => {
+                self.add_member(WantedRole::Vote { replacing: Some(self.nodes[at].id()) });
                 self.trace.sometimes("a machine was added in the place of another");
             }
-            Change::Replace if self.may_lose(at) && self.is_spare(at) => {
+            MembershipFault::ReplaceLostMachine
+                if self.can_lose_disk_safely(at) && self.may_leave_its_address(at) =>
+            {
                 let id = self.nodes[at].id();
-                self.lose(at);
-                self.install(id, ModelFs::new(self.nodes.len() as u64), WantedRole::Vote { replacing: None });
+                self.destroy_machine(at);
+                self.create_and_start_machine(
+                    id,
+                    ModelFs::new(self.nodes.len() as u64),
+                    WantedRole::Vote { replacing: None },
+                );
                 self.trace.sometimes("a machine was lost and replaced");
             }
-            Change::Empty if self.may_lose(at) => {
+            MembershipFault::WipeDisk if self.can_lose_disk_safely(at) => {
                 let crash = self.draw_crash();
                 self.crash(at, crash);
-                self.empty(at);
-                self.after(Duration::from_millis(50), Event::Start(at));
+                self.wipe_disk(at);
+                self.schedule_after(Duration::from_millis(50), Event::Start(at));
                 self.trace.sometimes("a member's disk was emptied");
             }
-            Change::Move if self.is_spare(at) && self.are_found() => {
+            MembershipFault::Move
+                if self.may_leave_its_address(at) && self.are_all_at_configured_addresses() =>
+            {
                 let crash = self.draw_crash();
                 self.crash(at, crash);
-                self.relocate(at);
+                self.move_disk_to_new_machine(at);
                 self.trace.sometimes("a machine moved");
             }
-            Change::Remove if self.is_spare(at) && self.machines().count() > 1 => {
-                self.want(AdminRequest::Remove(self.nodes[at].id()));
+            MembershipFault::Remove
+                if self.may_leave_its_address(at) && self.existing_machines().count() > 1 =>
+            {
+                self.queue_admin_request(AdminRequest::Remove(self.nodes[at].id()));
                 self.trace.sometimes("a member was to be removed");
             }
-            Change::Lead => {
-                self.want(AdminRequest::Lead(Some(self.nodes[at].id())));
+            MembershipFault::TransferLeadership => {
+                self.queue_admin_request(AdminRequest::Lead(Some(self.nodes[at].id())));
                 self.trace.sometimes("a member was to lead");
             }
-            Change::Double if self.is_spare(at) && self.machines().count() < MACHINES_MAX => {
+            MembershipFault::DuplicateId
+                if self.may_leave_its_address(at) && self.existing_machines().count() < MACHINES_MAX =>
+            {
                 let wanted_role = WantedRole::Vote { replacing: None };
-                let double =
-                    self.install(self.nodes[at].id(), ModelFs::new(self.nodes.len() as u64), wanted_role);
-                self.nodes[double].is_double = true;
+                let double = self.create_and_start_machine(
+                    self.nodes[at].id(),
+                    ModelFs::new(self.nodes.len() as u64),
+                    wanted_role,
+                );
+                self.nodes[double].has_duplicate_id = true;
                 self.trace.sometimes("a second machine was started under a member's id");
             }
-            Change::Exchange
-            | Change::Replace
-            | Change::Empty
-            | Change::Move
-            | Change::Remove
-            | Change::Double
-            | Change::Revoke => self.revoke(),
+            MembershipFault::ReplaceLiveMember
+            | MembershipFault::ReplaceLostMachine
+            | MembershipFault::WipeDisk
+            | MembershipFault::Move
+            | MembershipFault::Remove
+            | MembershipFault::DuplicateId
+            | MembershipFault::Revoke => self.revoke_key_or_set_quota(),
         }
     }
 
     /// Revokes a key, or changes the quota in a world that has one.
-    fn revoke(&mut self) {
-        if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| self.setup.short_hellos == 0) {
-            let bytes = self.nemesis.pick(&[None, Some(quota / 4), Some(quota)]);
-            self.want(AdminRequest::Quota(bytes));
+    fn revoke_key_or_set_quota(&mut self) {
+        if let Some(quota) =
+            self.setup.memory.map(automatic_quota).filter(|_| self.setup.short_hello_bits == 0)
+        {
+            let bytes = self.fault_rng.pick(&[None, Some(quota / 4), Some(quota)]);
+            self.queue_admin_request(AdminRequest::Quota(bytes));
             return self.trace.sometimes("a quota was to be set");
         }
-        let key = [self.nemesis.below(4) as u8; 32];
-        self.want(AdminRequest::Revoke(key));
+        let key = [self.fault_rng.below(4) as u8; 32];
+        self.queue_admin_request(AdminRequest::Revoke(key));
         self.trace.sometimes("a key was to be revoked");
     }
 
     /// The machines that are not retired, running or not.
-    pub fn machines(&self) -> impl Iterator<Item = usize> {
-        (0..self.nodes.len()).filter(|at| !self.nodes[*at].is_out)
+    pub fn existing_machines(&self) -> impl Iterator<Item = usize> {
+        (0..self.nodes.len()).filter(|at| !self.nodes[*at].is_retired)
     }
 
     /// The newest configuration that is known to be committed: the last one of the watch.
-    fn any_voter(&mut self) -> Option<usize> {
+    fn draw_voter(&mut self) -> Option<usize> {
         let configuration = self
-            .watch
-            .configuration()
+            .checker
+            .committed_configuration()
             .filter(|configuration| {
                 configuration.cluster_version.has_dynamic_membership() && !configuration.is_joint()
             })?
             .clone();
-        let machines: Vec<usize> = self.machines().collect();
-        let votes =
-            |at: &usize| configuration.voters().any(|incarnation| self.nodes[*at].has_seat(incarnation));
+        let machines: Vec<usize> = self.existing_machines().collect();
+        let votes = |at: &usize| {
+            configuration.voters().any(|incarnation| self.nodes[*at].is_incarnation(incarnation))
+        };
         let voters: Vec<usize> = machines.into_iter().filter(votes).collect();
-        (!voters.is_empty()).then(|| self.nemesis.pick(&voters))
+        (!voters.is_empty()).then(|| self.fault_rng.pick(&voters))
     }
 
     /// Whether every member is at its configured address. Two members that moved together could not find each other.
-    fn are_found(&self) -> bool {
-        let Some(configuration) = self.watch.configuration() else { return false };
-        self.machines().all(|at| {
+    fn are_all_at_configured_addresses(&self) -> bool {
+        let Some(configuration) = self.checker.committed_configuration() else { return false };
+        self.existing_machines().all(|at| {
             let member = configuration.members.get(&self.nodes[at].id());
-            member.is_none_or(|member| member.address.as_ref().and_then(Address::socket) == Some(address(at)))
+            member.is_none_or(|member| {
+                member.address.as_ref().and_then(Address::socket) == Some(node_address(at))
+            })
         })
     }
 
     /// Clients know the founders' places, and those of leaders since: one of them stays.
-    fn is_spare(&self, at: usize) -> bool {
-        at > 0
+    fn may_leave_its_address(&self, node_index: usize) -> bool {
+        node_index > 0
     }
 
     /// Whether every committed entry, and every change that is in progress or may begin, can do without this disk. During a
     /// removal, an observer cannot know which members will be needed next.
-    fn may_lose(&self, at: usize) -> bool {
+    fn can_lose_disk_safely(&self, node_index: usize) -> bool {
         if self
             .admin_requests
-            .wanted
+            .pending
             .values()
             .any(|(admin_request, _)| matches!(admin_request, AdminRequest::Remove(_)))
         {
             return false;
         }
-        let committed = self.watch.committed();
+        let committed = self.checker.committed();
         let (Some(mark), index) = (committed.last(), Index(committed.len() as u64)) else { return false };
         let holds = |incarnation: Incarnation| {
-            self.machines().any(|other| {
+            self.existing_machines().any(|other| {
                 let node = &self.nodes[other];
-                other != at && node.has_seat(incarnation) && node.shadow.durable.holds(index, *mark)
+                other != node_index
+                    && node.is_incarnation(incarnation)
+                    && node.shadow.durable.holds(index, *mark)
             })
         };
-        self.machines().filter_map(|other| self.nodes[other].configuration.as_ref()).all(|configuration| {
-            configuration.cluster_version.has_dynamic_membership()
-                && configuration.is_quorum(holds)
-                && entered(configuration).is_quorum(holds)
-        })
+        self.existing_machines().filter_map(|other| self.nodes[other].configuration.as_ref()).all(
+            |configuration| {
+                configuration.cluster_version.has_dynamic_membership()
+                    && configuration.is_quorum(holds)
+                    && with_joiners_promoted(configuration).is_quorum(holds)
+            },
+        )
     }
 
-    fn add_any(&mut self) {
-        let removed =
-            self.watch.configuration().and_then(|configuration| configuration.closed.first().copied());
-        if !self.setup.faults.guests || self.nemesis.below(2) == 0 {
-            self.add(WantedRole::Vote { replacing: None });
+    fn add_random_member(&mut self) {
+        let removed = self
+            .checker
+            .committed_configuration()
+            .and_then(|configuration| configuration.closed.first().copied());
+        if !self.setup.faults.learners_and_rejoins || self.fault_rng.below(2) == 0 {
+            self.add_member(WantedRole::Vote { replacing: None });
             self.trace.sometimes("a machine was added");
         } else if let Some(id) = removed {
-            self.want(AdminRequest::Allow(id));
+            self.queue_admin_request(AdminRequest::Allow(id));
         } else {
-            self.add(WantedRole::Copy);
+            self.add_member(WantedRole::Copy);
             self.trace.sometimes("a machine was added as a learner");
         }
     }
 
-    pub fn add(&mut self, wanted_role: WantedRole) {
+    pub fn add_member(&mut self, wanted_role: WantedRole) {
         let highest = self.nodes.iter().map(|node| node.config.id).max().unwrap_or(0);
-        self.install(NodeId(highest + 1), ModelFs::new(self.nodes.len() as u64), wanted_role);
+        self.create_and_start_machine(
+            NodeId(highest + 1),
+            ModelFs::new(self.nodes.len() as u64),
+            wanted_role,
+        );
     }
 
     /// Starts an empty machine with an id that was allowed again, if the old machine has stopped.
-    fn bring_back(&mut self, id: NodeId) {
-        if self.machines().count() < MACHINES_MAX && self.machines().all(|at| self.nodes[at].id() != id) {
-            self.install(id, ModelFs::new(self.nodes.len() as u64), WantedRole::Vote { replacing: None });
+    fn start_allowed_member(&mut self, id: NodeId) {
+        if self.existing_machines().count() < MACHINES_MAX
+            && self.existing_machines().all(|at| self.nodes[at].id() != id)
+        {
+            self.create_and_start_machine(
+                id,
+                ModelFs::new(self.nodes.len() as u64),
+                WantedRole::Vote { replacing: None },
+            );
             self.trace.sometimes("a member that was removed by hand was allowed back");
         }
     }
 
     /// Starts a machine that knows the others' addresses, and returns its index.
-    pub fn install(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
-        let at = self.machine(id, disk, wanted_role);
-        self.after(Duration::from_millis(10), Event::Start(at));
+    pub fn create_and_start_machine(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
+        let at = self.create_machine(id, disk, wanted_role);
+        self.schedule_after(Duration::from_millis(10), Event::Start(at));
         at
     }
 
     /// The same, and it is not started.
-    pub fn machine(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
+    pub fn create_machine(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
         let at = self.nodes.len();
-        let mut config = self.setup.node(0);
-        (config.id, config.listen) = (id.0, address(at));
+        let mut config = self.setup.node_config(0);
+        (config.id, config.listen) = (id.0, node_address(at));
         config.peers.clear();
-        let (clock, sync) = (self.setup.clocks[0], self.setup.syncs[0]);
-        let mut node = Node::new(config, self.setup.sizes, disk, clock, sync);
-        (node.inbox, node.wanted_role, node.speaks) = (self.setup.inbox, wanted_role, 2);
+        let (clock, sync) = (self.setup.clock_rates[0], self.setup.sync_durations[0]);
+        let mut node = SimNode::new(config, self.setup.sizes, disk, clock, sync);
+        (node.inbox_bounds, node.wanted_role, node.max_protocol) = (self.setup.inbox, wanted_role, 2);
         // The cluster may have reached version 3 or 4 by now.
-        node.third_from = if self.setup.third_from == u64::MAX { u64::MAX } else { 0 };
-        (node.fourth_from, node.table_dice) = (0, self.setup.table_dice(at));
-        (node.log_follows_map, node.may_rot) = (self.setup.log_follows_map, self.setup.rots());
-        node.join = self.machines().map(address).collect();
-        node.says_short_hello = node.third_from > 0 && self.setup.short_hellos >> (at % 64) & 1 == 1;
+        node.protocol_3_from_start = if self.setup.protocol_3_from_start == u64::MAX { u64::MAX } else { 0 };
+        (node.protocol_4_from_start, node.table_rng) = (0, self.setup.table_rng(at));
+        (node.log_follows_map, node.may_have_damaged_tables) =
+            (self.setup.log_follows_map, self.setup.damages_tables());
+        node.join = self.existing_machines().map(node_address).collect();
+        node.sends_0_2_hello =
+            node.protocol_3_from_start > 0 && self.setup.short_hello_bits >> (at % 64) & 1 == 1;
         self.nodes.push(node);
         at
     }
 
     /// The machine is gone for good, with its disk.
-    fn lose(&mut self, at: usize) {
+    fn destroy_machine(&mut self, node_index: usize) {
         let crash = self.draw_crash();
-        self.crash(at, crash);
-        self.empty(at);
-        self.nodes[at].is_out = true;
+        self.crash(node_index, crash);
+        self.wipe_disk(node_index);
+        self.nodes[node_index].is_retired = true;
     }
 
     /// The disk's contents are lost, but its earlier acknowledgements still count.
-    pub fn empty(&mut self, at: usize) {
-        let seed = self.disks.number();
-        let node = &mut self.nodes[at];
+    pub fn wipe_disk(&mut self, node_index: usize) {
+        let seed = self.disk_rng.next_u64();
+        let node = &mut self.nodes[node_index];
         let shadow = std::mem::take(&mut node.shadow);
-        self.watch.lost.push((node.incarnation(), shadow.durable));
-        (node.disk, node.disk_id, node.configuration, node.harm) =
-            (ModelFs::new(seed), None, None, Harm::None);
-        (node.losses, node.short_of) = (Vec::new(), None);
-        node.mishaps = Mishaps::default();
+        self.checker.lost_disks.push((node.incarnation(), shadow.durable));
+        (node.disk, node.disk_id, node.configuration, node.damage) =
+            (ModelFs::new(seed), None, None, DiskDamage::None);
+        (node.data_loss_terms, node.last_index_before_loss) = (Vec::new(), None);
+        node.directory_faults = DirectoryFaults::default();
         // The cluster version may rise before it is a member again.
-        node.is_of_0_3 = false;
+        node.is_release_0_3 = false;
         // As the manual requires: a node that began alone gets `--join` once there are other members.
         if node.config.peers.len() == 1 {
             node.config.peers.clear();
-            self.nodes[at].join = self.machines().filter(|other| *other != at).map(address).collect();
+            self.nodes[node_index].join =
+                self.existing_machines().filter(|other| *other != node_index).map(node_address).collect();
         }
     }
 
     /// The same disk in a machine at another address.
-    fn relocate(&mut self, at: usize) {
+    fn move_disk_to_new_machine(&mut self, node_index: usize) {
         // The disk's faults and their failure allowance stay with the old machine.
-        self.heal_disk(at);
-        let (id, disk) = (self.nodes[at].id(), self.nodes[at].disk.kill());
-        let to = self.install(id, disk, self.nodes[at].wanted_role);
-        let node = &mut self.nodes[at];
-        node.is_out = true;
+        self.heal_disk(node_index);
+        let (id, disk) = (self.nodes[node_index].id(), self.nodes[node_index].disk.kill());
+        let to = self.create_and_start_machine(id, disk, self.nodes[node_index].wanted_role);
+        let node = &mut self.nodes[node_index];
+        node.is_retired = true;
         let shadow = std::mem::take(&mut node.shadow);
         let (disk_id, configuration) = (node.disk_id.take(), node.configuration.take());
-        let (losses, was_full) = (std::mem::take(&mut node.losses), node.was_full);
+        let (losses, was_full) = (std::mem::take(&mut node.data_loss_terms), node.was_full);
         let node = &mut self.nodes[to];
         (node.shadow, node.disk_id, node.configuration) = (shadow, disk_id, configuration);
-        (node.losses, node.was_full) = (losses, was_full);
-        self.nodes[to].mishaps.is_suspect = self.nodes[at].mishaps.is_suspect;
+        (node.data_loss_terms, node.was_full) = (losses, was_full);
+        self.nodes[to].directory_faults.was_tampered_with =
+            self.nodes[node_index].directory_faults.was_tampered_with;
     }
 
     /// Restarts every node with protocol 2, so that members can change and wiped disks are rebuilt.
-    pub fn upgrade(&mut self) {
-        self.setup.speaks = Speaks::Second;
+    pub fn upgrade_all_to_protocol_2(&mut self) {
+        self.setup.protocols = Protocols::AllV2;
         for at in 0..self.nodes.len() {
-            self.nodes[at].speaks = 2;
+            self.nodes[at].max_protocol = 2;
             self.crash(at, Crash::Kill);
         }
         self.trace.sometimes("a cluster was upgraded");
     }
 
     /// At the end, retires the machines with duplicate ids that were not admitted.
-    pub fn end_changes(&mut self) {
+    pub fn end_membership_changes(&mut self) {
         // Of several leadership transfers, only one can stand.
-        self.admin_requests.wanted.retain(|_, (admin_request, _)| {
+        self.admin_requests.pending.retain(|_, (admin_request, _)| {
             !matches!(admin_request, AdminRequest::Lead(_) | AdminRequest::Quota(Some(_)))
         });
-        let Some(configuration) = self.watch.configuration().cloned() else { return };
+        let Some(configuration) = self.checker.committed_configuration().cloned() else { return };
         if configuration.quota.is_some()
             && !self
                 .admin_requests
-                .wanted
+                .pending
                 .values()
                 .any(|(admin_request, _)| *admin_request == AdminRequest::Quota(None))
         {
-            self.want(AdminRequest::Quota(None));
+            self.queue_admin_request(AdminRequest::Quota(None));
         }
         let seated = || {
-            self.machines()
+            self.existing_machines()
                 .map(|at| self.nodes[at].incarnation())
                 .filter(|incarnation| configuration.names(*incarnation))
         };
@@ -364,22 +406,22 @@ impl World {
         let is_taken = |own: Incarnation| {
             !configuration.names(own) && seated().any(|incarnation| incarnation.id == own.id)
         };
-        let may_wait = |node: &Node| node.is_double || node.shadow.durable.last() == Index(0);
+        let may_wait = |node: &SimNode| node.has_duplicate_id || node.shadow.durable.last() == Index(0);
         let waits = |at: &usize| may_wait(&self.nodes[*at]) && is_taken(self.nodes[*at].incarnation());
-        for at in self.machines().filter(waits).collect::<Vec<_>>() {
-            self.retire(at);
+        for at in self.existing_machines().filter(waits).collect::<Vec<_>>() {
+            self.retire_node(at);
         }
     }
 
     /// Stops a node that is no longer a member, for good.
-    pub fn retire(&mut self, at: usize) {
-        self.crash(at, Crash::Kill);
-        self.nodes[at].is_out = true;
+    pub fn retire_node(&mut self, node_index: usize) {
+        self.crash(node_index, Crash::Kill);
+        self.nodes[node_index].is_retired = true;
     }
 }
 
 /// The configuration in which every joining member votes. It may be appended at any moment.
-fn entered(configuration: &Configuration) -> Configuration {
+fn with_joiners_promoted(configuration: &Configuration) -> Configuration {
     let mut entered = configuration.clone();
     let joining = entered.members.values_mut().filter(|member| matches!(member.role, Role::Joining { .. }));
     joining.for_each(|member| member.role = Role::Voter);
@@ -390,67 +432,86 @@ fn entered(configuration: &Configuration) -> Configuration {
 
 impl World {
     /// A person wants this, and asks until it is so.
-    pub fn want(&mut self, admin_request: AdminRequest) {
+    pub fn queue_admin_request(&mut self, admin_request: AdminRequest) {
         self.admin_requests.count += 1;
         let number = self.admin_requests.count;
-        self.admin_requests.wanted.insert(number, (admin_request, None));
-        self.after(Duration::ZERO, Event::AdminRequest(number));
+        self.admin_requests.pending.insert(number, (admin_request, None));
+        self.schedule_after(Duration::ZERO, Event::AdminRequest(number));
     }
 
     /// Sends the request to the leader, or to a random machine if no leader is known.
-    pub fn admin_request(&mut self, number: u64) {
-        let Some((admin_request, leader)) = self.admin_requests.wanted.get_mut(&number) else { return };
+    pub fn retry_admin_request(&mut self, number: u64) {
+        let Some((admin_request, leader)) = self.admin_requests.pending.get_mut(&number) else { return };
         // The reported leader may be gone.
         let (admin_request, leader) = (admin_request.clone(), leader.take());
-        let machines: Vec<usize> = self.machines().collect();
-        let to = leader.unwrap_or_else(|| self.aftermath.pick(&machines));
-        self.ask(By::Person(number), to, Ask::AdminRequest(admin_request));
-        self.after(WISH_EVERY, Event::AdminRequest(number));
+        let machines: Vec<usize> = self.existing_machines().collect();
+        let to = leader.unwrap_or_else(|| self.follow_up_rng.pick(&machines));
+        self.submit_admin_request(
+            AdminRequester::Administrator(number),
+            to,
+            Ask::AdminRequest(admin_request),
+        );
+        self.schedule_after(ADMIN_RETRY_INTERVAL, Event::AdminRequest(number));
     }
 
-    pub fn ask(&mut self, by: By, to: usize, body: Ask) {
-        let Some(life) = self.nodes[to].life.as_ref().filter(|life| life.paused.is_none()) else { return };
+    pub fn submit_admin_request(&mut self, by: AdminRequester, to: usize, body: Ask) {
+        let Some(process) = self.nodes[to].process.as_ref().filter(|process| process.paused.is_none()) else {
+            return;
+        };
         self.admin_requests.count += 1;
         let id = self.admin_requests.count;
         let request = Request { id, body };
-        if submit(&life.inbox, ClientId(ASKERS + id), OWNER, request, WISH_BYTES).is_ok() {
-            self.admin_requests.asked.insert(id, by);
-            self.rouse(to, Duration::from_micros(100));
+        if submit(
+            &process.inbox,
+            ClientId(ADMIN_CLIENT_ID_BASE + id),
+            SESSION_OWNER,
+            request,
+            ADMIN_REQUEST_BYTES,
+        )
+        .is_ok()
+        {
+            self.admin_requests.in_flight.insert(id, by);
+            self.schedule_wake(to, Duration::from_micros(100));
         }
     }
 
     /// Returns whether the response was for a request about members.
-    pub fn heard_about_members(&mut self, client: ClientId, response: &Response) -> bool {
-        let Some(id) = client.0.checked_sub(ASKERS).filter(|id| *id < ASKERS) else { return false };
-        let Some(by) = self.admin_requests.asked.remove(&id) else { return true };
-        self.trace.note(self.now, 0, "members", id, u64::from(response.body.is_ok()));
+    pub fn route_admin_response(&mut self, client: ClientId, response: &Response) -> bool {
+        let Some(id) = client.0.checked_sub(ADMIN_CLIENT_ID_BASE).filter(|id| *id < ADMIN_CLIENT_ID_BASE)
+        else {
+            return false;
+        };
+        let Some(by) = self.admin_requests.in_flight.remove(&id) else { return true };
+        self.trace.record_event(self.now, 0, "members", id, u64::from(response.body.is_ok()));
         match by {
-            By::Person(number) => self.tell_person(number, response),
-            By::Node { at, life, question, hops } if self.nodes[at].lives == life => {
-                self.tell_node(at, question, hops, response)
+            AdminRequester::Administrator(number) => self.on_admin_response(number, response),
+            AdminRequester::Node { node_index: at, process_number, question, redirects_left: hops }
+                if self.nodes[at].process_number == process_number =>
+            {
+                self.on_leader_response(at, question, hops, response)
             }
-            By::Node { .. } => {}
-            By::Operator(command) => self.tell_operator(command, response),
+            AdminRequester::Node { .. } => {}
+            AdminRequester::Operator(command) => self.on_operator_response(command, response),
         }
         true
     }
 
-    fn tell_person(&mut self, number: u64, response: &Response) {
+    fn on_admin_response(&mut self, number: u64, response: &Response) {
         match &response.body {
             Ok(Answer::Granted) => {
-                match self.admin_requests.wanted.remove(&number) {
+                match self.admin_requests.pending.remove(&number) {
                     Some((AdminRequest::Revoke(key), _)) => self.admin_requests.revoked.push(key),
-                    Some((AdminRequest::Allow(id), _)) => self.bring_back(id),
+                    Some((AdminRequest::Allow(id), _)) => self.start_allowed_member(id),
                     _ => {}
                 }
                 self.trace.sometimes("a wish about members was granted");
             }
             Err(Refusal::NotLeader { leader }) => {
-                let leader = leader.map(|(_, address)| place(address));
-                self.admin_requests.wanted.entry(number).and_modify(|(_, known)| *known = leader);
+                let leader = leader.map(|(_, address)| node_index_of(address));
+                self.admin_requests.pending.entry(number).and_modify(|(_, known)| *known = leader);
             }
             Err(Refusal::AdminRequest(AdminError::Refused(_) | AdminError::LastVoter)) => {
-                self.admin_requests.wanted.remove(&number);
+                self.admin_requests.pending.remove(&number);
                 self.trace.sometimes("a wish about members was refused");
             }
             Err(Refusal::AdminRequest(_) | Refusal::Busy) => {}
@@ -459,15 +520,15 @@ impl World {
     }
 
     /// No member is joining or leaving, and every machine is a voter or a learner, as it requested.
-    pub fn members_have_settled(&self) -> Result<(), String> {
-        if !self.setup.speaks.may_change() {
+    pub fn check_membership_converged(&self) -> Result<(), String> {
+        if !self.setup.protocols.allows_membership_changes() {
             return Ok(());
         }
-        if !self.admin_requests.are_granted() {
-            return Err(format!("people still want {:?}", self.admin_requests.wanted));
+        if !self.admin_requests.are_all_finished() {
+            return Err(format!("people still want {:?}", self.admin_requests.pending));
         }
-        let leader = self.leader().and_then(|at| self.nodes[at].life.as_ref());
-        let Some(configuration) = leader.map(|life| life.replica.raft().configuration()) else {
+        let leader = self.leader().and_then(|at| self.nodes[at].process.as_ref());
+        let Some(configuration) = leader.map(|process| process.replica.raft().configuration()) else {
             return Err("there is no leader".into());
         };
         if let Some(key) =
@@ -475,13 +536,13 @@ impl World {
         {
             return Err(format!("{key:?} was revoked, and {configuration:?} counts"));
         }
-        let machines: Vec<&Node> = self.machines().map(|at| &self.nodes[at]).collect();
+        let machines: Vec<&SimNode> = self.existing_machines().map(|at| &self.nodes[at]).collect();
         let voters: Vec<Incarnation> = configuration.voters().collect();
-        let (learners, others): (Vec<&Node>, Vec<&Node>) =
+        let (learners, others): (Vec<&SimNode>, Vec<&SimNode>) =
             machines.iter().partition(|node| node.wanted_role == WantedRole::Copy);
         let all = voters.len() == others.len()
             && voters.iter().all(|incarnation| {
-                others.iter().any(|node| incarnations::is(*incarnation, node.incarnation()))
+                others.iter().any(|node| incarnations::matches_incarnation(*incarnation, node.incarnation()))
             })
             && learners.iter().all(|node| configuration.names(node.incarnation()));
         if all && !configuration.is_joint() && configuration.cluster_version.has_dynamic_membership() {

@@ -14,44 +14,44 @@ use raftmap::storage::model::{Cut, ModelFs};
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{clear_aside, forgot, set_aside};
 
-use crate::atlas::{Harm, Verdict, verdict};
-use crate::damage::{copied, spoil};
+use crate::atlas::{DiskDamage, RecoveryOutcome, recovery_outcome};
+use crate::damage::{copy_disk, damage_random_file};
 use crate::life::Crash;
 use crate::process::TICK;
-use crate::setup::address;
+use crate::setup::node_address;
 use crate::world::{Event, World};
 
 /// The faults of one directory.
 #[derive(Debug, Default)]
-pub struct Mishaps {
-    ailment: Option<Ailment>,
+pub struct DirectoryFaults {
+    active: Option<DirectoryFault>,
     /// It was rolled back, damaged or cloned. No other directory may be reported as stale.
-    pub is_suspect: bool,
+    pub was_tampered_with: bool,
     /// Messages of earlier processes are dropped, as they would be with their connections.
-    pub since_life: u64,
+    pub first_valid_process: u64,
     /// An older copy, and the configuration in it.
-    copy: Option<(ModelFs, Arc<Configuration>)>,
+    older_copy: Option<(ModelFs, Arc<Configuration>)>,
     /// A process number, and its ticks since it last knew a leader.
-    unled: (u64, u32),
+    ticks_without_leader: (u64, u32),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ailment {
+enum DirectoryFault {
     /// It holds less than before, and nothing on it shows that.
-    Forgetful { term: Term },
+    RolledBack { term: Term },
     /// An older copy that runs beside its original. This process of a leader knows the original's later state.
-    Clone { witness: usize, life: u64, term: Term },
+    Clone { witness: usize, process_number: u64, term: Term },
     /// It does not open. The others have shown that they can do without it once they commit more than this.
     Damaged { committed: usize },
 }
 
-impl Mishaps {
+impl DirectoryFaults {
     pub fn is_clone(&self) -> bool {
-        matches!(self.ailment, Some(Ailment::Clone { .. }))
+        matches!(self.active, Some(DirectoryFault::Clone { .. }))
     }
 
     /// A clone never takes part.
-    pub fn may_say(&self, body: &Body) -> Result<(), String> {
+    pub fn check_may_send(&self, body: &Body) -> Result<(), String> {
         match !self.is_clone() || matches!(body, Body::Call { .. } | Body::Greeting(_)) {
             true => Ok(()),
             false => Err(format!("an older copy beside its original says {body:?}")),
@@ -60,178 +60,213 @@ impl Mishaps {
 }
 
 impl World {
-    pub fn has_mishap(&self) -> bool {
-        self.machines().any(|at| self.nodes[at].mishaps.ailment.is_some())
+    pub fn has_directory_fault(&self) -> bool {
+        self.existing_machines().any(|at| self.nodes[at].directory_faults.active.is_some())
     }
 
     /// Copies directories, for a later rollback or clone.
-    pub fn keep_copies(&mut self) {
-        if !self.setup.faults.members || self.has_mishap() {
+    pub fn copy_settled_directories(&mut self) {
+        if !self.setup.faults.membership_changes || self.has_directory_fault() {
             return;
         }
         for node in &mut self.nodes {
-            let Some(raft) = node.life.as_ref().map(|life| life.replica.raft()) else { continue };
-            let has_one =
-                node.mishaps.copy.as_ref().is_some_and(|(_, of)| of.members == raft.configuration().members);
+            let Some(raft) = node.process.as_ref().map(|process| process.replica.raft()) else { continue };
+            let has_one = node
+                .directory_faults
+                .older_copy
+                .as_ref()
+                .is_some_and(|(_, of)| of.members == raft.configuration().members);
             let is_settled =
                 raft.status().configuration <= raft.durable() && !raft.configuration().is_joint();
-            if !has_one && is_settled && !node.excuse.is_given() {
-                node.mishaps.copy = Some((node.disk.kill(), raft.configuration().clone()));
+            if !has_one && is_settled && !node.allowance.allows_failure() {
+                node.directory_faults.older_copy = Some((node.disk.kill(), raft.configuration().clone()));
             }
         }
     }
 
     /// Strikes a voter's directory, if the cluster has a failure to spare.
-    pub fn mishap(&mut self, at: usize) -> bool {
-        let Some(configuration) = self.watch.configuration().cloned() else { return false };
-        let agree = self.machines().all(|at| self.nodes[at].configuration.as_ref() == Some(&configuration));
-        if !agree || configuration.voters().count() < 3 || self.members_have_settled().is_err() {
+    pub fn inject_directory_fault(&mut self, node_index: usize) -> bool {
+        let Some(configuration) = self.checker.committed_configuration().cloned() else { return false };
+        let agree = self
+            .existing_machines()
+            .all(|node_index| self.nodes[node_index].configuration.as_ref() == Some(&configuration));
+        if !agree || configuration.voters().count() < 3 || self.check_membership_converged().is_err() {
             return false;
         }
-        let copy = self.nodes[at].mishaps.copy.take().filter(|(_, of)| of.members == configuration.members);
-        let copy = copy.map(|(disk, _)| copied(&disk, self.disks.number()));
-        let struck = match (self.nemesis.below(3), copy) {
-            (0, Some(copy)) => self.start_clone(at, copy),
-            (1, Some(copy)) => self.exchange_disk(at, |_, _| Some((copy, "a directory was rolled back"))),
-            _ => self
-                .exchange_disk(at, |world, disk| spoil(&disk, &mut world.nemesis).map(|what| (disk, what))),
+        let copy = self.nodes[node_index]
+            .directory_faults
+            .older_copy
+            .take()
+            .filter(|(_, of)| of.members == configuration.members);
+        let copy = copy.map(|(disk, _)| copy_disk(&disk, self.disk_rng.next_u64()));
+        let struck = match (self.fault_rng.below(3), copy) {
+            (0, Some(copy)) => self.start_clone(node_index, copy),
+            (1, Some(copy)) => {
+                self.restart_with_changed_disk(node_index, |_, _| Some((copy, "a directory was rolled back")))
+            }
+            _ => self.restart_with_changed_disk(node_index, |world, disk| {
+                damage_random_file(&disk, &mut world.fault_rng).map(|what| (disk, what))
+            }),
         };
         let Some(what) = struck else { return false };
-        self.nodes[at].mishaps.is_suspect = true;
-        self.admin_requests.story.push(format!("{:.2?} {what} {}", self.now, address(at)));
+        self.nodes[node_index].directory_faults.was_tampered_with = true;
+        self.admin_requests.log.push(format!("{:.2?} {what} {}", self.now, node_address(node_index)));
         self.trace.sometimes(what);
         true
     }
 
     /// Stops the node, and restarts it on the disk that `change` returns.
-    fn exchange_disk(
+    fn restart_with_changed_disk(
         &mut self,
-        at: usize,
+        node_index: usize,
         change: impl FnOnce(&mut Self, ModelFs) -> Option<(ModelFs, &'static str)>,
     ) -> Option<&'static str> {
         let crash = self.draw_crash();
-        self.crash(at, crash);
-        self.heal_disk(at);
-        self.after(Duration::from_millis(50), Event::Start(at));
-        let (disk, what) = change(self, self.nodes[at].disk.kill())?;
-        let node = &mut self.nodes[at];
-        match verdict(node, &disk) {
-            Verdict::Refused(_) => {
+        self.crash(node_index, crash);
+        self.heal_disk(node_index);
+        self.schedule_after(Duration::from_millis(50), Event::Start(node_index));
+        let (disk, what) = change(self, self.nodes[node_index].disk.kill())?;
+        let node = &mut self.nodes[node_index];
+        match recovery_outcome(node, &disk) {
+            RecoveryOutcome::Refused(_) => {
                 node.disk = disk;
-                node.mishaps.ailment = Some(Ailment::Damaged { committed: self.watch.committed().len() });
+                node.directory_faults.active =
+                    Some(DirectoryFault::Damaged { committed: self.checker.committed().len() });
             }
-            Verdict::Less(found) if found.last() > Index(0) => {
-                self.watch.lost.push((node.incarnation(), node.shadow.durable.clone()));
-                node.mishaps.ailment = Some(Ailment::Forgetful { term: node.shadow.durable.hard_state.term });
-                (node.mishaps.since_life, node.excuse.harmed) = (node.lives + 1, true);
-                self.settle(at, disk.kill(), disk, Verdict::Less(found), Harm::None);
-                self.perhaps_all_forget();
+            RecoveryOutcome::SilentLoss(found) if found.last() > Index(0) => {
+                self.checker.lost_disks.push((node.incarnation(), node.shadow.durable.clone()));
+                node.directory_faults.active =
+                    Some(DirectoryFault::RolledBack { term: node.shadow.durable.hard_state.term });
+                (node.directory_faults.first_valid_process, node.allowance.is_disk_damaged) =
+                    (node.process_number + 1, true);
+                self.adopt_damaged_disk(
+                    node_index,
+                    disk.kill(),
+                    disk,
+                    RecoveryOutcome::SilentLoss(found),
+                    DiskDamage::None,
+                );
+                self.maybe_restart_all_nodes();
             }
-            Verdict::Less(_) | Verdict::Whole => return None,
+            RecoveryOutcome::SilentLoss(_) | RecoveryOutcome::Intact => return None,
         }
         Some(what)
     }
 
     /// Members remember each other for as long as they run: after a restart of all, the roll call alone is left.
-    fn perhaps_all_forget(&mut self) {
-        if self.nemesis.below(2) == 0 {
-            for at in self.machines().collect::<Vec<_>>() {
+    fn maybe_restart_all_nodes(&mut self) {
+        if self.fault_rng.below(2) == 0 {
+            for at in self.existing_machines().collect::<Vec<_>>() {
                 self.crash(at, Crash::Kill);
-                let time = self.nemesis.time(Duration::from_millis(5), self.setup.timing.election_max * 2);
-                self.after(time, Event::Start(at));
+                let time = self
+                    .fault_rng
+                    .duration_between(Duration::from_millis(5), self.setup.timing.election_max * 2);
+                self.schedule_after(time, Event::Start(at));
             }
         }
     }
 
-    fn start_clone(&mut self, at: usize, copy: ModelFs) -> Option<&'static str> {
-        let witness = self.leader().filter(|leader| *leader != at)?;
-        let (original, raft) = (&self.nodes[at], self.nodes[witness].life.as_ref()?.replica.raft());
-        let Verdict::Less(found) = verdict(original, &copy) else { return None };
+    fn start_clone(&mut self, node_index: usize, copy: ModelFs) -> Option<&'static str> {
+        let witness = self.leader().filter(|leader| *leader != node_index)?;
+        let (original, raft) =
+            (&self.nodes[node_index], self.nodes[witness].process.as_ref()?.replica.raft());
+        let RecoveryOutcome::SilentLoss(found) = recovery_outcome(original, &copy) else { return None };
         let status = raft.status();
         let held = status.peers.iter().find(|peer| peer.id == original.id())?.matched.min(status.committed);
         if held <= found.last() || status.committed < status.configuration {
             return None;
         }
-        let ailment = Ailment::Clone { witness, life: self.nodes[witness].lives, term: status.term };
-        let clone = self.install(original.id(), copy, original.wanted_role);
+        let fault = DirectoryFault::Clone {
+            witness,
+            process_number: self.nodes[witness].process_number,
+            term: status.term,
+        };
+        let clone = self.create_and_start_machine(original.id(), copy, original.wanted_role);
         let node = &mut self.nodes[clone];
-        node.shadow.set_back(found);
-        (node.is_double, node.was_full) = (true, true);
-        (node.mishaps.ailment, node.mishaps.is_suspect) = (Some(ailment), true);
+        node.shadow.roll_back_to(found);
+        (node.has_duplicate_id, node.was_full) = (true, true);
+        (node.directory_faults.active, node.directory_faults.was_tampered_with) = (Some(fault), true);
         Some("an older copy was started beside its original")
     }
 
     /// After each turn of a replica, in which `ticks` have passed.
-    pub fn tend_mishap(&mut self, at: usize, ticks: u32) {
-        self.stop_unwitnessed_clone();
-        let node = &mut self.nodes[at];
-        let (Some(ailment), Some(life)) = (node.mishaps.ailment, &node.life) else { return };
-        let (status, before) = (life.replica.raft().status(), node.mishaps.unled);
-        let unled = if status.leader.is_none() && before.0 == node.lives { before.1 + ticks } else { ticks };
-        node.mishaps.unled = (node.lives, unled);
+    pub fn update_directory_fault(&mut self, node_index: usize, ticks: u32) {
+        self.stop_undetectable_clone();
+        let node = &mut self.nodes[node_index];
+        let (Some(fault), Some(process)) = (node.directory_faults.active, &node.process) else { return };
+        let (status, before) = (process.replica.raft().status(), node.directory_faults.ticks_without_leader);
+        let unled =
+            if status.leader.is_none() && before.0 == node.process_number { before.1 + ticks } else { ticks };
+        node.directory_faults.ticks_without_leader = (node.process_number, unled);
         let held = status.committed.min(node.shadow.durable.last());
-        let has_all = held.0 as usize == self.watch.committed().len()
+        let has_all = held.0 as usize == self.checker.committed().len()
             && node.shadow.durable.term_at(held) == Some(status.term);
-        if matches!(ailment, Ailment::Forgetful { term } if has_all && status.leader.is_some() && status.term >= term)
+        if matches!(fault, DirectoryFault::RolledBack { term } if has_all && status.leader.is_some() && status.term >= term)
         {
-            node.mishaps.ailment = None;
+            node.directory_faults.active = None;
             self.trace.sometimes("a disk that had forgotten caught up, and nobody knew");
         } else if TICK * (unled + 6) > self.setup.timing.election_max * 2 {
-            self.die(at);
+            self.crash_and_restart(node_index);
         }
     }
 
     /// A clone that no member can distinguish from its original counts as two failures at once.
-    fn stop_unwitnessed_clone(&mut self) {
+    fn stop_undetectable_clone(&mut self) {
         let is_unwitnessed = |at: &usize| {
-            let Some(Ailment::Clone { witness, life, term }) = self.nodes[*at].mishaps.ailment else {
+            let Some(DirectoryFault::Clone { witness, process_number: process, term }) =
+                self.nodes[*at].directory_faults.active
+            else {
                 return false;
             };
-            let state = self.nodes[witness].life.as_ref().map(|life| life.replica.soft_state());
-            self.nodes[witness].lives != life
+            let state = self.nodes[witness].process.as_ref().map(|process| process.replica.soft_state());
+            self.nodes[witness].process_number != process
                 || state.is_none_or(|state| state.term != term)
-                || self.calm.is_some()
+                || self.faults_ended_at.is_some()
         };
-        let found = self.machines().find(is_unwitnessed);
-        found.into_iter().for_each(|clone| self.retire(clone));
+        let found = self.existing_machines().find(is_unwitnessed);
+        found.into_iter().for_each(|clone| self.retire_node(clone));
     }
 
     /// A node has learnt that its directory is stale. It records that, and restarts.
-    pub fn was_found_out(&mut self, at: usize, why: &str) {
-        let node = &self.nodes[at];
+    pub fn on_stale_directory_detected(&mut self, node_index: usize, why: &str) {
+        let node = &self.nodes[node_index];
         assert!(
-            node.mishaps.is_suspect || !node.losses.is_empty(),
+            node.directory_faults.was_tampered_with || !node.data_loss_terms.is_empty(),
             "node {} is intact, and is reported as {why}",
             node.id()
         );
-        self.admin_requests.story.push(format!("{:.2?} {} is {why}", self.now, address(at)));
-        self.crash(at, Crash::Kill);
-        self.heal_disk(at);
-        let node = &mut self.nodes[at];
+        self.admin_requests.log.push(format!("{:.2?} {} is {why}", self.now, node_address(node_index)));
+        self.crash(node_index, Crash::Kill);
+        self.heal_disk(node_index);
+        let node = &mut self.nodes[node_index];
         forgot::note(&node.disk, node.dir(), why).expect("the disk is well");
-        node.mishaps.ailment = Some(Ailment::Damaged { committed: self.watch.committed().len() });
-        self.after(Duration::from_millis(10), Event::Start(at));
+        node.directory_faults.active =
+            Some(DirectoryFault::Damaged { committed: self.checker.committed().len() });
+        self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
     }
 
     /// Whether a damaged directory has to wait for a majority of the others. If not it is set aside.
-    pub fn awaits_repair(&mut self, at: usize) -> bool {
-        let Some(Ailment::Damaged { committed }) = self.nodes[at].mishaps.ailment else { return false };
-        let mut lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
-        let is_led = lives.any(|life| life.replica.soft_state().role == RoleKind::Leader);
-        if !is_led || self.watch.committed().len() == committed && self.calm.is_none() {
+    pub fn defer_start_or_quarantine(&mut self, node_index: usize) -> bool {
+        let Some(DirectoryFault::Damaged { committed }) = self.nodes[node_index].directory_faults.active
+        else {
+            return false;
+        };
+        let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        let is_led = processes.any(|process| process.replica.soft_state().role == RoleKind::Leader);
+        if !is_led || self.checker.committed().len() == committed && self.faults_ended_at.is_none() {
             return true;
         }
-        self.heal_disk(at);
-        let (node, disk) = (&self.nodes[at], self.nodes[at].disk.kill());
-        assert!(node.open_on(&disk).is_err(), "node {} starts, and is damaged", node.id());
+        self.heal_disk(node_index);
+        let (node, disk) = (&self.nodes[node_index], self.nodes[node_index].disk.kill());
+        assert!(node.open_on_disk(&disk).is_err(), "node {} starts, and is damaged", node.id());
         // An unlink that a failed sync has dropped comes undone at a power cut. That is new damage, at a time when the
         // cluster may have no failure to spare.
         disk.sync_dir(node.dir()).expect("the disk is well");
         let unseen = disk.cut(Cut::LoseAll).files().into_iter().filter(|path| !disk.files().contains(path));
         unseen.for_each(|path| disk.delete(&path));
         set_aside(&disk, node.dir()).and_then(|()| clear_aside(&disk, node.dir())).expect("the disk is well");
-        self.empty(at);
-        self.nodes[at].disk = disk;
+        self.wipe_disk(node_index);
+        self.nodes[node_index].disk = disk;
         self.trace.sometimes("a damaged directory was set aside, to be filled anew");
         false
     }

@@ -4,66 +4,75 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use crate::dice::Dice;
+use crate::dice::Rng;
 use crate::world::{Event, World};
 
 /// One fault of the schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Struck {
+pub struct InjectedFault {
     pub number: u64,
     pub at: Duration,
     pub kind: String,
     /// It found a target.
-    pub fired: bool,
+    pub took_effect: bool,
 }
 
 /// The faults that were scheduled so far.
 #[derive(Debug)]
-pub struct Schedule {
+pub struct FaultSchedule {
     seed: u64,
-    times: Dice,
-    next: u64,
-    pub struck: Vec<Struck>,
+    time_rng: Rng,
+    next_number: u64,
+    pub injected: Vec<InjectedFault>,
 }
 
-impl Schedule {
+impl FaultSchedule {
     pub fn new(seed: u64) -> Self {
-        Self { seed, times: Dice::new(seed, "fault times"), next: 0, struck: Vec::new() }
+        Self { seed, time_rng: Rng::new(seed, "fault times"), next_number: 0, injected: Vec::new() }
     }
 
-    fn deal<K: Copy>(&mut self, kinds: &[K]) -> (u64, K) {
-        let number = self.next;
-        self.next += 1;
+    fn draw_next_kind<K: Copy>(&mut self, kinds: &[K]) -> (u64, K) {
+        let number = self.next_number;
+        self.next_number += 1;
         let (round, card) = (number / kinds.len() as u64, number as usize % kinds.len());
-        let deck = Dice::new(self.seed, &format!("deck {round}")).shuffled(kinds.len());
+        let deck = Rng::new(self.seed, &format!("deck {round}")).permutation(kinds.len());
         (number, kinds[deck[card]])
     }
 }
 
 impl World {
-    pub fn next_fault(&mut self) {
-        if let Some(every) = self.setup.faults.every {
-            let time = self.plan.times.time(every / 8, every);
-            self.after(time, Event::Fault);
+    pub fn schedule_next_fault(&mut self) {
+        if let Some(every) = self.setup.faults.interval_max {
+            let time = self.fault_schedule.time_rng.duration_between(every / 8, every);
+            self.schedule_after(time, Event::Fault);
         }
     }
 
     /// The next one of these strikes by `strike`, unless it is left out.
-    pub fn strike<K: Copy + Debug>(&mut self, kinds: &[K], strike: impl FnOnce(&mut Self, K)) {
+    pub fn inject_scheduled_fault<K: Copy + Debug>(
+        &mut self,
+        kinds: &[K],
+        strike: impl FnOnce(&mut Self, K),
+    ) {
         if kinds.is_empty() {
             return;
         }
-        let (number, kind) = self.plan.deal(kinds);
-        self.nemesis = Dice::new(self.setup.seed, &format!("fault {number}"));
+        let (number, kind) = self.fault_schedule.draw_next_kind(kinds);
+        self.fault_rng = Rng::new(self.setup.seed, &format!("fault {number}"));
         let name = format!("{kind:?}");
-        if self.setup.less.leaves_out(number, &name) {
+        if self.setup.reduction.skips_fault(number, &name) {
             return;
         }
-        self.trace.note(self.now, 0, "fault", number, 0);
-        let before = self.trace.met;
+        self.trace.record_event(self.now, 0, "fault", number, 0);
+        let before = self.trace.marks_hit;
         strike(self, kind);
         // Every fault that takes effect hits a coverage mark.
-        let fired = self.trace.met > before;
-        self.plan.struck.push(Struck { number, at: self.now, kind: name, fired });
+        let fired = self.trace.marks_hit > before;
+        self.fault_schedule.injected.push(InjectedFault {
+            number,
+            at: self.now,
+            kind: name,
+            took_effect: fired,
+        });
     }
 }

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::dice::Dice;
-use crate::setup::Net;
+use crate::dice::Rng;
+use crate::setup::NetworkConditions;
 
 /// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum End {
+pub enum LinkEnd {
     Node(usize),
     Client(usize),
 }
@@ -16,68 +16,68 @@ pub enum End {
 /// Links, each direction on its own.
 #[derive(Debug)]
 pub struct Links {
-    setup: Net,
-    dice: Dice,
-    cut: BTreeSet<(End, End)>,
+    setup: NetworkConditions,
+    rng: Rng,
+    cut: BTreeSet<(LinkEnd, LinkEnd)>,
     /// Messages that were lost, doubled, and late, but for those of a cut.
     pub lost: u64,
-    pub doubled: u64,
+    pub duplicated: u64,
     pub late: u64,
     /// Client requests and responses that were lost with their connection.
     pub broken: u64,
     /// Cut for good.
-    severed: BTreeSet<End>,
+    severed: BTreeSet<LinkEnd>,
     /// Links that are worse than the others.
-    bad: BTreeMap<(End, End), Bad>,
+    degraded: BTreeMap<(LinkEnd, LinkEnd), LinkDegradation>,
     /// The profile of each link on an uneven network, and the generator that draws it.
-    own: BTreeMap<(End, End), Own>,
-    each: Dice,
+    profiles: BTreeMap<(LinkEnd, LinkEnd), LinkProfile>,
+    profile_rng: Rng,
     /// When the latest message arrives on each link: one that comes before it has overtaken it.
-    latest: BTreeMap<(End, End), Duration>,
+    last_arrival: BTreeMap<(LinkEnd, LinkEnd), Duration>,
     /// The faults that hit messages since this was last taken.
-    pub befell: Befell,
+    pub observed: ObservedLinkFaults,
 }
 
 /// How much worse one direction of a link is than the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bad {
+pub struct LinkDegradation {
     /// On top of the usual delay.
-    pub slower: Duration,
+    pub extra_delay: Duration,
     /// Thousandths, on top.
     pub loss: u64,
     /// Thousandths, on top.
-    pub doubled: u64,
+    pub duplicated: u64,
 }
 
 /// The permanent deviation of one direction of a link, in percent of the network's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Own {
+struct LinkProfile {
     delay: u32,
     loss: u64,
-    doubled: u64,
+    duplicated: u64,
 }
 
-const LIKE_THE_OTHERS: Own = Own { delay: 100, loss: 100, doubled: 100 };
+const EVEN_PROFILE: LinkProfile = LinkProfile { delay: 100, loss: 100, duplicated: 100 };
 
 /// The faults that have hit messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Befell {
+pub struct ObservedLinkFaults {
     pub lost: bool,
-    pub doubled: bool,
+    pub duplicated: bool,
     /// On a link that doubles more than the others.
-    pub doubled_by_a_bad_link: bool,
+    pub duplicated_by_degraded_link: bool,
     /// Along a link that is slower than the others.
-    pub went_badly: bool,
-    pub overtook: bool,
+    pub slowed: bool,
+    pub reordered: bool,
     /// Between a client and a node of which the other way is open.
     pub cut_one_way: bool,
 }
 
 /// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum PartitionShape {
     /// One node alone.
-    One,
+    IsolateOne,
     /// Two parts.
     Halves,
     /// Two parts with one node that sees both.
@@ -88,10 +88,10 @@ pub enum Shape {
     OneWay,
 }
 
-impl Shape {
-    pub fn name(self) -> &'static str {
+impl PartitionShape {
+    pub fn coverage_mark(self) -> &'static str {
         match self {
-            Self::One => "one node was cut off",
+            Self::IsolateOne => "one node was cut off",
             Self::Halves => "the network was cut in two",
             Self::Bridge => "one node saw both parts of a cut network",
             Self::Ring => "the network was a ring",
@@ -100,66 +100,78 @@ impl Shape {
     }
 }
 
-pub const SHAPES: [Shape; 5] = [Shape::One, Shape::Halves, Shape::Bridge, Shape::Ring, Shape::OneWay];
+pub const PARTITION_SHAPES: [PartitionShape; 5] = [
+    PartitionShape::IsolateOne,
+    PartitionShape::Halves,
+    PartitionShape::Bridge,
+    PartitionShape::Ring,
+    PartitionShape::OneWay,
+];
 
 impl Links {
-    pub fn new(setup: Net, dice: Dice, each: Dice) -> Self {
+    pub fn new(setup: NetworkConditions, rng: Rng, each: Rng) -> Self {
         Self {
             setup,
-            dice,
-            own: BTreeMap::new(),
-            each,
+            rng,
+            profiles: BTreeMap::new(),
+            profile_rng: each,
             cut: BTreeSet::new(),
             severed: BTreeSet::new(),
-            bad: BTreeMap::new(),
-            latest: BTreeMap::new(),
-            befell: Befell::default(),
+            degraded: BTreeMap::new(),
+            last_arrival: BTreeMap::new(),
+            observed: ObservedLinkFaults::default(),
             lost: 0,
-            doubled: 0,
+            duplicated: 0,
             late: 0,
             broken: 0,
         }
     }
 
     /// When a message from one end arrives at another: once, never, or more than once.
-    pub fn travel(&mut self, now: Duration, from: End, to: End) -> [Option<Duration>; 2] {
-        let Bad { slower, loss, doubled } = self.bad.get(&(from, to)).copied().unwrap_or_default();
+    pub fn draw_datagram_delays(
+        &mut self,
+        now: Duration,
+        from: LinkEnd,
+        to: LinkEnd,
+    ) -> [Option<Duration>; 2] {
+        let LinkDegradation { extra_delay: slower, loss, duplicated: doubled } =
+            self.degraded.get(&(from, to)).copied().unwrap_or_default();
         if self.is_cut(from, to) {
             return [None; 2];
         }
-        self.befell.went_badly |= !slower.is_zero();
-        let own = self.own(from, to);
-        if self.dice.permille(self.setup.loss * own.loss / 100 + loss) {
-            self.befell.lost = true;
+        self.observed.slowed |= !slower.is_zero();
+        let own = self.link_profile(from, to);
+        if self.rng.chance_per_mille(self.setup.loss * own.loss / 100 + loss) {
+            self.observed.lost = true;
             self.lost += 1;
             return [None; 2];
         }
-        let first = self.delay(own) + slower;
+        let first = self.draw_delay(own) + slower;
         let mut second = None;
-        if self.dice.permille(self.setup.doubled * own.doubled / 100 + doubled) {
-            self.befell.doubled = true;
-            self.befell.doubled_by_a_bad_link |= doubled > 0;
-            self.doubled += 1;
-            second = Some(self.delay(own) + slower);
+        if self.rng.chance_per_mille(self.setup.duplicated * own.duplicated / 100 + doubled) {
+            self.observed.duplicated = true;
+            self.observed.duplicated_by_degraded_link |= doubled > 0;
+            self.duplicated += 1;
+            second = Some(self.draw_delay(own) + slower);
         }
-        let latest = self.latest.entry((from, to)).or_default();
-        self.befell.overtook |= now + first < *latest;
+        let latest = self.last_arrival.entry((from, to)).or_default();
+        self.observed.reordered |= now + first < *latest;
         *latest = (*latest).max(now + first);
         [Some(first), second]
     }
 
-    /// As [`Links::travel`] on a connection that repeats what is lost and sorts out doubles: late, or never
+    /// As [`Links::draw_datagram_delays`] on a connection that repeats what is lost and sorts out doubles: late, or never
     /// when cut.
-    pub fn carry(&mut self, from: End, to: End) -> Option<Duration> {
+    pub fn draw_stream_delay(&mut self, from: LinkEnd, to: LinkEnd) -> Option<Duration> {
         if self.is_cut(from, to) {
-            let of_a_client = matches!((from, to), (End::Client(_), _) | (_, End::Client(_)));
-            self.befell.cut_one_way |= of_a_client && !self.is_cut(to, from);
+            let of_a_client = matches!((from, to), (LinkEnd::Client(_), _) | (_, LinkEnd::Client(_)));
+            self.observed.cut_one_way |= of_a_client && !self.is_cut(to, from);
             return None;
         }
-        let slower = self.bad.get(&(from, to)).map_or(Duration::ZERO, |bad| bad.slower);
-        let own = self.own(from, to);
-        let mut time = self.delay(own) + slower;
-        while self.dice.permille(self.setup.loss * own.loss / 100) {
+        let slower = self.degraded.get(&(from, to)).map_or(Duration::ZERO, |bad| bad.extra_delay);
+        let own = self.link_profile(from, to);
+        let mut time = self.draw_delay(own) + slower;
+        while self.rng.chance_per_mille(self.setup.loss * own.loss / 100) {
             self.lost += 1;
             time += self.setup.delay * 2 + Duration::from_millis(20);
         }
@@ -167,113 +179,123 @@ impl Links {
     }
 
     /// Whether a client's request or response is lost with its connection.
-    pub fn breaks(&mut self) -> bool {
-        let breaks = self.setup.broken > 0 && self.dice.permille(self.setup.broken);
+    pub fn draw_connection_break(&mut self) -> bool {
+        let breaks = self.setup.broken > 0 && self.rng.chance_per_mille(self.setup.broken);
         self.broken += u64::from(breaks);
         breaks
     }
 
-    fn own(&mut self, from: End, to: End) -> Own {
+    fn link_profile(&mut self, from: LinkEnd, to: LinkEnd) -> LinkProfile {
         if !self.setup.uneven {
-            return LIKE_THE_OTHERS;
+            return EVEN_PROFILE;
         }
-        let each = &mut self.each;
-        let draw =
-            || Own { delay: each.between(50, 200) as u32, loss: each.below(201), doubled: each.below(201) };
-        *self.own.entry((from, to)).or_insert_with(draw)
+        let each = &mut self.profile_rng;
+        let draw = || LinkProfile {
+            delay: each.between(50, 200) as u32,
+            loss: each.below(201),
+            duplicated: each.below(201),
+        };
+        *self.profiles.entry((from, to)).or_insert_with(draw)
     }
 
-    fn delay(&mut self, own: Own) -> Duration {
-        let jitter = Duration::from_micros(self.dice.below(self.setup.jitter.as_micros() as u64));
+    fn draw_delay(&mut self, own: LinkProfile) -> Duration {
+        let jitter = Duration::from_micros(self.rng.below(self.setup.jitter.as_micros() as u64));
         let mut time = (self.setup.delay + jitter) * own.delay / 100;
-        if self.dice.permille(self.setup.late) {
+        if self.rng.chance_per_mille(self.setup.late) {
             self.late += 1;
-            time += Duration::from_millis(self.dice.below(2_000));
+            time += Duration::from_millis(self.rng.below(2_000));
         }
         time
     }
 
-    pub fn is_cut(&self, from: End, to: End) -> bool {
+    pub fn is_cut(&self, from: LinkEnd, to: LinkEnd) -> bool {
         self.cut.contains(&(from, to)) || self.severed.contains(&from) || self.severed.contains(&to)
     }
 
     /// Exactly these are cut from now on.
-    pub fn cut_only(&mut self, cut: BTreeSet<(End, End)>) {
+    pub fn set_cut_links(&mut self, cut: BTreeSet<(LinkEnd, LinkEnd)>) {
         self.cut = cut;
     }
 
     /// How links that are not cut are from now on.
-    pub fn become_like(&mut self, setup: Net) {
+    pub fn set_conditions(&mut self, setup: NetworkConditions) {
         self.setup = setup;
     }
 
     /// Nothing is cut any more.
-    pub fn heal(&mut self) {
+    pub fn heal_partitions(&mut self) {
         self.cut.clear();
     }
 
     /// This direction is as the others again.
-    pub fn mend(&mut self, from: End, to: End) {
-        self.bad.remove(&(from, to));
+    pub fn restore_link(&mut self, from: LinkEnd, to: LinkEnd) {
+        self.degraded.remove(&(from, to));
     }
 
     /// Nothing goes to this end or comes from it, ever again.
-    pub fn sever(&mut self, end: End) {
+    pub fn isolate_permanently(&mut self, end: LinkEnd) {
         self.severed.insert(end);
     }
 
     /// One direction of one link becomes worse.
-    pub fn worsen(&mut self, from: End, to: End, bad: Bad) {
-        self.bad.insert((from, to), bad);
+    pub fn degrade_link(&mut self, from: LinkEnd, to: LinkEnd, bad: LinkDegradation) {
+        self.degraded.insert((from, to), bad);
     }
 
     /// Whether any two nodes do not see each other.
-    pub fn parts_nodes(&self) -> bool {
-        self.cut.iter().any(|(from, to)| matches!((from, to), (End::Node(_), End::Node(_))))
+    pub fn is_any_node_link_cut(&self) -> bool {
+        self.cut.iter().any(|(from, to)| matches!((from, to), (LinkEnd::Node(_), LinkEnd::Node(_))))
     }
 
     /// Everything arrives from now on, in time and in order: where small appends overtake each other all the
     /// time, a long log takes longer than the end waits.
-    pub fn calm(&mut self) {
-        self.heal();
+    pub fn end_faults(&mut self) {
+        self.heal_partitions();
         self.setup.jitter = Duration::ZERO;
-        self.bad.clear();
-        (self.setup.loss, self.setup.doubled, self.setup.late, self.setup.broken) = (0, 0, 0, 0);
+        self.degraded.clear();
+        (self.setup.loss, self.setup.duplicated, self.setup.late, self.setup.broken) = (0, 0, 0, 0);
         self.setup.uneven = false;
     }
 
     /// Cuts links between nodes by `shape`; each client then sees some of the nodes.
     ///
     /// The isolated or bridging node is often `leader`, because that exercises the most code.
-    pub fn cut(&mut self, shape: Shape, nodes: usize, clients: usize, leader: usize, dice: &mut Dice) {
-        let mut order = dice.shuffled(nodes);
-        if dice.below(3) > 0 {
+    pub fn partition(
+        &mut self,
+        shape: PartitionShape,
+        nodes: usize,
+        clients: usize,
+        leader: usize,
+        rng: &mut Rng,
+    ) {
+        let mut order = rng.permutation(nodes);
+        if rng.below(3) > 0 {
             order.retain(|node| *node != leader);
             order.insert(0, leader);
         }
-        let left = dice.between(1, (nodes as u64 / 2).max(1)) as usize;
-        let one_way = dice.below(2) == 0;
+        let left = rng.between(1, (nodes as u64 / 2).max(1)) as usize;
+        let one_way = rng.below(2) == 0;
         for (a, from) in order.iter().enumerate() {
             for (b, to) in order.iter().enumerate() {
                 let apart = match shape {
-                    Shape::One => (a == 0) != (b == 0),
-                    Shape::Halves => (a < left) != (b < left),
-                    Shape::Bridge => a != 0 && b != 0 && (a <= left) != (b <= left),
-                    Shape::Ring => (a + 1) % nodes != b && (b + 1) % nodes != a && a != b,
-                    Shape::OneWay => a != b && if one_way { a == 0 } else { b == 0 },
+                    PartitionShape::IsolateOne => (a == 0) != (b == 0),
+                    PartitionShape::Halves => (a < left) != (b < left),
+                    PartitionShape::Bridge => a != 0 && b != 0 && (a <= left) != (b <= left),
+                    PartitionShape::Ring => (a + 1) % nodes != b && (b + 1) % nodes != a && a != b,
+                    PartitionShape::OneWay => a != b && if one_way { a == 0 } else { b == 0 },
                 };
                 if apart {
-                    self.cut.insert((End::Node(*from), End::Node(*to)));
+                    self.cut.insert((LinkEnd::Node(*from), LinkEnd::Node(*to)));
                 }
             }
         }
         for client in 0..clients {
             for node in 0..nodes {
-                if dice.below(4) == 0 {
-                    let (client, node) = (End::Client(client), End::Node(node));
+                if rng.below(4) == 0 {
+                    let (client, node) = (LinkEnd::Client(client), LinkEnd::Node(node));
                     let ways =
                         [vec![(client, node)], vec![(node, client)], vec![(client, node), (node, client)]];
-                    self.cut.extend(&ways[dice.place(ways.len())]);
+                    self.cut.extend(&ways[rng.index_below(ways.len())]);
                 }
             }
         }

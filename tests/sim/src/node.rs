@@ -30,70 +30,70 @@ use raftmap::wire::client::Response;
 use raftmap::wire::handshake::Note;
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig, NodeOptions, StartError};
 
-use crate::atlas::Harm;
-use crate::clocks::Leap;
-use crate::dice::Dice;
-use crate::disk_threads::Calls;
-use crate::excuse::Excuse;
-use crate::meetings::Meetings;
-use crate::mishaps::Mishaps;
-use crate::operator::{Run, Volume};
-use crate::setup::place;
-use crate::shadow::{Log, Shadow};
+use crate::atlas::DiskDamage;
+use crate::clocks::ClockJump;
+use crate::dice::Rng;
+use crate::disk_threads::DiskCallStarts;
+use crate::excuse::FailureAllowance;
+use crate::meetings::PeerConnections;
+use crate::mishaps::DirectoryFaults;
+use crate::operator::{FencingState, Volume};
+use crate::setup::node_index_of;
+use crate::shadow::{ModelLog, ShadowLog};
 use crate::table_jobs::TableJobs;
-use crate::writer::Writer;
+use crate::writer::SimLogWriter;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 
 /// See the module's description.
-pub struct Node {
+pub struct SimNode {
     pub config: NodeConfig,
     pub sizes: Sizes,
     pub disk: ModelFs,
     /// The id of its disk; `None` before its first start.
     pub disk_id: Option<DiskId>,
-    pub shadow: Shadow,
-    pub life: Option<Life>,
+    pub shadow: ShadowLog,
+    pub process: Option<Process>,
     /// The number of starts so far, which also identifies the running process.
-    pub lives: u64,
+    pub process_number: u64,
     /// The bounds of its replica's inbox.
-    pub inbox: Bounds,
+    pub inbox_bounds: Bounds,
     /// Draws a new log bound for each start, at most that of `config`.
-    pub rebound: Option<Dice>,
+    pub log_bound_rng: Option<Rng>,
     /// Draws the bounds of its tables for its first start, and again for some later ones.
-    pub table_dice: Option<Dice>,
+    pub table_rng: Option<Rng>,
     /// Its `--scrub-period`.
     pub scrub_period: Option<Duration>,
     /// The world damages tables.
-    pub may_rot: bool,
+    pub may_have_damaged_tables: bool,
     /// Thousandths of true time.
-    pub clock: u64,
+    pub clock_rate_per_mille: u64,
     /// Usual time of a sync.
-    pub sync: Duration,
+    pub sync_duration: Duration,
     /// Syncs take this many times as long at the moment.
-    pub slowness: u32,
+    pub disk_slowdown: u32,
     /// It dies as soon as it has a chore or a snapshot in hand.
-    pub doomed: bool,
-    pub excuse: Excuse,
-    pub harm: Harm,
+    pub crashes_in_next_job: bool,
+    pub allowance: FailureAllowance,
+    pub damage: DiskDamage,
     /// The latest term at each loss of acknowledged entries. A leader of that term may report a regression.
-    pub losses: Vec<Term>,
+    pub data_loss_terms: Vec<Term>,
     /// How far its log went before the latest of them, until it does so again.
-    pub short_of: Option<Index>,
+    pub last_index_before_loss: Option<Index>,
     /// When it did.
-    pub refilled: Option<Duration>,
+    pub caught_up_at: Option<Duration>,
     /// A call on its disk fails until it is healed, and has failed so often.
-    pub failing: Option<u64>,
+    pub lasting_fault_count: Option<u64>,
     /// Its directory is being replaced, so it does not start.
-    pub locked_out: bool,
+    pub is_held_down: bool,
     /// The newest protocol that it speaks.
-    pub speaks: u32,
-    /// See [`Setup::third_from`](crate::setup::Setup::third_from).
-    pub third_from: u64,
-    /// See [`Setup::fourth_from`](crate::setup::Setup::fourth_from).
-    pub fourth_from: u64,
+    pub max_protocol: u32,
+    /// See [`Setup::protocol_3_from_start`](crate::setup::Setup::protocol_3_from_start).
+    pub protocol_3_from_start: u64,
+    /// See [`Setup::protocol_4_from_start`](crate::setup::Setup::protocol_4_from_start).
+    pub protocol_4_from_start: u64,
     /// It never speaks the fourth protocol.
-    pub is_of_0_3: bool,
+    pub is_release_0_3: bool,
     /// The role that it requests when it joins.
     pub wanted_role: WantedRole,
     /// Where it asks to be let in, if it never founds a cluster.
@@ -105,63 +105,63 @@ pub struct Node {
     /// Members that have confirmed a repair: its next run joins them.
     pub repaired_by: Vec<SocketAddr>,
     /// It sends the hello of version 0.2.0, without the extension.
-    pub says_short_hello: bool,
+    pub sends_0_2_hello: bool,
     /// The operator world's record of its data directory.
     pub volume: Volume,
     /// A copy of that directory from some time ago.
-    pub snapshot: Option<(ModelFs, Volume)>,
+    pub volume_snapshot: Option<(ModelFs, Volume)>,
     /// It is fenced or out, or its command line contradicts its log.
     pub refuses_to_start: bool,
     /// The newest configuration that it had.
     pub configuration: Option<Arc<Configuration>>,
     /// The node to which it last sent a join request.
-    pub leader: Option<usize>,
+    pub last_asked_leader: Option<usize>,
     /// Its machine is gone for good, or it has learnt of its removal.
-    pub is_out: bool,
+    pub is_retired: bool,
     /// Its disk was full once. A follower that cannot create files still accepts older entries while its existing segments have
     /// room.
     pub was_full: bool,
     /// It was started under a living member's id.
-    pub is_double: bool,
+    pub has_duplicate_id: bool,
     /// Its directory was emptied at level 1, where it may bootstrap again.
     pub was_emptied: bool,
     /// A peer has refused it for that, and advises a new directory.
-    pub has_begun_anew: bool,
+    pub has_bootstrapped_again: bool,
     /// The faults of its directory, in worlds with membership changes.
-    pub mishaps: Mishaps,
+    pub directory_faults: DirectoryFaults,
     /// Its log's bound grows with the map.
     pub log_follows_map: bool,
     pub no_lead: bool,
     /// Copies of its directory, as they were once.
-    pub backups: Vec<ModelFs>,
+    pub directory_copies: Vec<ModelFs>,
     /// It crashes soon after each of this many starts.
-    pub relapses: u64,
+    pub crash_loop_crashes_left: u64,
     /// The offset of its clock from elapsed time: the initial value, plus jumps.
-    pub ahead: Duration,
+    pub clock_offset: Duration,
     /// How it campaigns after a leap of its clock.
-    pub leap: Option<Leap>,
+    pub clock_jump: Option<ClockJump>,
 }
 
-/// See [`Life::terms_led`].
+/// See [`Process::terms_led`].
 pub type Confirmations = (BTreeMap<Incarnation, (Term, Duration)>, Vec<Arc<Configuration>>);
 
 /// One run of the process.
-pub struct Life {
-    pub born: Duration,
+pub struct Process {
+    pub started_at: Duration,
     /// Its clock stands still since then.
-    pub still_since: Option<Duration>,
+    pub clock_frozen_since: Option<Duration>,
     /// How long it has stood still before.
-    pub missed: Duration,
+    pub clock_frozen_total: Duration,
     pub replica: Replica,
-    pub writer: Writer,
-    pub calls: Calls,
+    pub writer: SimLogWriter,
+    pub disk_call_starts: DiskCallStarts,
     pub inbox: Inbox,
     /// By its clock.
     pub ticker: Ticker,
     /// The replica's thread syncs a batch itself.
     pub waits_for_disk: bool,
     /// The replica's thread was woken and has not run yet.
-    pub woken: bool,
+    pub is_wake_scheduled: bool,
     pub jobs: VecDeque<Job>,
     /// For the thread that reads older entries.
     pub read_jobs: VecDeque<ReadJob>,
@@ -174,31 +174,31 @@ pub struct Life {
     /// The configurations by which it has counted lately, the newest one last.
     pub configurations: Vec<Arc<Configuration>>,
     /// When each round of confirmations began that it asked for, the newest of them.
-    pub rounds: BTreeMap<(Term, u64), Duration>,
+    pub round_starts: BTreeMap<(Term, u64), Duration>,
     /// With tables: `confirmed` and `configurations` at the end of each term that it led.
     pub terms_led: BTreeMap<Term, Confirmations>,
     /// The latest batch after which the disk was checked.
-    pub looked: u64,
+    pub last_checked_batch: u64,
     /// The latest term that it led.
-    pub led: Term,
+    pub last_led_term: Term,
     /// Regressions named so far, and of each member in each term.
-    pub named: u64,
-    pub named_of: BTreeMap<(Term, NodeId), u64>,
-    pub meetings: Meetings,
+    pub regressions_reported: u64,
+    pub regressions_by_peer: BTreeMap<(Term, NodeId), u64>,
+    pub peer_connections: PeerConnections,
     /// Its probes that are under way, and when each ends.
     pub probes: Vec<(Duration, Address)>,
     /// The small files beside its log.
     pub files: Arc<StateFiles<ModelFs>>,
     /// Its `--peers` and its `--join`.
-    pub line: (BTreeMap<u64, SocketAddr>, Vec<SocketAddr>),
+    pub peers_and_join: (BTreeMap<u64, SocketAddr>, Vec<SocketAddr>),
     /// A leader has reported its removal.
     pub is_dismissed: bool,
     /// The operator world's expectations of this process.
-    pub run: Run,
+    pub fencing: FencingState,
     /// The map that it lends to in-process readers.
     pub lent: Option<LentMap>,
     /// The index at which they read linearizably. Unlike `lent`, it changes in the order of the replica's other effects.
-    pub lends_newest: Option<Index>,
+    pub lent_linearizable_index: Option<Index>,
     /// Checked up to here.
     pub committed: Index,
     pub applied: Index,
@@ -207,12 +207,12 @@ pub struct Life {
 /// The recent configurations by which a process may have counted a quorum. One change is in progress at a time.
 const CONFIGURATIONS_KEPT: usize = 4;
 
-impl Life {
+impl Process {
     /// Keeps what confirmed its latest term as a leader, if that has ended.
     pub fn note_end_of_term(&mut self) {
-        if self.led > Term(0) && self.replica.soft_state().term > self.led {
+        if self.last_led_term > Term(0) && self.replica.soft_state().term > self.last_led_term {
             let confirmations = || (self.confirmed.clone(), self.configurations.clone());
-            self.terms_led.entry(self.led).or_insert_with(confirmations);
+            self.terms_led.entry(self.last_led_term).or_insert_with(confirmations);
         }
     }
 
@@ -234,7 +234,7 @@ pub enum Effect {
     Send(Outbound),
     Reply(ClientId, Response),
     Start(Job),
-    Changed(SoftState),
+    SoftStateChanged(SoftState),
     Note(NodeId, Note),
     Disconnect(NodeId),
     Reconnect,
@@ -242,17 +242,17 @@ pub enum Effect {
     Probe(Address),
     DeleteQuarantine,
     Reclaim(raftmap::storage::Reclaim),
-    Forgot(String),
-    LendNewest(Option<Index>),
+    StaleDirectory(String),
+    LendLinearizable(Option<Index>),
 }
 
 /// Collects the replica's effects, each kind in order.
 #[derive(Default)]
-pub struct Tray {
+pub struct EffectBuffer {
     pub batches: Vec<(BatchNumber, Batch)>,
     pub others: Vec<Effect>,
     /// The latest batch that may be waited for.
-    pub at_once: Option<BatchNumber>,
+    pub inline_sync_batch: Option<BatchNumber>,
     /// The files of the node whose turn it is.
     pub files: Option<Arc<StateFiles<ModelFs>>>,
     /// The memory of that node.
@@ -261,7 +261,7 @@ pub struct Tray {
     pub lent: Option<LentMap>,
 }
 
-impl Effects for Tray {
+impl Effects for EffectBuffer {
     fn send(&mut self, outbound: Outbound) {
         self.others.push(Effect::Send(outbound));
     }
@@ -271,7 +271,7 @@ impl Effects for Tray {
     }
 
     fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
-        self.at_once = Some(number);
+        self.inline_sync_batch = Some(number);
         self.submit(number, batch);
     }
 
@@ -284,7 +284,8 @@ impl Effects for Tray {
     }
 
     fn lend(&mut self, lent: Option<LentMap>) {
-        self.others.push(Effect::LendNewest(lent.as_ref().and_then(crate::loans::newest)));
+        self.others
+            .push(Effect::LendLinearizable(lent.as_ref().and_then(crate::loans::linearizable_read_index)));
         self.lent = lent;
     }
 
@@ -293,11 +294,11 @@ impl Effects for Tray {
     }
 
     fn changed(&mut self, state: SoftState) {
-        self.others.push(Effect::Changed(state));
+        self.others.push(Effect::SoftStateChanged(state));
     }
 
     fn forgot(&mut self, why: &str) {
-        self.others.push(Effect::Forgot(why.into()));
+        self.others.push(Effect::StaleDirectory(why.into()));
     }
 
     fn pause_snapshot(&mut self) {}
@@ -308,7 +309,7 @@ impl Effects for Tray {
     }
 }
 
-impl MembershipEffects for Tray {
+impl MembershipEffects for EffectBuffer {
     fn note(&mut self, to: NodeId, note: Note) {
         self.others.push(Effect::Note(to, note));
     }
@@ -340,7 +341,7 @@ impl MembershipEffects for Tray {
     fn admission(&mut self, _admission: &Arc<Admission>) {}
 }
 
-impl Observation for Tray {
+impl Observation for EffectBuffer {
     fn free_bytes(&self) -> Option<u64> {
         self.files.as_ref()?.free_bytes()
     }
@@ -350,59 +351,59 @@ impl Observation for Tray {
     }
 }
 
-impl Node {
+impl SimNode {
     pub fn new(config: NodeConfig, sizes: Sizes, disk: ModelFs, clock: u64, sync: Duration) -> Self {
         Self {
             config,
             sizes,
             disk,
             disk_id: None,
-            shadow: Shadow::default(),
-            life: None,
-            lives: 0,
-            inbox: Bounds::default(),
-            rebound: None,
-            table_dice: None,
+            shadow: ShadowLog::default(),
+            process: None,
+            process_number: 0,
+            inbox_bounds: Bounds::default(),
+            log_bound_rng: None,
+            table_rng: None,
             scrub_period: None,
-            may_rot: false,
-            clock,
-            sync,
-            slowness: 1,
-            doomed: false,
-            excuse: Excuse::default(),
-            harm: Harm::None,
-            losses: Vec::new(),
-            short_of: None,
-            refilled: None,
-            failing: None,
-            locked_out: false,
-            speaks: 1,
-            third_from: u64::MAX,
-            fourth_from: u64::MAX,
-            is_of_0_3: false,
+            may_have_damaged_tables: false,
+            clock_rate_per_mille: clock,
+            sync_duration: sync,
+            disk_slowdown: 1,
+            crashes_in_next_job: false,
+            allowance: FailureAllowance::default(),
+            damage: DiskDamage::None,
+            data_loss_terms: Vec::new(),
+            last_index_before_loss: None,
+            caught_up_at: None,
+            lasting_fault_count: None,
+            is_held_down: false,
+            max_protocol: 1,
+            protocol_3_from_start: u64::MAX,
+            protocol_4_from_start: u64::MAX,
+            is_release_0_3: false,
             wanted_role: WantedRole::Vote { replacing: None },
             join: Vec::new(),
             advertise: None,
             startup_wait: Duration::ZERO,
             repaired_by: Vec::new(),
-            says_short_hello: false,
+            sends_0_2_hello: false,
             volume: Volume::default(),
-            snapshot: None,
+            volume_snapshot: None,
             refuses_to_start: false,
             configuration: None,
-            leader: None,
-            is_out: false,
+            last_asked_leader: None,
+            is_retired: false,
             was_full: false,
-            is_double: false,
+            has_duplicate_id: false,
             was_emptied: false,
-            has_begun_anew: false,
-            mishaps: Mishaps::default(),
+            has_bootstrapped_again: false,
+            directory_faults: DirectoryFaults::default(),
             log_follows_map: false,
             no_lead: false,
-            backups: Vec::new(),
-            relapses: 0,
-            ahead: Duration::ZERO,
-            leap: None,
+            directory_copies: Vec::new(),
+            crash_loop_crashes_left: 0,
+            clock_offset: Duration::ZERO,
+            clock_jump: None,
         }
     }
 
@@ -411,8 +412,8 @@ impl Node {
     }
 
     /// Where it is among the world's nodes: ids may come twice, places do not.
-    pub fn place(&self) -> usize {
-        place(self.config.listen)
+    pub fn index(&self) -> usize {
+        node_index_of(self.config.listen)
     }
 
     /// This node on its disk.
@@ -421,7 +422,7 @@ impl Node {
     }
 
     /// Whether this node has that seat: in configurations of the first level any disk will do.
-    pub fn has_seat(&self, incarnation: Incarnation) -> bool {
+    pub fn is_incarnation(&self, incarnation: Incarnation) -> bool {
         self.id() == incarnation.id
             && (incarnation.disk == ANY_DISK || self.disk_id == Some(incarnation.disk))
     }
@@ -431,19 +432,20 @@ impl Node {
     }
 
     /// The true time that passes while this node's clock advances by `time`.
-    pub fn truly(&self, time: Duration) -> Duration {
-        time * 1_000 / self.clock as u32
+    pub fn to_true_duration(&self, time: Duration) -> Duration {
+        time * 1_000 / self.clock_rate_per_mille as u32
     }
 
     /// The reading of the process's monotonic clock.
-    pub fn clock(&self, now: Duration) -> Duration {
-        let Some(life) = &self.life else { return self.ahead };
-        let seen = life.still_since.unwrap_or(now) - life.born - life.missed;
-        self.ahead + seen * self.clock as u32 / 1_000
+    pub fn monotonic_time(&self, now: Duration) -> Duration {
+        let Some(process) = &self.process else { return self.clock_offset };
+        let seen =
+            process.clock_frozen_since.unwrap_or(now) - process.started_at - process.clock_frozen_total;
+        self.clock_offset + seen * self.clock_rate_per_mille as u32 / 1_000
     }
 
     /// Recovers a copy of the disk, without its quota. The disk itself is unchanged.
-    pub fn look(&self, disk: &ModelFs) -> Result<Recovered, String> {
+    pub fn recover_copy(&self, disk: &ModelFs) -> Result<Recovered, String> {
         let disk = disk.kill();
         disk.set_quota(None);
         let identity = Identity { cluster: CLUSTER, node: self.id() };
@@ -455,10 +457,11 @@ impl Node {
     ///
     /// # Panics
     /// When something there bears witness to it.
-    pub fn could_not_know(&self, found: &Log) {
+    pub fn assert_loss_is_undetectable(&self, found: &ModelLog) {
         let (shadow, index) = (&self.shadow, found.last().next());
         assert!(
-            shadow.may_miss(index) && shadow.may_forget(found.hard_state),
+            shadow.may_lose_entry_undetected(index)
+                && shadow.may_lose_hard_state_undetected(found.hard_state),
             "{}: entry {index} or a hard state newer than {:?} is damaged, and recovery misses that: {shadow:?}",
             self.id(),
             found.hard_state
@@ -466,17 +469,19 @@ impl Node {
     }
 
     /// These options, with its `--advertise`.
-    pub fn advertising(&self, options: NodeOptions) -> NodeOptions {
+    pub fn with_advertise_flag(&self, options: NodeOptions) -> NodeOptions {
         self.advertise.into_iter().fold(options, |options, address| options.advertise(address.into()))
     }
 
     fn options(&self, config: NodeConfig) -> NodeOptions {
-        let is_third = self.speaks == 2 && self.lives >= self.third_from && !self.says_short_hello;
-        let is_fourth = self.lives >= self.fourth_from && !self.is_of_0_3;
+        let is_third = self.max_protocol == 2
+            && self.process_number >= self.protocol_3_from_start
+            && !self.sends_0_2_hello;
+        let is_fourth = self.process_number >= self.protocol_4_from_start && !self.is_release_0_3;
         let options = self
-            .advertising(NodeOptions::of(config))
+            .with_advertise_flag(NodeOptions::of(config))
             .startup_wait(self.startup_wait)
-            .max_protocol(if is_third { 3 + u32::from(is_fourth) } else { self.speaks })
+            .max_protocol(if is_third { 3 + u32::from(is_fourth) } else { self.max_protocol })
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
         let options = match self.wanted_role {
             WantedRole::Copy => options.without_vote(),
@@ -489,44 +494,44 @@ impl Node {
     }
 
     /// Opens the directory on `disk`, as a starting process does.
-    pub fn open_on(&self, disk: &ModelFs) -> Result<Opened<ModelFs>, StartError> {
+    pub fn open_on_disk(&self, disk: &ModelFs) -> Result<Opened<ModelFs>, StartError> {
         open::open_sized(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
     }
 
     /// Opens the directory as a starting process does.
     pub fn open(&mut self, now: Duration) -> Result<(), String> {
         let mut config = self.config.clone();
-        if let Some(dice) = &mut self.rebound {
-            let lower = |bound: u64| (bound >> dice.pick(&[0, 2, 6])).max(MAX_RAFT_STATE_MIN);
+        if let Some(rng) = &mut self.log_bound_rng {
+            let lower = |bound: u64| (bound >> rng.pick(&[0, 2, 6])).max(MAX_RAFT_STATE_MIN);
             config.max_raft_state = config.max_raft_state.map(lower);
         }
-        if let Some(dice) = &mut self.table_dice
-            && (self.lives == 0 || dice.below(4) == 0)
+        if let Some(rng) = &mut self.table_rng
+            && (self.process_number == 0 || rng.below(4) == 0)
         {
-            self.sizes.tables = crate::tables::draw_sizes(dice);
-            self.scrub_period = Some(Duration::from_millis(dice.pick(&[500, 2_000, 8_000])));
+            self.sizes.tables = crate::tables::draw_table_sizes(rng);
+            self.scrub_period = Some(Duration::from_millis(rng.pick(&[500, 2_000, 8_000])));
         }
         let opened = open::open_sized(&self.disk, &self.options(config), CLUSTER, &self.sizes);
-        let opened = opened.map_err(|error| raftmap_error(&error))?;
-        self.lives += 1;
+        let opened = opened.map_err(|error| error_chain(&error))?;
+        self.process_number += 1;
         self.repaired_by.clear();
         self.disk_id = Some(opened.wal.disk_id());
-        self.life = Some(Life {
-            born: now,
-            still_since: None,
-            missed: Duration::ZERO,
+        self.process = Some(Process {
+            started_at: now,
+            clock_frozen_since: None,
+            clock_frozen_total: Duration::ZERO,
             committed: opened.replica.raft().snapshot_index(),
-            looked: 0,
+            last_checked_batch: 0,
             lent: None,
-            lends_newest: None,
+            lent_linearizable_index: None,
             applied: opened.replica.map().applied_index(),
             replica: opened.replica,
-            writer: Writer::new(opened.wal),
-            calls: Calls::default(),
-            inbox: Inbox::new(self.inbox),
-            ticker: Ticker::new(self.ahead),
+            writer: SimLogWriter::new(opened.wal),
+            disk_call_starts: DiskCallStarts::default(),
+            inbox: Inbox::new(self.inbox_bounds),
+            ticker: Ticker::new(self.clock_offset),
             waits_for_disk: false,
-            woken: false,
+            is_wake_scheduled: false,
             jobs: VecDeque::new(),
             read_jobs: VecDeque::new(),
             arrivals: Arrivals::new(self.disk.clone(), self.config.dir.clone(), CLUSTER)
@@ -535,51 +540,51 @@ impl Node {
             paused: None,
             confirmed: BTreeMap::new(),
             configurations: Vec::new(),
-            rounds: BTreeMap::new(),
+            round_starts: BTreeMap::new(),
             terms_led: BTreeMap::new(),
-            led: Term(0),
-            meetings: Meetings::default(),
+            last_led_term: Term(0),
+            peer_connections: PeerConnections::default(),
             probes: Vec::new(),
             files: Arc::new(opened.files),
-            line: (self.config.peers.clone(), self.join.clone()),
+            peers_and_join: (self.config.peers.clone(), self.join.clone()),
             is_dismissed: false,
-            run: Run::default(),
-            named: 0,
-            named_of: BTreeMap::new(),
+            fencing: FencingState::default(),
+            regressions_reported: 0,
+            regressions_by_peer: BTreeMap::new(),
         });
         Ok(())
     }
 }
 
-fn raftmap_error(error: &dyn std::error::Error) -> String {
-    let mut words = error.to_string();
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut message = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
-        words.push_str(": ");
-        words.push_str(&error.to_string());
+        message.push_str(": ");
+        message.push_str(&error.to_string());
         source = error.source();
     }
-    words
+    message
 }
 
 /// The open client connections, by the number that a node gives its clients.
 #[derive(Debug, Default)]
-pub struct Connections {
+pub struct ClientConnections {
     next: u64,
-    pub open: BTreeMap<u64, Connection>,
+    pub open: BTreeMap<u64, SimConnection>,
 }
 
 /// A client's connection to one process of a node.
 #[derive(Clone, Copy, Debug)]
-pub struct Connection {
+pub struct SimConnection {
     pub client: usize,
     pub server: raftmap::clerk::machine::ServerId,
     pub node: usize,
-    pub life: u64,
+    pub process_number: u64,
 }
 
-impl Connections {
-    pub fn add(&mut self, connection: Connection) -> u64 {
+impl ClientConnections {
+    pub fn add(&mut self, connection: SimConnection) -> u64 {
         self.next += 1;
         self.open.insert(self.next, connection);
         self.next

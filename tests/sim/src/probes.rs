@@ -8,55 +8,67 @@ use raftmap::node::io::inbox::Lane;
 use raftmap::node::membership::Responder;
 use raftmap::node::replica::Input;
 
-use crate::net::End;
-use crate::setup::place;
+use crate::net::LinkEnd;
+use crate::setup::node_index_of;
 use crate::world::World;
 
 /// A probe takes at most so long.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl World {
-    /// The node at `at` begins a probe.
-    pub fn probe(&mut self, at: usize, address: Address) {
+    /// The node at `node_index` begins a probe.
+    pub fn start_address_probe(&mut self, node_index: usize, address: Address) {
         let longest = if self.has_wrong_addresses() {
-            self.aftermath.pick(&[TIMEOUT / 100, TIMEOUT])
+            self.follow_up_rng.pick(&[PROBE_TIMEOUT / 100, PROBE_TIMEOUT])
         } else {
             Duration::ZERO
         };
-        let time = if longest.is_zero() { longest } else { self.aftermath.time(longest / 10, longest) };
+        let time = if longest.is_zero() {
+            longest
+        } else {
+            self.follow_up_rng.duration_between(longest / 10, longest)
+        };
         let ends = self.now + time;
-        self.nodes[at].life.iter_mut().for_each(|life| life.probes.push((ends, address.clone())));
+        self.nodes[node_index]
+            .process
+            .iter_mut()
+            .for_each(|process| process.probes.push((ends, address.clone())));
     }
 
     /// Reports those of its probes whose time is over.
-    pub fn end_probes(&mut self, at: usize) {
-        let (now, Some(life)) = (self.now, &mut self.nodes[at].life) else { return };
-        let ended: Vec<_> = life.probes.extract_if(.., |(ends, _)| *ends <= now).collect();
+    pub fn report_finished_probes(&mut self, node_index: usize) {
+        let (now, Some(process)) = (self.now, &mut self.nodes[node_index].process) else { return };
+        let ended: Vec<_> = process.probes.extract_if(.., |(ends, _)| *ends <= now).collect();
         for (_, address) in ended {
-            let there = address.socket().map(place).filter(|there| self.reaches(at, *there));
-            self.report_probe(at, address, there);
+            let there =
+                address.socket().map(node_index_of).filter(|there| self.can_reach(node_index, *there));
+            self.report_probe(node_index, address, there);
         }
     }
 
     /// The node's network dials a joiner before it passes the join request on. A joiner whose request arrived is reachable.
-    pub fn probe_joiner(&mut self, at: usize, joiner: usize, address: Address) {
-        let there = address.socket().map(place).filter(|there| *there == joiner || self.reaches(at, *there));
-        self.report_probe(at, address, there);
+    pub fn probe_joiner(&mut self, node_index: usize, joiner: usize, address: Address) {
+        let there = address
+            .socket()
+            .map(node_index_of)
+            .filter(|there| *there == joiner || self.can_reach(node_index, *there));
+        self.report_probe(node_index, address, there);
     }
 
-    fn reaches(&self, from: usize, to: usize) -> bool {
-        let (one, other) = (End::Node(from), End::Node(to));
-        self.answers(to) && (from == to || !self.links.is_cut(one, other) && !self.links.is_cut(other, one))
+    fn can_reach(&self, from: usize, to: usize) -> bool {
+        let (one, other) = (LinkEnd::Node(from), LinkEnd::Node(to));
+        self.is_responsive(to)
+            && (from == to || !self.links.is_cut(one, other) && !self.links.is_cut(other, one))
     }
 
-    fn report_probe(&self, at: usize, address: Address, there: Option<usize>) {
+    fn report_probe(&self, node_index: usize, address: Address, there: Option<usize>) {
         let responder = match there.and_then(|there| self.admission(there)) {
             Some(found) => {
                 Responder::Node { incarnation: found.incarnation(), cluster_id: found.cluster_id() }
             }
             None => Responder::Nobody("no answer".into()),
         };
-        let Some(life) = &self.nodes[at].life else { return };
-        life.inbox.push(Lane::Own, Input::Probed(address, responder)).expect("it has no bound");
+        let Some(process) = &self.nodes[node_index].process else { return };
+        process.inbox.push(Lane::Own, Input::Probed(address, responder)).expect("it has no bound");
     }
 }

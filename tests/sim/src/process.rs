@@ -16,227 +16,243 @@ use raftmap::wire::client::{Answer, Ask, Response, encode_response};
 use raftmap::wire::pack;
 use raftmap::wire::peer;
 
-use crate::client::OWNER;
-use crate::net::{Befell, End};
-use crate::node::{Effect, Life, Tray};
-use crate::reads::Answering;
-use crate::setup::Sabotage;
-use crate::tap::SCRIPT;
-use crate::world::{Event, Inner, World};
+use crate::client::SESSION_OWNER;
+use crate::net::{LinkEnd, ObservedLinkFaults};
+use crate::node::{Effect, EffectBuffer, Process};
+use crate::reads::ReadEvidence;
+use crate::setup::PlantedBug;
+use crate::tap::SCRIPT_CLIENT;
+use crate::world::{Event, NodeEvent, World};
 
 /// The replica's clock.
 pub const TICK: Duration = Duration::from_millis(10);
 /// A message takes at most about as long.
-const LATEST: Duration = Duration::from_secs(5);
+const MESSAGE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Rounds of confirmations that a leader may have under way, and many more.
 const ROUNDS_KEPT: usize = 1_024;
 
 impl World {
-    pub fn inside(&mut self, at: usize, time: Duration, inner: Inner) {
-        let life = self.nodes[at].lives;
-        self.after(time, Event::Node(at, life, inner));
+    pub fn schedule_node_event(&mut self, node_index: usize, time: Duration, inner: NodeEvent) {
+        let process_number = self.nodes[node_index].process_number;
+        self.schedule_after(time, Event::Node(node_index, process_number, inner));
     }
 
-    pub fn inner(&mut self, at: usize, inner: Inner) {
+    pub fn handle_node_event(&mut self, node_index: usize, inner: NodeEvent) {
         match inner {
-            Inner::Tick => self.tick(at),
-            Inner::Wake => self.wake(at),
-            Inner::Sync => self.synced(at),
-            Inner::Chore => self.chore(at),
-            Inner::Alarm => self.alarm(at),
-            Inner::Job => self.job(at),
-            Inner::ReadJob => self.read_job(at),
-            Inner::TableJob(number) => self.table_job(at, number),
-            Inner::Call => self.call_others(at),
+            NodeEvent::Tick => self.tick_node(node_index),
+            NodeEvent::Wake => self.run_replica(node_index),
+            NodeEvent::Sync => self.on_sync_completed(node_index),
+            NodeEvent::Chore => self.run_segment_maintenance(node_index),
+            NodeEvent::Alarm => self.on_writer_alarm(node_index),
+            NodeEvent::Job => self.run_next_job(node_index),
+            NodeEvent::ReadJob => self.run_evicted_read(node_index),
+            NodeEvent::TableJob(number) => self.advance_table_job(node_index, number),
+            NodeEvent::PollPeers => self.poll_peer_connections(node_index),
         }
     }
 
     // ---- The replica's thread ----
 
     /// The thread waits for inputs no longer than until the next tick.
-    pub fn tick(&mut self, at: usize) {
-        let is_due =
-            |life: &Life| !self.setup.dozes || life.ticker.wake_at() <= self.nodes[at].clock(self.now);
-        if self.nodes[at]
-            .life
-            .as_ref()
-            .is_some_and(|life| !life.woken && life.still_since.is_none() && is_due(life))
-        {
-            self.wake(at);
+    pub fn tick_node(&mut self, node_index: usize) {
+        let is_due = |process: &Process| {
+            !self.setup.coalesces_ticks
+                || process.ticker.wake_at() <= self.nodes[node_index].monotonic_time(self.now)
+        };
+        if self.nodes[node_index].process.as_ref().is_some_and(|process| {
+            !process.is_wake_scheduled && process.clock_frozen_since.is_none() && is_due(process)
+        }) {
+            self.run_replica(node_index);
         }
-        let node = &self.nodes[at];
-        let Some(life) = &node.life else { return };
+        let node = &self.nodes[node_index];
+        let Some(process) = &node.process else { return };
         // An input may make an earlier tick due.
-        let wait = life.ticker.wake_at().saturating_sub(node.clock(self.now)).min(TICK);
+        let wait = process.ticker.wake_at().saturating_sub(node.monotonic_time(self.now)).min(TICK);
         // Where it is due all the same, the thread wakes in a moment; where the clock stands still, it waits
         // on.
-        let wait = if wait.is_zero() || life.still_since.is_some() { TICK } else { wait };
-        let time = node.truly(wait) + Duration::from_micros(1);
-        self.inside(at, time, Inner::Tick);
+        let wait = if wait.is_zero() || process.clock_frozen_since.is_some() { TICK } else { wait };
+        let time = node.to_true_duration(wait) + Duration::from_micros(1);
+        self.schedule_node_event(node_index, time, NodeEvent::Tick);
     }
 
     /// Something that the node itself, or a test, puts into the inbox.
-    pub fn push(&mut self, at: usize, input: Input) {
-        let Some(life) = &self.nodes[at].life else { return };
-        life.inbox.push(Lane::Own, input).expect("this lane has no bound, and the process is running");
-        self.filled(at);
+    pub fn push_input(&mut self, node_index: usize, input: Input) {
+        let Some(process) = &self.nodes[node_index].process else { return };
+        process.inbox.push(Lane::Own, input).expect("this lane has no bound, and the process is running");
+        self.schedule_wake_for_input(node_index);
     }
 
     /// The thread drains the inbox after a short delay, including inputs that arrive meanwhile.
-    fn filled(&mut self, at: usize) {
-        let delay = Duration::from_micros(self.schedule.below(self.setup.wakeup.as_micros() as u64));
-        self.rouse(at, delay);
+    fn schedule_wake_for_input(&mut self, node_index: usize) {
+        let delay =
+            Duration::from_micros(self.scheduling_rng.below(self.setup.wake_delay_max.as_micros() as u64));
+        self.schedule_wake(node_index, delay);
     }
 
-    pub fn rouse(&mut self, at: usize, delay: Duration) {
-        let Some(life) = &mut self.nodes[at].life else { return };
-        if !life.woken {
-            life.woken = true;
-            self.inside(at, delay, Inner::Wake);
+    pub fn schedule_wake(&mut self, node_index: usize, delay: Duration) {
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        if !process.is_wake_scheduled {
+            process.is_wake_scheduled = true;
+            self.schedule_node_event(node_index, delay, NodeEvent::Wake);
         }
     }
 
-    fn wake(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        let clock = node.clock(self.now);
-        let Some(life) = &mut node.life else { return };
-        life.woken = false;
-        life.waits_for_disk &= life.writer.is_syncing();
-        if life.waits_for_disk {
+    fn run_replica(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        let clock = node.monotonic_time(self.now);
+        let Some(process) = &mut node.process else { return };
+        process.is_wake_scheduled = false;
+        process.waits_for_disk &= process.writer.is_syncing();
+        if process.waits_for_disk {
             return;
         }
-        let mut tray = std::mem::take(&mut self.tray);
-        (tray.files, tray.lent) = (Some(life.files.clone()), life.lent.take());
+        let mut buffer = std::mem::take(&mut self.effect_buffer);
+        (buffer.files, buffer.lent) = (Some(process.files.clone()), process.lent.take());
         // When the faults are over, the members get more memory.
-        tray.memory = self.setup.memory.filter(|_| self.calm.is_none());
+        buffer.memory = self.setup.memory.filter(|_| self.faults_ended_at.is_none());
         if self.setup.tables.is_some() {
             node.disk.keep_trace();
         }
-        let awaited_repair = life.replica.awaits_repair();
-        let ticks =
-            life.ticker.step(clock, life.inbox.drain().unwrap_or_default(), &mut life.replica, &mut tray);
-        let advanced = life.replica.advance(clock, &mut tray);
-        if self.setup.dozes && matches!(advanced, Ok(Advanced::Wholly)) {
-            life.ticker.doze(&life.replica);
+        let awaited_repair = process.replica.awaits_repair();
+        let ticks = process.ticker.step(
+            clock,
+            process.inbox.drain().unwrap_or_default(),
+            &mut process.replica,
+            &mut buffer,
+        );
+        let advanced = process.replica.advance(clock, &mut buffer);
+        if self.setup.coalesces_ticks && matches!(advanced, Ok(Advanced::Wholly)) {
+            process.ticker.doze(&process.replica);
         }
-        if tray.at_once.take().is_some() && self.setup.dozes && life.writer.is_quick() {
-            life.waits_for_disk = true;
+        if buffer.inline_sync_batch.take().is_some()
+            && self.setup.coalesces_ticks
+            && process.writer.can_sync_inline()
+        {
+            process.waits_for_disk = true;
             self.trace.sometimes("a follower synced a batch on the spot");
         }
-        (tray.files, life.lent) = (None, tray.lent.take());
-        if life.replica.awaits_repair() {
-            assert!(life.lent.is_none(), "a node that awaits repair lends its map");
+        (buffer.files, process.lent) = (None, buffer.lent.take());
+        if process.replica.awaits_repair() {
+            assert!(process.lent.is_none(), "a node that awaits repair lends its map");
             // It gives way, now and whenever it is elected.
-            let is_elected = tray
+            let is_elected = buffer
                 .others
                 .iter()
-                .any(|it| matches!(it, Effect::Changed(state) if state.role == RoleKind::Leader));
-            self.upsets += 2 * u64::from(!awaited_repair || is_elected);
+                .any(|it| matches!(it, Effect::SoftStateChanged(state) if state.role == RoleKind::Leader));
+            self.election_budget += 2 * u64::from(!awaited_repair || is_elected);
         }
         if self.setup.tables.is_some() {
-            self.has_quota_by_disk |= life.replica.raft().configuration().named().count() == 1
-                || matches!(life.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
+            self.has_quota_by_disk |= process.replica.raft().configuration().named().count() == 1
+                || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
             node.check_replica_left_tables_alone();
         }
-        let number = self.nodes[at].lives;
-        self.effects(at, &mut tray);
-        self.tray = tray;
-        if self.nodes[at].life.is_none() || self.nodes[at].lives != number {
+        let number = self.nodes[node_index].process_number;
+        self.apply_effects(node_index, &mut buffer);
+        self.effect_buffer = buffer;
+        if self.nodes[node_index].process.is_none() || self.nodes[node_index].process_number != number {
             return;
         }
-        self.check_own_loan(at, advanced.is_err());
+        self.check_node_may_lend_map(node_index, advanced.is_err());
         match advanced {
             Ok(Advanced::Wholly) => {}
-            Ok(Advanced::Partly) => self.filled(at),
-            Err(fault) => return self.halt(at, &fault.to_string()),
+            Ok(Advanced::Partly) => self.schedule_wake_for_input(node_index),
+            Err(fault) => return self.on_node_stopped_itself(node_index, &fault.to_string()),
         }
-        if self.nodes[at].life.as_ref().is_some_and(|life| life.replica.may_leave()) {
-            return self.leave(at);
+        if self.nodes[node_index].process.as_ref().is_some_and(|process| process.replica.may_leave()) {
+            return self.shut_down_and_restart(node_index);
         }
-        self.tend_mishap(at, ticks);
-        if self.nodes[at].life.as_ref().is_some_and(|life| life.writer.has_orders()) {
-            self.writer_turn(at);
+        self.update_directory_fault(node_index, ticks);
+        if self.nodes[node_index].process.as_ref().is_some_and(|process| process.writer.has_orders()) {
+            self.run_log_writer(node_index);
         }
     }
 
     /// The replica handles one last input, whose effects are discarded.
-    pub fn step_now(&mut self, at: usize, input: Input) {
-        let clock = self.nodes[at].clock(self.now);
-        let Some(life) = &mut self.nodes[at].life else { return };
-        life.replica.step(clock, input, &mut Tray { files: Some(life.files.clone()), ..Tray::default() });
+    pub fn step_replica_discarding_effects(&mut self, node_index: usize, input: Input) {
+        let clock = self.nodes[node_index].monotonic_time(self.now);
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        process.replica.step(
+            clock,
+            input,
+            &mut EffectBuffer { files: Some(process.files.clone()), ..EffectBuffer::default() },
+        );
     }
 
-    fn moved(&mut self, at: usize) {
+    fn check_replica_progress(&mut self, node_index: usize) {
         if self.has_operator() {
-            self.note_turn(at);
-            return self.check_recorded_addresses(at);
+            self.check_after_replica_step(node_index);
+            return self.check_recorded_addresses(node_index);
         }
-        if !self.setup.watched {
+        if !self.setup.checks_invariants {
             return;
         }
-        let committed = self.watch.moved(&self.nodes, at);
-        let committed = self.must(committed);
+        let committed = self.checker.check_commit_progress(&self.nodes, node_index);
+        let committed = self.expect_check(committed);
         if let Some(model) = &mut self.model {
-            model.catch_up(self.watch.committed());
+            model.apply_committed(self.checker.committed());
             // An entry must be visible once it is committed, unless a single node has yet to apply it from its tables.
-            let due = match self.nodes[at].life.as_ref().filter(|_| self.setup.tables.is_some()) {
-                Some(Life { replica, .. }) if replica.raft().configuration().named().count() == 1 => {
+            let due = match self.nodes[node_index].process.as_ref().filter(|_| self.setup.tables.is_some()) {
+                Some(Process { replica, .. }) if replica.raft().configuration().named().count() == 1 => {
                     replica.map().applied_index().0
                 }
                 Some(_) => committed.0,
-                None => model.index(),
+                None => model.last_index(),
             };
-            model.make_due(self.now, due);
+            model.mark_visible_through(self.now, due);
         }
-        let id = self.nodes[at].id();
-        let Some(life) = &mut self.nodes[at].life else { return };
-        life.committed = committed;
-        life.note_configuration();
-        self.nodes[at].configuration = life.configurations.last().cloned();
-        let Some(life) = &mut self.nodes[at].life else { return };
-        let (named, latest) = life.replica.regressions();
-        if named > life.named {
-            life.named = named;
-            self.regressed(at, latest);
+        let id = self.nodes[node_index].id();
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        process.committed = committed;
+        process.note_configuration();
+        self.nodes[node_index].configuration = process.configurations.last().cloned();
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        let (named, latest) = process.replica.regressions();
+        if named > process.regressions_reported {
+            process.regressions_reported = named;
+            self.check_reported_regression(node_index, latest);
         }
-        let Some(life) = &mut self.nodes[at].life else { return };
-        let applied = life.replica.map().applied_index();
-        if applied < life.applied {
-            panic!("{id} had applied {} and now has applied {applied}", life.applied);
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        let applied = process.replica.map().applied_index();
+        if applied < process.applied {
+            panic!("{id} had applied {} and now has applied {applied}", process.applied);
         }
-        if applied > life.applied {
-            life.applied = applied;
-            let is_limited = self.calm.is_none() && !self.has_quota_by_disk;
+        if applied > process.applied {
+            process.applied = applied;
+            let is_limited = self.faults_ended_at.is_none() && !self.has_quota_by_disk;
             if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| is_limited) {
-                let used = life.replica.map().footprint();
+                let used = process.replica.map().footprint();
                 assert!(used <= quota + quota / 8, "the map has outgrown its quota: {used} of {quota} bytes");
             }
-            self.trace.note(self.now, at, "applied", applied.0, committed.0);
+            self.trace.record_event(self.now, node_index, "applied", applied.0, committed.0);
             // A digest takes in the whole map, which grows: the same on all nodes at this index.
-            let size = life.replica.map().len() as u64;
-            let seldom = if self.setup.looks_often { 1 } else { (size / 4).max(16).next_power_of_two() };
+            let size = process.replica.map().len() as u64;
+            let seldom =
+                if self.setup.checks_disks_often { 1 } else { (size / 4).max(16).next_power_of_two() };
             if applied.0.is_multiple_of(seldom) {
-                let map = life.replica.map().clone();
-                let digest = self.nodes[at].digest(&map);
-                let checked = digest.map_or(Ok(()), |digest| self.watch.digest(id, applied, digest));
-                self.must(checked);
+                let map = process.replica.map().clone();
+                let digest = self.nodes[node_index].map_digest(&map);
+                let checked =
+                    digest.map_or(Ok(()), |digest| self.checker.check_map_digest(id, applied, digest));
+                self.expect_check(checked);
             }
         }
     }
 
     /// A leader names a member that holds less than it acknowledged: it must be one.
-    fn regressed(&mut self, at: usize, regression: Option<Regression>) {
+    fn check_reported_regression(&mut self, node_index: usize, regression: Option<Regression>) {
         let Some(Regression { peer, acknowledged, shown }) = regression else { return };
-        let Some(place) = self.behind(at, peer) else { return };
+        let Some(place) = self.node_reached_as(node_index, peer) else { return };
         let node = &self.nodes[place];
         // A message from before it caught up may still be in flight.
         let behind = node.shadow.durable.last() < acknowledged
-            || node.refilled.is_some_and(|then| self.now < then + LATEST);
+            || node.caught_up_at.is_some_and(|then| self.now < then + MESSAGE_DELAY_MAX);
         // It may have given up since, in the same turn.
-        let Some(term) = self.nodes[at].life.as_ref().map(|life| life.led) else { return };
-        let losses = node.losses.iter().filter(|latest| **latest >= term).count() as u64;
-        let Some(life) = &mut self.nodes[at].life else { return };
-        let named = life.named_of.entry((term, peer)).or_default();
+        let Some(term) = self.nodes[node_index].process.as_ref().map(|process| process.last_led_term) else {
+            return;
+        };
+        let losses = node.data_loss_terms.iter().filter(|latest| **latest >= term).count() as u64;
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        let named = process.regressions_by_peer.entry((term, peer)).or_default();
         *named += 1;
         // While it holds less, an acknowledgement from before its loss may arrive late and be retracted again.
         assert!(
@@ -247,94 +263,95 @@ impl World {
     }
 
     /// Batches first, because commits and messages are checked against them.
-    fn effects(&mut self, at: usize, tray: &mut Tray) {
-        for (number, batch) in tray.batches.drain(..) {
-            self.submit(at, number, batch);
+    fn apply_effects(&mut self, node_index: usize, buffer: &mut EffectBuffer) {
+        for (number, batch) in buffer.batches.drain(..) {
+            self.submit_batch(node_index, number, batch);
         }
-        self.moved(at);
+        self.check_replica_progress(node_index);
         if self.setup.tables.is_some() {
-            self.nodes[at].life.iter_mut().for_each(Life::note_end_of_term);
+            self.nodes[node_index].process.iter_mut().for_each(Process::note_end_of_term);
         }
-        self.end_probes(at);
-        for effect in tray.others.drain(..) {
+        self.report_finished_probes(node_index);
+        for effect in buffer.others.drain(..) {
             match effect {
-                Effect::Send(outbound) => self.send(at, &outbound),
-                Effect::Reply(client, response) => self.reply(at, client, response),
-                Effect::Start(job) => self.start_job(at, job),
-                Effect::Changed(state) => self.changed(at, state),
-                Effect::LendNewest(index) => {
-                    self.nodes[at].life.iter_mut().for_each(|life| life.lends_newest = index)
+                Effect::Send(outbound) => self.send_peer_message(node_index, &outbound),
+                Effect::Reply(client, response) => self.send_client_response(node_index, client, response),
+                Effect::Start(job) => self.start_job(node_index, job),
+                Effect::SoftStateChanged(state) => self.on_soft_state_changed(node_index, state),
+                Effect::LendLinearizable(index) => self.nodes[node_index]
+                    .process
+                    .iter_mut()
+                    .for_each(|process| process.lent_linearizable_index = index),
+                Effect::StaleDirectory(why) if self.has_operator() => {
+                    self.with_state_files(node_index, |files| files.note_rollback(&why))
                 }
-                Effect::Forgot(why) if self.has_operator() => {
-                    self.files(at, |files| files.note_rollback(&why))
-                }
-                Effect::Forgot(why) => self.was_found_out(at, &why),
-                Effect::Note(to, note) => self.send_note(at, to, &note),
-                Effect::Disconnect(peer) => self.hang_up_on(at, peer),
+                Effect::StaleDirectory(why) => self.on_stale_directory_detected(node_index, &why),
+                Effect::Note(to, note) => self.send_note(node_index, to, &note),
+                Effect::Disconnect(peer) => self.disconnect_peer(node_index, peer),
                 Effect::Reclaim(step) => {
-                    self.nodes[at].life.iter_mut().for_each(|life| life.writer.reclaim(step))
+                    self.nodes[node_index].process.iter_mut().for_each(|process| process.writer.reclaim(step))
                 }
-                Effect::Reconnect => self.hang_up_on_all(at),
-                Effect::AskLeader(question) => self.ask_leader(at, question),
-                Effect::Probe(address) => self.probe(at, address),
+                Effect::Reconnect => self.disconnect_all_peers(node_index),
+                Effect::AskLeader(question) => self.send_request_to_leader(node_index, question),
+                Effect::Probe(address) => self.start_address_probe(node_index, address),
                 Effect::DeleteQuarantine => {
-                    self.note_deleted_quarantine(at);
-                    self.files(at, StateFiles::delete_quarantine);
+                    self.check_quarantine_deletion(node_index);
+                    self.with_state_files(node_index, StateFiles::delete_quarantine);
                 }
             }
-            self.check_loans();
+            self.check_lent_maps();
         }
     }
 
-    fn files(&self, at: usize, act: impl FnOnce(&StateFiles<ModelFs>)) {
-        self.nodes[at].life.as_ref().map(|life| &*life.files).map(act);
+    fn with_state_files(&self, node_index: usize, act: impl FnOnce(&StateFiles<ModelFs>)) {
+        self.nodes[node_index].process.as_ref().map(|process| &*process.files).map(act);
     }
 
-    fn submit(&mut self, at: usize, number: BatchNumber, batch: Batch) {
+    fn submit_batch(&mut self, node_index: usize, number: BatchNumber, batch: Batch) {
         if self.has_operator() {
-            self.note_write(at, number.0, &batch);
+            self.check_batch_keeps_acknowledged_writes(node_index, number.0, &batch);
         }
-        self.note_batch(at, &batch);
-        if let Some(tap) = &mut self.tap {
-            tap.submitted(&batch);
+        self.trace_batch(node_index, &batch);
+        if let Some(tap) = &mut self.observer {
+            tap.record_batch(&batch);
         }
-        if self.setup.watched {
-            self.campaigned(at, &batch);
-            self.model.iter_mut().for_each(|model| model.written(&batch.entries));
-            let checked = self.watch.submitted(&mut self.nodes[at], number.0, &batch);
-            self.must(checked);
+        if self.setup.checks_invariants {
+            self.count_campaign_after_clock_jump(node_index, &batch);
+            self.model.iter_mut().for_each(|model| model.record_written(&batch.entries));
+            let checked = self.checker.check_submitted_batch(&mut self.nodes[node_index], number.0, &batch);
+            self.expect_check(checked);
         }
-        let Some(life) = &mut self.nodes[at].life else { return };
-        let leads = life.replica.soft_state().role == RoleKind::Leader;
-        let early = match self.setup.sabotage {
-            Some(Sabotage::EarlyDurable) => true,
-            Some(Sabotage::EarlyLeader) => leads && batch.hard_state.is_none(),
-            Some(Sabotage::LyingDisks | Sabotage::StaleReads | Sabotage::NoAtlas) | None => false,
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        let leads = process.replica.soft_state().role == RoleKind::Leader;
+        let early = match self.setup.planted_bug {
+            Some(PlantedBug::EarlyDurable) => true,
+            Some(PlantedBug::EarlyLeader) => leads && batch.hard_state.is_none(),
+            Some(PlantedBug::LyingDisks | PlantedBug::StaleReads | PlantedBug::NoAtlas) | None => false,
         };
-        life.writer.submit(number, batch);
+        process.writer.submit(number, batch);
         if early {
             let durable = Durable { through: Some(number), ..Durable::default() };
-            self.push(at, Input::Durable(durable));
+            self.push_input(node_index, Input::Durable(durable));
         }
     }
 
-    fn changed(&mut self, at: usize, state: SoftState) {
-        self.trace.note(self.now, at, "role", state.term.0, state.role as u64);
+    fn on_soft_state_changed(&mut self, node_index: usize, state: SoftState) {
+        self.trace.record_event(self.now, node_index, "role", state.term.0, state.role as u64);
         if state.role == RoleKind::Leader {
             self.trace.sometimes("a leader was elected");
-            self.nodes[at].life.iter_mut().for_each(|life| life.led = state.term);
+            self.nodes[node_index].process.iter_mut().for_each(|process| process.last_led_term = state.term);
         }
-        if self.setup.watched {
-            let before = self.watch.max_term;
-            let checked = self.watch.changed(self.now, &self.nodes[at], state);
-            self.must(checked);
-            if self.watch.max_term > before {
-                self.judge_terms();
+        if self.setup.checks_invariants {
+            let before = self.checker.max_term;
+            let checked = self.checker.check_soft_state(self.now, &self.nodes[node_index], state);
+            self.expect_check(checked);
+            if self.checker.max_term > before {
+                self.check_term_growth();
             }
         }
     }
 
-    fn note_batch(&mut self, at: usize, batch: &Batch) {
+    fn trace_batch(&mut self, node_index: usize, batch: &Batch) {
         if batch.truncate.is_some() {
             self.trace.sometimes("a log was truncated");
         }
@@ -346,86 +363,111 @@ impl World {
             });
         }
         let last = batch.entries.last().map_or(0, |entry| entry.position.index.0);
-        self.trace.note(self.now, at, "submits", last, batch.entries.len() as u64);
+        self.trace.record_event(self.now, node_index, "submits", last, batch.entries.len() as u64);
     }
 
-    fn send(&mut self, at: usize, outbound: &Outbound) {
-        let to = self.behind(at, outbound.to);
-        self.check_loan_beside(at, outbound);
-        self.must(self.nodes[at].mishaps.may_say(&outbound.message.body));
-        if self.setup.watched {
-            let checked = self.watch.sent(&mut self.nodes, at, to, outbound);
-            self.must(checked);
+    fn send_peer_message(&mut self, node_index: usize, outbound: &Outbound) {
+        let to = self.node_reached_as(node_index, outbound.to);
+        self.check_lent_map_covers_commit(node_index, outbound);
+        self.expect_check(self.nodes[node_index].directory_faults.check_may_send(&outbound.message.body));
+        if self.setup.checks_invariants {
+            let checked = self.checker.check_outbound_message(&mut self.nodes, node_index, to, outbound);
+            self.expect_check(checked);
         }
         let Ok(Some(bytes)) = peer::encode(&outbound.message) else {
-            panic!("{} cannot send {outbound:?}", self.nodes[at].id());
+            panic!("{} cannot send {outbound:?}", self.nodes[node_index].id());
         };
-        self.trace.bytes(&bytes);
-        self.note_round(at, &outbound.message);
+        self.trace.hash_bytes(&bytes);
+        self.record_heartbeat_round(node_index, &outbound.message);
         let Some(to) = to else { return };
         if self.has_operator() {
-            self.note_message(at, to, outbound);
+            self.check_peer_message(node_index, to, outbound);
         }
-        let disk = self.nodes[at].incarnation().disk;
-        let late = self.tap.as_mut().map_or(Duration::ZERO, |tap| tap.sent(&outbound.message, bytes.len()));
-        for time in self.links.travel(self.now, End::Node(at), End::Node(to)).into_iter().flatten() {
-            self.after(
+        let disk = self.nodes[node_index].incarnation().disk;
+        let late = self
+            .observer
+            .as_mut()
+            .map_or(Duration::ZERO, |tap| tap.count_and_delay_message(&outbound.message, bytes.len()));
+        for time in self
+            .links
+            .draw_datagram_delays(self.now, LinkEnd::Node(node_index), LinkEnd::Node(to))
+            .into_iter()
+            .flatten()
+        {
+            self.schedule_after(
                 time + late,
-                Event::Peer { from: at, life: self.nodes[at].lives, disk, to, bytes: bytes.clone() },
+                Event::Peer {
+                    from: node_index,
+                    process_number: self.nodes[node_index].process_number,
+                    disk,
+                    to,
+                    bytes: bytes.clone(),
+                },
             );
         }
-        self.note_links();
+        self.mark_link_faults();
     }
 
     /// Of the rounds that leave with heartbeats: when each began.
-    fn note_round(&mut self, at: usize, message: &Message) {
-        let (Body::Heartbeat { round, .. }, Some(life)) = (&message.body, &mut self.nodes[at].life) else {
+    fn record_heartbeat_round(&mut self, node_index: usize, message: &Message) {
+        let (Body::Heartbeat { round, .. }, Some(process)) =
+            (&message.body, &mut self.nodes[node_index].process)
+        else {
             return;
         };
-        life.rounds.entry((message.term, *round)).or_insert(self.now);
-        if life.rounds.len() > ROUNDS_KEPT {
-            life.rounds.pop_first();
+        process.round_starts.entry((message.term, *round)).or_insert(self.now);
+        if process.round_starts.len() > ROUNDS_KEPT {
+            process.round_starts.pop_first();
         }
     }
 
-    fn note_links(&mut self) {
-        let befell = std::mem::take(&mut self.links.befell);
-        if befell == Befell::default() {
+    fn mark_link_faults(&mut self) {
+        let befell = std::mem::take(&mut self.links.observed);
+        if befell == ObservedLinkFaults::default() {
             return;
         }
         let marks = [
             (befell.lost, "a message was lost"),
-            (befell.doubled, "a message was doubled"),
-            (befell.doubled_by_a_bad_link, "a bad link doubled a message"),
-            (befell.went_badly, "one direction of a link was slow"),
-            (befell.overtook, "a message overtook another"),
+            (befell.duplicated, "a message was doubled"),
+            (befell.duplicated_by_degraded_link, "a bad link doubled a message"),
+            (befell.slowed, "one direction of a link was slow"),
+            (befell.reordered, "a message overtook another"),
             (befell.cut_one_way, "a client was cut off one way"),
         ];
         marks.iter().filter(|(met, _)| *met).for_each(|(_, name)| self.trace.sometimes(name));
     }
 
-    pub fn heard(&mut self, from: usize, life: u64, disk: DiskId, to: usize, bytes: &Bytes) {
-        if !self.has_met(to, from) {
+    pub fn deliver_peer_message(
+        &mut self,
+        from: usize,
+        process: u64,
+        disk: DiskId,
+        to: usize,
+        bytes: &Bytes,
+    ) {
+        if !self.accepts_messages_from(to, from) {
             return;
         }
         let message = peer::decode(bytes)
             .unwrap_or_else(|error| panic!("the simulated network corrupts nothing: {error}"));
         // No frame of a connection comes after the next one's hello. Calls alone rely on that: all else may be later.
-        if matches!(message.body, Body::Call { .. }) && self.has_met_since(to, from, life) {
+        if matches!(message.body, Body::Call { .. }) && self.is_connected_to_later_process(to, from, process)
+        {
             return;
         }
         let sender = Incarnation { id: self.nodes[from].id(), disk };
-        if let (Body::HeartbeatReply { round, .. }, Some(life)) = (&message.body, &mut self.nodes[to].life)
-            && let Some(began) = life.rounds.get(&(message.term, *round))
+        if let (Body::HeartbeatReply { round, .. }, Some(process)) =
+            (&message.body, &mut self.nodes[to].process)
+            && let Some(began) = process.round_starts.get(&(message.term, *round))
         {
             // A reply confirms leadership as of the round's start, not of its arrival. A late reply retracts nothing.
-            let newest = life.confirmed.entry(sender).or_default();
+            let newest = process.confirmed.entry(sender).or_default();
             *newest = (*newest).max((message.term, *began));
         }
-        let Some(life) = &self.nodes[to].life else { return };
+        let Some(process) = &self.nodes[to].process else { return };
         let lane = Lane::of(&message, bytes.len());
-        match life.inbox.push(lane, Input::Peer { from: sender, message }) {
-            Ok(()) => self.filled(to),
+        match process.inbox.push(lane, Input::Peer { from: sender, message }) {
+            Ok(()) => self.schedule_wake_for_input(to),
             Err(_) if matches!(lane, Lane::Peer(_)) => {
                 self.trace.sometimes("an inbox had no room for entries")
             }
@@ -433,88 +475,105 @@ impl World {
         }
     }
 
-    pub fn asked(&mut self, connection: u64, at: usize, frame: &Bytes) {
-        let Some(messages) = pack::messages(frame) else { return self.asked_one(connection, at, frame) };
+    pub fn deliver_client_frame(&mut self, connection: u64, node_index: usize, frame: &Bytes) {
+        let Some(messages) = pack::messages(frame) else {
+            return self.deliver_client_request(connection, node_index, frame);
+        };
         for (place, message) in messages.enumerate() {
             if place == 1 {
                 self.trace.sometimes("a pack held several requests");
             }
-            self.asked_one(connection, at, message.expect("it was packed"));
+            self.deliver_client_request(connection, node_index, message.expect("it was packed"));
         }
     }
 
-    fn asked_one(&mut self, connection: u64, at: usize, bytes: &[u8]) {
-        let request = self.requested(bytes);
+    fn deliver_client_request(&mut self, connection: u64, node_index: usize, bytes: &[u8]) {
+        let request = self.decode_client_request(bytes);
         let ids = request.ids();
-        request.ids().for_each(|id| self.promises.asked(connection, id));
+        request.ids().for_each(|id| self.unanswered.record_request(connection, id));
         if request.count() > 1 {
             self.trace.sometimes("a write batch held several writes");
         }
         if matches!(request.body, Ask::Read(_) | Ask::Stale(_)) {
-            self.watch.reads.asked(self.now, connection, request.id);
+            self.checker.reads.record_read_request(self.now, connection, request.id);
         }
-        let (Some(life), client) = (&self.nodes[at].life, ClientId(connection)) else { return };
-        match submit(&life.inbox, client, OWNER, request, bytes.len()) {
-            Ok(()) => self.filled(at),
+        let (Some(process), client) = (&self.nodes[node_index].process, ClientId(connection)) else { return };
+        match submit(&process.inbox, client, SESSION_OWNER, request, bytes.len()) {
+            Ok(()) => self.schedule_wake_for_input(node_index),
             Err(refusal) => {
                 self.trace.sometimes("an inbox had no room for a request");
-                ids.for_each(|id| self.reply(at, client, Response { id, body: Err(refusal.clone()) }));
+                ids.for_each(|id| {
+                    self.send_client_response(node_index, client, Response { id, body: Err(refusal.clone()) })
+                });
             }
         }
     }
 
-    pub fn reply(&mut self, at: usize, client: ClientId, response: Response) {
-        if self.heard_about_members(client, &response) {
+    pub fn send_client_response(&mut self, node_index: usize, client: ClientId, response: Response) {
+        if self.route_admin_response(client, &response) {
             return;
         }
-        let response = self.check_given_addresses(at, response);
+        let response = self.check_response_addresses(node_index, response);
         for single in response.clone().singles() {
-            if self.setup.watched {
-                let checked = self.answered(at, client, &single);
-                self.must(checked);
+            if self.setup.checks_invariants {
+                let checked = self.check_client_response(node_index, client, &single);
+                self.expect_check(checked);
             }
             if self.has_operator() {
-                self.note_response(at, client.0, &single);
+                self.record_client_response(node_index, client.0, &single);
             }
         }
-        if let Some(tap) = self.tap.as_mut().filter(|_| client == SCRIPT) {
-            return tap.answered(response);
+        if let Some(tap) = self.observer.as_mut().filter(|_| client == SCRIPT_CLIENT) {
+            return tap.record_response(response);
         }
-        response.clone().singles().for_each(|single| self.promises.answered(client.0, single.id));
+        response.clone().singles().for_each(|single| self.unanswered.record_response(client.0, single.id));
         let Some(found) = self.connections.open.get(&client.0).copied() else { return };
         match encode_response(&response) {
-            Ok(bytes) => self.trace.bytes(&bytes),
+            Ok(bytes) => self.trace.hash_bytes(&bytes),
             Err(error) => panic!("{response:?} has no bytes: {error}"),
         }
-        match self.links.carry(End::Node(at), End::Client(found.client)) {
-            Some(time) if self.links.breaks() => {
+        match self.links.draw_stream_delay(LinkEnd::Node(node_index), LinkEnd::Client(found.client)) {
+            Some(time) if self.links.draw_connection_break() => {
                 self.trace.sometimes("a connection broke with what a client was told");
-                self.after(time, Event::Disconnect { connection: client.0 });
+                self.schedule_after(time, Event::Disconnect { connection: client.0 });
             }
             Some(time) => {
-                let (response, info) = (Box::new(response), self.server_info(at));
-                self.after(time, Event::Response { connection: client.0, response, info });
+                let (response, info) = (Box::new(response), self.server_info(node_index));
+                self.schedule_after(time, Event::Response { connection: client.0, response, info });
             }
-            None => self.after(Duration::from_millis(1_500), Event::Disconnect { connection: client.0 }),
+            None => {
+                self.schedule_after(Duration::from_millis(1_500), Event::Disconnect { connection: client.0 })
+            }
         }
     }
 
     /// An acknowledged write is on a majority, and a read's leader was confirmed after the request arrived.
-    fn answered(&mut self, at: usize, client: ClientId, response: &Response) -> Result<(), String> {
-        let node = &self.nodes[at];
-        let Some(life) = &node.life else { return Ok(()) };
-        let by: Vec<_> = life.configurations.iter().collect();
-        self.watch.answered(&self.nodes, &by, response)?;
+    fn check_client_response(
+        &mut self,
+        node_index: usize,
+        client: ClientId,
+        response: &Response,
+    ) -> Result<(), String> {
+        let node = &self.nodes[node_index];
+        let Some(process) = &node.process else { return Ok(()) };
+        let by: Vec<_> = process.configurations.iter().collect();
+        self.checker.check_write_response(&self.nodes, &by, response)?;
         let Ok(Answer::Got { index, .. }) = &response.body else { return Ok(()) };
-        let term = life.replica.soft_state().term;
-        let (confirmed, by) = (&life.confirmed, &life.configurations);
-        let answering = Answering { incarnation: node.incarnation(), term, index: *index, confirmed, by };
-        let earlier = life.terms_led.iter().map(|(term, (confirmed, by))| Answering {
+        let term = process.replica.soft_state().term;
+        let (confirmed, by) = (&process.confirmed, &process.configurations);
+        let answering = ReadEvidence {
+            incarnation: node.incarnation(),
+            term,
+            index: *index,
+            confirmed,
+            configurations: by,
+        };
+        let earlier = process.terms_led.iter().map(|(term, (confirmed, by))| ReadEvidence {
             term: *term,
             confirmed,
-            by,
+            configurations: by,
             ..answering
         });
-        self.watch.reads.answered_late(client.0, response.id, answering, earlier)
+        self.checker.reads.check_read_response_in_any_term(client.0, response.id, answering, earlier)
     }
 }

@@ -3,26 +3,28 @@
 
 use std::collections::BTreeSet;
 
-use crate::node::{Connections, Node};
+use crate::node::{ClientConnections, SimNode};
 
 /// Requests without an answer: connection and the request's id.
 #[derive(Debug, Default)]
-pub struct Promises(BTreeSet<(u64, u64)>);
+pub struct UnansweredRequests(BTreeSet<(u64, u64)>);
 
-impl Promises {
-    pub fn asked(&mut self, connection: u64, id: u64) {
+impl UnansweredRequests {
+    pub fn record_request(&mut self, connection: u64, id: u64) {
         self.0.insert((connection, id));
     }
 
-    pub fn answered(&mut self, connection: u64, id: u64) {
+    pub fn record_response(&mut self, connection: u64, id: u64) {
         self.0.remove(&(connection, id));
     }
 
     /// Checks that `node` has answered every request whose connection is still open.
-    pub fn kept(&self, connections: &Connections, node: &Node) -> Result<(), String> {
+    pub fn check_all_answered(&self, connections: &ClientConnections, node: &SimNode) -> Result<(), String> {
         let waits = |(connection, _): &&(u64, u64)| {
             let found = connections.open.get(connection);
-            found.is_some_and(|found| found.node == node.place() && found.life == node.lives)
+            found.is_some_and(|found| {
+                found.node == node.index() && found.process_number == node.process_number
+            })
         };
         match self.0.iter().find(waits) {
             None => Ok(()),

@@ -5,52 +5,57 @@ use raftmap::node::replica::Input;
 use raftmap::raft::membership::request::{AdminError, AdminRequest};
 use raftmap::wire::client::{Answer, Ask, Refusal, Response};
 
-use crate::members::By;
-use crate::net::End;
-use crate::setup::place;
+use crate::members::AdminRequester;
+use crate::net::LinkEnd;
+use crate::setup::node_index_of;
 use crate::world::World;
 
 /// How often a question follows a redirect.
-const HOPS: u32 = 2;
+const REDIRECTS_MAX: u32 = 2;
 
 impl World {
-    pub fn ask_leader(&mut self, at: usize, question: Question) {
-        let (Some(admission), node) = (self.admission(at), &self.nodes[at]) else { return };
+    pub fn send_request_to_leader(&mut self, node_index: usize, question: Question) {
+        let (Some(admission), node) = (self.admission(node_index), &self.nodes[node_index]) else { return };
         let logged =
             admission.addresses_to_dial().into_values().flatten().filter_map(|address| address.socket());
-        let told = node.config.peers.values().chain(&node.join).chain(&node.repaired_by).copied();
-        let known = logged.chain(told).chain(question.connected.iter().copied()).map(place);
-        let mut known: Vec<usize> = known.chain([at]).filter(|to| self.may_ask(at, *to)).collect();
+        let reported = node.config.peers.values().chain(&node.join).chain(&node.repaired_by).copied();
+        let known = logged.chain(reported).chain(question.connected.iter().copied()).map(node_index_of);
+        let mut known: Vec<usize> =
+            known.chain([node_index]).filter(|to| self.can_send_request(node_index, *to)).collect();
         // A clerk stays with the leader that it has found.
-        if let Some(leader) =
-            known.iter().copied().find(|to| self.leads(*to) && (*to == at || node.leader == Some(*to)))
+        if let Some(leader) = known
+            .iter()
+            .copied()
+            .find(|to| self.is_leader(*to) && (*to == node_index || node.last_asked_leader == Some(*to)))
         {
             known = vec![leader];
         }
         if !known.is_empty() {
-            let to = self.aftermath.pick(&known);
-            self.carry_question(at, to, question, HOPS);
+            let to = self.follow_up_rng.pick(&known);
+            self.forward_leader_request(node_index, to, question, REDIRECTS_MAX);
         }
     }
 
-    pub fn leads(&self, at: usize) -> bool {
-        self.nodes[at]
-            .life
+    pub fn is_leader(&self, node_index: usize) -> bool {
+        self.nodes[node_index]
+            .process
             .as_ref()
-            .is_some_and(|life| life.replica.soft_state().leader == Some(self.nodes[at].id()))
+            .is_some_and(|process| process.replica.soft_state().leader == Some(self.nodes[node_index].id()))
     }
 
     /// Whether the one can reach the other, and would take it for a server of its own cluster.
-    fn may_ask(&self, at: usize, to: usize) -> bool {
-        let id = |at| self.admission(at).and_then(|admission| admission.cluster_id());
-        let is_other = id(at).zip(id(to)).is_some_and(|(ours, theirs)| ours != theirs);
-        self.answers(to) && !is_other && !self.links.is_cut(End::Node(at), End::Node(to))
+    fn can_send_request(&self, node_index: usize, to: usize) -> bool {
+        let id = |node_index| self.admission(node_index).and_then(|admission| admission.cluster_id());
+        let is_other = id(node_index).zip(id(to)).is_some_and(|(ours, theirs)| ours != theirs);
+        self.is_responsive(to)
+            && !is_other
+            && !self.links.is_cut(LinkEnd::Node(node_index), LinkEnd::Node(to))
     }
 
-    fn carry_question(&mut self, at: usize, to: usize, question: Question, hops: u32) {
+    fn forward_leader_request(&mut self, node_index: usize, to: usize, question: Question, hops: u32) {
         let serves = |to: usize| {
-            let replica = self.nodes[to].life.as_ref().map(|life| &life.replica);
-            self.leads(to)
+            let replica = self.nodes[to].process.as_ref().map(|process| &process.replica);
+            self.is_leader(to)
                 && replica.is_some_and(|replica| replica.membership().not_serving(replica.raft()).is_none())
         };
         let body = match &question.joiner {
@@ -59,33 +64,50 @@ impl World {
             // The read with which a client finds the leader.
             None => Ask::Read(raftmap::wire::client::Query::Len),
         };
-        if let Some(joiner) = question.joiner.as_ref().filter(|_| to != at) {
-            self.probe_joiner(to, at, joiner.address.clone());
+        if let Some(joiner) = question.joiner.as_ref().filter(|_| to != node_index) {
+            self.probe_joiner(to, node_index, joiner.address.clone());
         }
-        self.nodes[at].leader = Some(to);
-        self.ask(By::Node { at, life: self.nodes[at].lives, question, hops }, to, body);
+        self.nodes[node_index].last_asked_leader = Some(to);
+        self.submit_admin_request(
+            AdminRequester::Node {
+                node_index,
+                process_number: self.nodes[node_index].process_number,
+                question,
+                redirects_left: hops,
+            },
+            to,
+            body,
+        );
     }
 
-    pub fn tell_node(&mut self, at: usize, question: Question, hops: u32, response: &Response) {
+    pub fn on_leader_response(
+        &mut self,
+        node_index: usize,
+        question: Question,
+        hops: u32,
+        response: &Response,
+    ) {
         let answer = match &response.body {
             Ok(Answer::Members(members)) if members.leader == Some(members.node) => {
                 LeaderAnswer::Members(members.clone())
             }
             Err(Refusal::AdminRequest(error)) => LeaderAnswer::NotGranted(error.clone()),
             Err(Refusal::NotLeader { leader: Some((_, address)) })
-                if hops > 0 && self.may_ask(at, place(*address)) =>
+                if hops > 0 && self.can_send_request(node_index, node_index_of(*address)) =>
             {
-                return self.carry_question(at, place(*address), question, hops - 1);
+                return self.forward_leader_request(node_index, node_index_of(*address), question, hops - 1);
             }
             Ok(Answer::Granted | Answer::Members(_) | Answer::Len { .. })
             | Err(Refusal::NotLeader { .. } | Refusal::Busy) => return,
             other => panic!("an answer to another question: {other:?}"),
         };
-        let incarnation = self.nodes[at].incarnation();
+        let incarnation = self.nodes[node_index].incarnation();
         let is_out = match &answer {
             LeaderAnswer::NotGranted(AdminError::Retired { .. }) => {
-                let gone =
-                    self.watch.configuration().is_none_or(|configuration| !configuration.names(incarnation));
+                let gone = self
+                    .checker
+                    .committed_configuration()
+                    .is_none_or(|configuration| !configuration.names(incarnation));
                 assert!(gone, "{incarnation:?} is reported as removed, and is in the configuration");
                 self.trace.sometimes("a member that was replaced or removed was told so");
                 true
@@ -100,7 +122,7 @@ impl World {
             }
             LeaderAnswer::NotGranted(_) | LeaderAnswer::Members(_) => false,
         };
-        self.nodes[at].life.iter_mut().for_each(|life| life.is_dismissed |= is_out);
-        self.push(at, Input::Answered(answer));
+        self.nodes[node_index].process.iter_mut().for_each(|process| process.is_dismissed |= is_out);
+        self.push_input(node_index, Input::Answered(answer));
     }
 }

@@ -13,15 +13,15 @@ use crate::incarnations;
 
 /// A read at a server.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
-    at: Duration,
+struct PendingRead {
+    received_at: Duration,
     /// Writes up to here had been acknowledged.
     acknowledged: Index,
 }
 
 /// The evidence by which a read response is checked.
 #[derive(Clone, Copy, Debug)]
-pub struct Answering<'a> {
+pub struct ReadEvidence<'a> {
     pub incarnation: Incarnation,
     pub term: Term,
     /// The state it was read from.
@@ -29,50 +29,50 @@ pub struct Answering<'a> {
     /// When the newest round began in which each member confirmed that it follows, and in which term.
     pub confirmed: &'a BTreeMap<Incarnation, (Term, Duration)>,
     /// The configurations by which it may have counted them.
-    pub by: &'a [Arc<Configuration>],
+    pub configurations: &'a [Arc<Configuration>],
 }
 
 /// See the module's description.
 #[derive(Debug, Default)]
-pub struct Reads {
+pub struct ReadChecker {
     /// By connection and the request's id.
-    asked: BTreeMap<(u64, u64), Asked>,
+    pending: BTreeMap<(u64, u64), PendingRead>,
     acknowledged: Index,
     /// The newest term that has a leader, and since when.
-    leads: (Term, Duration),
+    newest_leader: (Term, Duration),
 }
 
-impl Reads {
-    pub fn acknowledged(&mut self, index: Index) {
+impl ReadChecker {
+    pub fn record_acknowledged_write(&mut self, index: Index) {
         self.acknowledged = self.acknowledged.max(index);
     }
 
-    pub fn elected(&mut self, now: Duration, term: Term) {
-        if term > self.leads.0 {
-            self.leads = (term, now);
+    pub fn record_election(&mut self, now: Duration, term: Term) {
+        if term > self.newest_leader.0 {
+            self.newest_leader = (term, now);
         }
     }
 
     /// A sole voter has lost the terms after this one, as it has their entries. No other node led in them.
-    pub fn forget_above(&mut self, term: Term) {
-        if self.leads.0 > term {
-            self.leads = (term, Duration::ZERO);
+    pub fn forget_terms_above(&mut self, term: Term) {
+        if self.newest_leader.0 > term {
+            self.newest_leader = (term, Duration::ZERO);
         }
     }
 
-    pub fn asked(&mut self, now: Duration, connection: u64, id: u64) {
-        let asked = Asked { at: now, acknowledged: self.acknowledged };
-        self.asked.insert((connection, id), asked);
+    pub fn record_read_request(&mut self, now: Duration, connection: u64, id: u64) {
+        let asked = PendingRead { received_at: now, acknowledged: self.acknowledged };
+        self.pending.insert((connection, id), asked);
     }
 
     /// The connection is gone, and with it its questions.
-    pub fn forget(&mut self, connection: u64) {
-        self.asked.retain(|(of, _), _| *of != connection);
+    pub fn forget_connection(&mut self, connection: u64) {
+        self.pending.retain(|(of, _), _| *of != connection);
     }
 
     /// The leader of `term` lends the state at `index` to linearizable reads, one of which may begin now.
-    pub fn lent(&self, id: NodeId, term: Term, index: Index) -> Result<(), String> {
-        let (acknowledged, (newest, _)) = (self.acknowledged, self.leads);
+    pub fn check_lent_map(&self, id: NodeId, term: Term, index: Index) -> Result<(), String> {
+        let (acknowledged, (newest, _)) = (self.acknowledged, self.newest_leader);
         if index < acknowledged {
             return Err(format!(
                 "{id} lends entry {index} as the newest, and {acknowledged} was acknowledged"
@@ -87,26 +87,31 @@ impl Reads {
     }
 
     /// A read gets its answer.
-    pub fn answered(&mut self, connection: u64, request: u64, answer: Answering<'_>) -> Result<(), String> {
-        self.answered_late(connection, request, answer, [])
-    }
-
-    /// The same for a read that may have waited for the disk since one of its node's `earlier` terms as a leader.
-    pub fn answered_late<'a>(
+    pub fn check_read_response(
         &mut self,
         connection: u64,
         request: u64,
-        answer: Answering<'a>,
-        earlier: impl IntoIterator<Item = Answering<'a>>,
+        answer: ReadEvidence<'_>,
     ) -> Result<(), String> {
-        let Some(asked) = self.asked.remove(&(connection, request)) else { return Ok(()) };
-        self.check(&asked, answer).or_else(|error| {
-            earlier.into_iter().find_map(|answer| self.check(&asked, answer).ok()).ok_or(error)
+        self.check_read_response_in_any_term(connection, request, answer, [])
+    }
+
+    /// The same for a read that may have waited for the disk since one of its node's `earlier` terms as a leader.
+    pub fn check_read_response_in_any_term<'a>(
+        &mut self,
+        connection: u64,
+        request: u64,
+        answer: ReadEvidence<'a>,
+        earlier: impl IntoIterator<Item = ReadEvidence<'a>>,
+    ) -> Result<(), String> {
+        let Some(asked) = self.pending.remove(&(connection, request)) else { return Ok(()) };
+        self.check_evidence(&asked, answer).or_else(|error| {
+            earlier.into_iter().find_map(|answer| self.check_evidence(&asked, answer).ok()).ok_or(error)
         })
     }
 
-    fn check(&self, asked: &Asked, answer: Answering<'_>) -> Result<(), String> {
-        let Answering { incarnation: own, term, index, confirmed, by } = answer;
+    fn check_evidence(&self, asked: &PendingRead, answer: ReadEvidence<'_>) -> Result<(), String> {
+        let ReadEvidence { incarnation: own, term, index, confirmed, configurations: by } = answer;
         let id = own.id;
         if index < asked.acknowledged {
             let acknowledged = asked.acknowledged;
@@ -114,19 +119,20 @@ impl Reads {
                 "{id} reads at {index}, {acknowledged} was acknowledged before it was asked"
             ));
         }
-        let (newest, since) = self.leads;
-        if newest > term && since < asked.at {
+        let (newest, since) = self.newest_leader;
+        if newest > term && since < asked.received_at {
             return Err(format!(
                 "{id} answers a read in term {term}, term {newest} had a leader before it was asked"
             ));
         }
         let since: Vec<Incarnation> = confirmed
             .iter()
-            .filter(|(_, (of, at))| *of == term && *at >= asked.at)
+            .filter(|(_, (of, at))| *of == term && *at >= asked.received_at)
             .map(|(by, _)| *by)
             .collect();
         let confirms = |incarnation| {
-            incarnations::is(incarnation, own) || since.iter().any(|by| incarnations::is(incarnation, *by))
+            incarnations::matches_incarnation(incarnation, own)
+                || since.iter().any(|by| incarnations::matches_incarnation(incarnation, *by))
         };
         if !by.iter().any(|configuration| configuration.is_quorum(confirms)) {
             return Err(format!("{id} answers a read that {since:?} have confirmed, no majority of {by:?}"));

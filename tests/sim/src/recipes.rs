@@ -12,21 +12,21 @@ use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey, WatchRequest};
 use raftmap::wire::client::{Answer, Query};
 use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
-use crate::dice::Dice;
-use crate::hot_key::{HotKey, TASKS};
+use crate::dice::Rng;
+use crate::hot_key::{HotKeyTasks, TASKS_PER_CLIENT};
 use crate::model::Model;
 use crate::snapshot_reader::SnapshotReader;
 use crate::world::{Event, World};
 
 const ACCOUNTS: [&str; 3] = ["r/bank/a", "r/bank/b", "r/bank/c"];
 const TTL: Duration = Duration::from_millis(600);
-const WITHIN: Duration = Duration::from_millis(300);
-const WAIT_MS: u32 = 250;
+const STALENESS_BOUND: Duration = Duration::from_millis(300);
+const WATCH_WAIT_MS: u32 = 250;
 
 /// One activity of a client, with one call in flight at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recipe {
-    Follow,
+    Mirror,
     Watch,
     Transfer,
     Cache,
@@ -38,125 +38,128 @@ pub enum Recipe {
 }
 
 impl Recipe {
-    const USUAL: [Self; 7] =
-        [Self::Follow, Self::Watch, Self::Transfer, Self::Cache, Self::Lock, Self::Read, Self::Snapshot];
+    const STANDARD: [Self; 7] =
+        [Self::Mirror, Self::Watch, Self::Transfer, Self::Cache, Self::Lock, Self::Read, Self::Snapshot];
 
     /// For the trace. The tasks on a hot key share the last number.
-    pub fn number(self) -> usize {
-        Self::USUAL.iter().take_while(|other| **other != self).count()
+    pub fn trace_number(self) -> usize {
+        Self::STANDARD.iter().take_while(|other| **other != self).count()
     }
 }
 
 #[derive(Clone, Debug)]
-enum Asked {
+enum RecipeRequest {
     Read(Query, Reads),
     Commit(Transaction),
 }
 
 /// A call under way.
 #[derive(Debug)]
-struct Open {
+struct RecipeCall {
     recipe: Recipe,
-    asked: Asked,
-    sent: Duration,
+    request: RecipeRequest,
+    sent_at: Duration,
     /// The highest index that the client had seen by then.
-    seen: u64,
+    seen_index: u64,
 }
 
 /// A client's entry in the lock's queue.
 #[derive(Debug)]
-struct Standing {
+struct LockCandidacy {
     place: LeasedKey,
-    sure_until: Duration,
+    valid_until: Duration,
     holds: bool,
 }
 
 /// The state of one client's recipes.
 #[derive(Debug)]
-pub struct Recipes {
-    open: BTreeMap<CallId, Open>,
+pub struct RecipeState {
+    calls_in_flight: BTreeMap<CallId, RecipeCall>,
     mirror: MirrorState,
     /// The map that results from replaying the updates of `mirror`.
-    told: Option<BTreeMap<Bytes, Versioned>>,
+    replayed_updates: Option<BTreeMap<Bytes, Versioned>>,
     cursor: Cursor,
     /// The next transaction to commit, based on the last read.
     transfer: Option<Transaction>,
-    standing: Option<Standing>,
+    candidacy: Option<LockCandidacy>,
     reader: SnapshotReader,
-    pub hot_key: HotKey,
+    pub hot_key: HotKeyTasks,
     /// Kept apart from what the clerk remembers.
-    pub seen: u64,
+    pub seen_index: u64,
 }
 
 /// The recipes' keys, and the registers of plain calls.
-fn followed() -> Keys {
+fn mirrored_keys() -> Keys {
     Keys::prefix("r")
 }
 
 /// Joins the line only as a holder.
-fn take_free(permits: u32) -> Transaction {
-    line().join_transaction(b"", TTL).when(line().free_permit_condition(permits))
+fn try_lock_transaction(permits: u32) -> Transaction {
+    lock_queue().join_transaction(b"", TTL).when(lock_queue().free_permit_condition(permits))
 }
 
-fn line() -> WaitQueue {
+fn lock_queue() -> WaitQueue {
     WaitQueue::for_lock(b"r/lock")
 }
 
-impl Default for Recipes {
+impl Default for RecipeState {
     fn default() -> Self {
-        let (mirror, cursor) = (MirrorState::new(followed()), Cursor { keys: Keys::prefix("r/"), after: 0 });
+        let (mirror, cursor) =
+            (MirrorState::new(mirrored_keys()), Cursor { keys: Keys::prefix("r/"), after: 0 });
         Self {
-            open: BTreeMap::new(),
+            calls_in_flight: BTreeMap::new(),
             mirror,
-            told: None,
+            replayed_updates: None,
             cursor,
             transfer: None,
-            standing: None,
+            candidacy: None,
             reader: SnapshotReader::default(),
-            hot_key: HotKey::default(),
-            seen: 0,
+            hot_key: HotKeyTasks::default(),
+            seen_index: 0,
         }
     }
 }
 
-impl Recipes {
-    pub fn is_quiet(&self) -> bool {
-        self.open.is_empty() && self.hot_key.is_quiet()
+impl RecipeState {
+    pub fn is_idle(&self) -> bool {
+        self.calls_in_flight.is_empty() && self.hot_key.is_idle()
     }
 
-    fn next(&mut self, recipe: Recipe, permits: u32, dice: &mut Dice) -> Asked {
-        let reads = dice.pick(&[Reads::Newest, Reads::Own]);
-        let follow = |follow: WatchRequest| Asked::Read(Query::WatchRequest(follow.into()), reads);
+    fn draw_next_request(&mut self, recipe: Recipe, permits: u32, rng: &mut Rng) -> RecipeRequest {
+        let reads = rng.pick(&[Reads::Newest, Reads::Own]);
+        let follow = |follow: WatchRequest| RecipeRequest::Read(Query::WatchRequest(follow.into()), reads);
         match recipe {
-            Recipe::Follow => follow(self.mirror.next_request(WAIT_MS)),
-            Recipe::Watch => follow(self.cursor.next_request(WAIT_MS)),
-            Recipe::Transfer => self.transfer.take().map(Asked::Commit).unwrap_or_else(|| {
+            Recipe::Mirror => follow(self.mirror.next_request(WATCH_WAIT_MS)),
+            Recipe::Watch => follow(self.cursor.next_request(WATCH_WAIT_MS)),
+            Recipe::Transfer => self.transfer.take().map(RecipeRequest::Commit).unwrap_or_else(|| {
                 let wanted = Wanted::Keys(ACCOUNTS.map(|key| WantedKey(key.into())).into());
-                Asked::Read(Query::Select(Select { conditions: Vec::new(), wanted }), reads)
+                RecipeRequest::Read(Query::Select(Select { conditions: Vec::new(), wanted }), reads)
             }),
-            Recipe::Cache => {
-                Asked::Commit((0..dice.between(1, 3)).fold(Transaction::new(), |all, _| cache(all, dice)))
-            }
-            Recipe::Lock => match (&self.standing, dice.below(8)) {
-                (None, 0..3) => Asked::Commit(take_free(permits)),
-                (None, _) => Asked::Commit(line().join_transaction(b"", TTL)),
-                (Some(Standing { place, holds: true, .. }), 0) => {
+            Recipe::Cache => RecipeRequest::Commit(
+                (0..rng.between(1, 3)).fold(Transaction::new(), |all, _| add_random_cache_step(all, rng)),
+            ),
+            Recipe::Lock => match (&self.candidacy, rng.below(8)) {
+                (None, 0..3) => RecipeRequest::Commit(try_lock_transaction(permits)),
+                (None, _) => RecipeRequest::Commit(lock_queue().join_transaction(b"", TTL)),
+                (Some(LockCandidacy { place, holds: true, .. }), 0) => {
                     let leave = place.removal_transaction();
-                    self.standing = None;
-                    Asked::Commit(leave)
+                    self.candidacy = None;
+                    RecipeRequest::Commit(leave)
                 }
-                (Some(Standing { place, holds: false, .. }), 0..4) => {
-                    Asked::Read(Query::Scan(line().scan_up_to(place)), Reads::Newest)
+                (Some(LockCandidacy { place, holds: false, .. }), 0..4) => {
+                    RecipeRequest::Read(Query::Scan(lock_queue().scan_up_to(place)), Reads::Newest)
                 }
-                (Some(Standing { place, .. }), _) => {
-                    Asked::Commit(place.add_renewal(Transaction::new(), TTL))
+                (Some(LockCandidacy { place, .. }), _) => {
+                    RecipeRequest::Commit(place.add_renewal(Transaction::new(), TTL))
                 }
             },
             Recipe::HotKey(_) => unreachable!("it makes its own calls"),
-            Recipe::Snapshot => Asked::Read(Query::Snapshot(self.reader.next(dice).into()), reads),
-            Recipe::Read => Asked::Read(
+            Recipe::Snapshot => {
+                RecipeRequest::Read(Query::Snapshot(self.reader.draw_next_request(rng).into()), reads)
+            }
+            Recipe::Read => RecipeRequest::Read(
                 Query::Get { key: "reg-0".into() },
-                dice.pick(&[Reads::Own, Reads::Within(WITHIN)]),
+                rng.pick(&[Reads::Own, Reads::Within(STALENESS_BOUND)]),
             ),
         }
     }
@@ -165,30 +168,30 @@ impl Recipes {
     fn check_mirror(&mut self, model: &Model) {
         let view = self.mirror.view().clone();
         assert!(
-            view.iter().eq(model.pairs(&followed(), view.index())),
+            view.iter().eq(model.pairs_at(&mirrored_keys(), view.index())),
             "a copy is not the map at {}",
             view.index()
         );
-        let told = self
-            .told
+        let reported = self
+            .replayed_updates
             .get_or_insert_with(|| view.iter().map(|(key, found)| (key.clone(), found.clone())).collect());
         for change in self.mirror.take_update().into_iter().flat_map(|update| update.changes) {
             let before = match change.now {
-                Some(now) => told.insert(change.key, now),
-                None => told.remove(&change.key),
+                Some(now) => reported.insert(change.key, now),
+                None => reported.remove(&change.key),
             };
             assert_eq!(before, change.before, "an update does not go on from the one before");
         }
-        assert!(view.iter().eq(told.iter()), "updates do not add up to the copy at {}", view.index());
+        assert!(view.iter().eq(reported.iter()), "updates do not add up to the copy at {}", view.index());
     }
 
     /// Money only moves.
-    fn plan_transfer(&mut self, found: &[Option<Versioned>], dice: &mut Dice) {
+    fn plan_bank_transfer(&mut self, found: &[Option<Versioned>], rng: &mut Rng) {
         let number = |at: usize| {
             found[at].as_ref().map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap())
         };
         assert_eq!((0..ACCOUNTS.len()).map(number).sum::<i64>(), 0, "money came or went: {found:?}");
-        let order = dice.shuffled(ACCOUNTS.len());
+        let order = rng.permutation(ACCOUNTS.len());
         let (from, version) = (ACCOUNTS[order[0]], found[order[0]].as_ref().map_or(0, |found| found.version));
         let take = Transaction::new()
             .when(Condition::at(from, version))
@@ -197,25 +200,26 @@ impl Recipes {
     }
 }
 
-fn cache(transaction: Transaction, dice: &mut Dice) -> Transaction {
-    let (key, life) = (format!("r/cache/{}", dice.below(4)), dice.time(Duration::from_millis(10), TTL));
-    match dice.below(8) {
+fn add_random_cache_step(transaction: Transaction, rng: &mut Rng) -> Transaction {
+    let (key, ttl) =
+        (format!("r/cache/{}", rng.below(4)), rng.duration_between(Duration::from_millis(10), TTL));
+    match rng.below(8) {
         0 => transaction.clear(Keys::prefix("r/cache/")),
         1 => transaction.replace(key, "no number"),
-        2 | 3 => transaction.touch(key, life),
-        4 | 5 => transaction.add_for(key, 1, life),
-        _ => transaction.put_for(key, "0", life),
+        2 | 3 => transaction.touch(key, ttl),
+        4 | 5 => transaction.add_for(key, 1, ttl),
+        _ => transaction.put_for(key, "0", ttl),
     }
 }
 
 /// Enough adjacent keys that scans skip them in a table once the cache keys are cleared.
-fn fill_cache() -> Transaction {
+fn fill_cache_transaction() -> Transaction {
     (0..20).fold(Transaction::new(), |all, number| all.put(format!("r/cache/many/{number}"), "0"))
 }
 
 /// The events equal the log's changes between two indexes, except for a reported gap.
-fn check_events(model: &Model, before: &Cursor, until: u64, events: Vec<raftmap::Event>) {
-    let (mut after, mut told) = (before.after, Vec::new());
+fn check_watch_events(model: &Model, before: &Cursor, until: u64, events: Vec<raftmap::Event>) {
+    let (mut after, mut reported) = (before.after, Vec::new());
     for event in events {
         match event {
             raftmap::Event::Gap { until, .. } => {
@@ -223,153 +227,171 @@ fn check_events(model: &Model, before: &Cursor, until: u64, events: Vec<raftmap:
                 after = until;
             }
             raftmap::Event::Changes { index, changes } => {
-                told.push((index, changes.into_iter().map(|change| (change.key, change.now)).collect()));
+                reported.push((index, changes.into_iter().map(|change| (change.key, change.now)).collect()));
             }
         }
     }
     let logged = (after + 1..=until).filter_map(|index| {
-        let mut changes = model.entry(index).changes.clone();
+        let mut changes = model.applied_entry(index).changes.clone();
         changes.retain(|key, _| before.keys.contains(key));
         (!changes.is_empty()).then_some((index, changes))
     });
-    assert_eq!(told, logged.collect::<Vec<_>>(), "a watch differs from the log behind {after}");
+    assert_eq!(reported, logged.collect::<Vec<_>>(), "a watch differs from the log behind {after}");
 }
 
 impl World {
-    pub fn begin_recipes(&mut self, at: usize) {
-        self.clients[at].recipes = Recipes::default();
+    pub fn start_recipes(&mut self, client_index: usize) {
+        self.clients[client_index].recipes = RecipeState::default();
         if self.model.is_some() {
-            let tasks =
-                (0..TASKS).filter(|_| self.setup.hot_key.is_some()).map(Recipe::HotKey).collect::<Vec<_>>();
-            Recipe::USUAL.into_iter().chain(tasks).for_each(|recipe| self.cook_later(at, recipe));
+            let tasks = (0..TASKS_PER_CLIENT)
+                .filter(|_| self.setup.hot_key.is_some())
+                .map(Recipe::HotKey)
+                .collect::<Vec<_>>();
+            Recipe::STANDARD
+                .into_iter()
+                .chain(tasks)
+                .for_each(|recipe| self.schedule_recipe_call(client_index, recipe));
         }
     }
 
-    fn cook_later(&mut self, at: usize, recipe: Recipe) {
-        let pause = self.clients[at].dice.time(Duration::from_millis(20), Duration::from_millis(900));
-        self.after(pause, Event::Recipe(at, self.clients[at].lives, recipe));
+    fn schedule_recipe_call(&mut self, client_index: usize, recipe: Recipe) {
+        let pause = self.clients[client_index]
+            .rng
+            .duration_between(Duration::from_millis(20), Duration::from_millis(900));
+        self.schedule_after(
+            pause,
+            Event::Recipe(client_index, self.clients[client_index].process_number, recipe),
+        );
     }
 
     /// Issues the next call of a recipe. At the end, watches and mirrors continue until they have reached the index at which
     /// the faults ended.
-    pub fn cook(&mut self, at: usize, life: u64, recipe: Recipe) {
+    pub fn issue_recipe_call(&mut self, client_index: usize, process_number: u64, recipe: Recipe) {
         if let Recipe::HotKey(task) = recipe {
-            if self.clients[at].lives == life && self.model.is_some() {
-                self.increment(at, task);
+            if self.clients[client_index].process_number == process_number && self.model.is_some() {
+                self.issue_increment_step(client_index, task);
             }
             return;
         }
-        let goes_on =
-            !self.clients[at].stopped || matches!(recipe, Recipe::Follow | Recipe::Watch) && self.lags(at);
-        if self.clients[at].lives != life || self.model.is_none() || !goes_on {
+        let goes_on = !self.clients[client_index].stopped
+            || matches!(recipe, Recipe::Mirror | Recipe::Watch) && self.does_watcher_lag(client_index);
+        if self.clients[client_index].process_number != process_number || self.model.is_none() || !goes_on {
             return;
         }
-        self.check_holders();
-        let permits = self.holders_max();
-        let (client, sent) = (&mut self.clients[at], self.now);
-        let deadline = sent + self.setup.load.deadline + Duration::from_millis(WAIT_MS.into());
-        let fills = recipe == Recipe::Cache && self.setup.tables.is_some() && client.dice.below(8) == 0;
+        self.check_lock_holders();
+        let permits = self.lock_permits();
+        let (client, sent) = (&mut self.clients[client_index], self.now);
+        let deadline = sent + self.setup.load.deadline + Duration::from_millis(WATCH_WAIT_MS.into());
+        let fills = recipe == Recipe::Cache && self.setup.tables.is_some() && client.rng.below(8) == 0;
         let asked = if fills {
-            Asked::Commit(fill_cache())
+            RecipeRequest::Commit(fill_cache_transaction())
         } else {
-            client.recipes.next(recipe, permits, &mut client.dice)
+            client.recipes.draw_next_request(recipe, permits, &mut client.rng)
         };
         let call = match asked.clone() {
-            Asked::Read(query, reads) => client.machine.start_read(sent, deadline, query, reads),
-            Asked::Commit(transaction) => client.machine.start_transaction(sent, deadline, transaction),
+            RecipeRequest::Read(query, reads) => client.machine.start_read(sent, deadline, query, reads),
+            RecipeRequest::Commit(transaction) => client.machine.start_transaction(sent, deadline, transaction),
         };
-        client.recipes.open.insert(call, Open { recipe, asked, sent, seen: client.recipes.seen });
-        self.client_acts(at);
+        client.recipes.calls_in_flight.insert(
+            call,
+            RecipeCall { recipe, request: asked, sent_at: sent, seen_index: client.recipes.seen_index },
+        );
+        self.run_client_outputs(client_index);
     }
 
-    pub fn cooked(&mut self, at: usize, call: CallId, ending: CallOutcome) {
-        if self.incremented(at, call, &ending) {
+    pub fn on_recipe_call_finished(&mut self, client_index: usize, call: CallId, ending: CallOutcome) {
+        if self.on_increment_step_finished(client_index, call, &ending) {
             return;
         }
-        let Some(open) = self.clients[at].recipes.open.remove(&call) else { return };
-        self.cook_later(at, open.recipe);
+        let Some(open) = self.clients[client_index].recipes.calls_in_flight.remove(&call) else { return };
+        self.schedule_recipe_call(client_index, open.recipe);
         let CallOutcome::Done(answer) = ending else {
-            return self.clients[at].machine.forget_call(self.now, call);
+            return self.clients[client_index].machine.forget_call(self.now, call);
         };
-        self.check_age(&open, answer.index().expect("all of these tell of a state").0);
+        self.check_read_freshness(&open, answer.index().expect("all of these tell of a state").0);
         *self.checked.entry("answers by model").or_default() += 1;
-        self.take_answer(at, open, answer);
-        self.check_holders();
+        self.check_recipe_response(client_index, open, answer);
+        self.check_lock_holders();
     }
 
     /// A read is as new as it was asked to be.
-    fn check_age(&self, open: &Open, index: u64) {
-        let reads = match &open.asked {
-            Asked::Read(Query::Get { .. } | Query::Select(_) | Query::Scan(_), reads) => reads,
-            Asked::Read(Query::Snapshot(request), reads) if request.id().is_none() => reads,
+    fn check_read_freshness(&self, open: &RecipeCall, index: u64) {
+        let reads = match &open.request {
+            RecipeRequest::Read(Query::Get { .. } | Query::Select(_) | Query::Scan(_), reads) => reads,
+            RecipeRequest::Read(Query::Snapshot(request), reads) if request.id().is_none() => reads,
             _ => return,
         };
-        assert!(index >= open.seen, "{open:?} is answered from {index}");
+        assert!(index >= open.seen_index, "{open:?} is answered from {index}");
         let age = match *reads {
             Reads::Newest => Duration::ZERO,
             Reads::Within(age) => age,
             _ => return,
         };
-        let due = self.model().index_at(open.sent.saturating_sub(age));
+        let due = self.model().visible_index_at(open.sent_at.saturating_sub(age));
         assert!(index >= due, "{open:?} is answered from {index}, and {due} was committed in time");
     }
 
-    fn take_answer(&mut self, at: usize, open: Open, answer: Answer) {
-        let (sure, permits) = (self.sure_until(open.sent), self.holders_max());
-        let (Some(model), client) = (&self.model, &mut self.clients[at]) else { return };
+    fn check_recipe_response(&mut self, client_index: usize, open: RecipeCall, answer: Answer) {
+        let (sure, permits) = (self.lease_valid_until(open.sent_at), self.lock_permits());
+        let (Some(model), client) = (&self.model, &mut self.clients[client_index]) else { return };
         let own = &mut client.recipes;
-        match (answer, open.asked) {
-            (Answer::WatchResponse(followed), Asked::Read(Query::WatchRequest(asked), _))
-                if open.recipe == Recipe::Follow =>
+        match (answer, open.request) {
+            (Answer::WatchResponse(followed), RecipeRequest::Read(Query::WatchRequest(asked), _))
+                if open.recipe == Recipe::Mirror =>
             {
                 own.mirror.apply_response(&asked, *followed);
-                if own.told.is_none() || client.dice.below(2) == 0 {
+                if own.replayed_updates.is_none() || client.rng.below(2) == 0 {
                     own.check_mirror(model);
                 }
             }
             (Answer::WatchResponse(followed), _) => {
                 let (before, until) = (own.cursor.clone(), followed.index);
-                check_events(model, &before, until, own.cursor.apply_response(*followed));
+                check_watch_events(model, &before, until, own.cursor.apply_response(*followed));
             }
             (Answer::Selected { index, selected: Selected::Values(found) }, _) => {
-                assert_eq!(found, ACCOUNTS.map(|key| model.get(key.as_bytes(), index.0).cloned()));
-                own.plan_transfer(&found, &mut client.dice);
+                assert_eq!(found, ACCOUNTS.map(|key| model.value_at(key.as_bytes(), index.0).cloned()));
+                own.plan_bank_transfer(&found, &mut client.rng);
             }
-            (Answer::Snapshot { index, response }, Asked::Read(Query::Snapshot(request), _)) => {
-                let reached = own.reader.take(model, &request, index, response);
+            (Answer::Snapshot { index, response }, RecipeRequest::Read(Query::Snapshot(request), _)) => {
+                let reached = own.reader.check_response(model, &request, index, response);
                 reached.into_iter().for_each(|mark| self.trace.sometimes(mark));
             }
-            (Answer::Got { index, found }, _) => assert_eq!(found.as_ref(), model.get(b"reg-0", index.0)),
+            (Answer::Got { index, found }, _) => {
+                assert_eq!(found.as_ref(), model.value_at(b"reg-0", index.0))
+            }
             (Answer::Page { page, .. }, _) => {
-                own.standing = own.standing.take().and_then(|standing| {
+                own.candidacy = own.candidacy.take().and_then(|standing| {
                     match standing.place.queue_state(&page, permits) {
                         QueueState::Gone => None,
-                        turn => Some(Standing { holds: turn == QueueState::Holds, ..standing }),
+                        turn => Some(LockCandidacy { holds: turn == QueueState::Holds, ..standing }),
                     }
                 });
             }
-            (Answer::Transacted { index, result }, Asked::Commit(asked)) => {
-                assert_eq!(model.entry(index.0).outcome, Some(Outcome::Transacted { at: index, result }));
+            (Answer::Transacted { index, result }, RecipeRequest::Commit(asked)) => {
+                assert_eq!(
+                    model.applied_entry(index.0).outcome,
+                    Some(Outcome::Transacted { at: index, result })
+                );
                 match result {
                     _ if open.recipe != Recipe::Lock => {}
-                    Ok(Transacted::Done { version, .. }) if asked == line().join_transaction(b"", TTL) => {
-                        own.standing = Some(Standing {
-                            place: line().entry_at_version(version),
-                            sure_until: sure,
+                    Ok(Transacted::Done { version, .. }) if asked == lock_queue().join_transaction(b"", TTL) => {
+                        own.candidacy = Some(LockCandidacy {
+                            place: lock_queue().entry_at_version(version),
+                            valid_until: sure,
                             holds: false,
                         });
                     }
-                    Ok(Transacted::Done { version, .. }) if asked == take_free(permits) => {
-                        own.standing = Some(Standing {
-                            place: line().entry_at_version(version),
-                            sure_until: sure,
+                    Ok(Transacted::Done { version, .. }) if asked == try_lock_transaction(permits) => {
+                        own.candidacy = Some(LockCandidacy {
+                            place: lock_queue().entry_at_version(version),
+                            valid_until: sure,
                             holds: true,
                         });
                     }
                     Ok(Transacted::Done { .. }) => {
-                        own.standing.iter_mut().for_each(|standing| standing.sure_until = sure)
+                        own.candidacy.iter_mut().for_each(|standing| standing.valid_until = sure)
                     }
-                    Ok(Transacted::Unmet { .. }) | Err(_) => own.standing = None,
+                    Ok(Transacted::Unmet { .. }) | Err(_) => own.candidacy = None,
                 }
             }
             other => panic!("an answer to another question: {other:?}"),
@@ -378,28 +400,34 @@ impl World {
 
     /// In the world's time, for a holder whose clock is 5 % slower than the fastest node's. If clocks jump, only the fencing
     /// token is reliable.
-    fn sure_until(&self, sent: Duration) -> Duration {
-        let fastest = self.setup.clocks.iter().max().copied().unwrap_or(1_000) as u32;
+    fn lease_valid_until(&self, sent: Duration) -> Duration {
+        let fastest = self.setup.clock_rates.iter().max().copied().unwrap_or(1_000) as u32;
         let own =
-            if self.setup.faults.leap { Duration::ZERO } else { lease_valid_until(Duration::ZERO, TTL) };
+            if self.setup.faults.clock_jump { Duration::ZERO } else { lease_valid_until(Duration::ZERO, TTL) };
         sent + own * 1_000 / (fastest * 95 / 100)
     }
 
     /// How many may hold at once: in most worlds the line is a lock's.
-    fn holders_max(&self) -> u32 {
+    fn lock_permits(&self) -> u32 {
         if self.setup.seed.is_multiple_of(5) { 2 } else { 1 }
     }
 
     /// No key expires while its holder relies on it, and every holder is within the first `permits` of the queue.
-    fn check_holders(&mut self) {
+    fn check_lock_holders(&mut self) {
         let Some(model) = &self.model else { return };
-        let standings = self.clients.iter().filter_map(|client| client.recipes.standing.as_ref());
-        for standing in standings.filter(|standing| self.now < standing.sure_until) {
+        let standings = self.clients.iter().filter_map(|client| client.recipes.candidacy.as_ref());
+        for standing in standings.filter(|standing| self.now < standing.valid_until) {
             let key = &standing.place.key;
-            assert!(model.get(key, model.index()).is_some(), "{standing:?} has gone at {:?}", self.now);
+            assert!(
+                model.value_at(key, model.last_index()).is_some(),
+                "{standing:?} has gone at {:?}",
+                self.now
+            );
             if standing.holds {
-                let ahead = model.pairs(&line().keys(), model.index()).partition_point(|pair| pair.0 < key);
-                assert!(ahead < self.holders_max() as usize, "{standing:?} holds behind {ahead} others");
+                let ahead = model
+                    .pairs_at(&lock_queue().keys(), model.last_index())
+                    .partition_point(|pair| pair.0 < key);
+                assert!(ahead < self.lock_permits() as usize, "{standing:?} holds behind {ahead} others");
                 if ahead > 0 {
                     self.trace.sometimes("a client was sure of a second permit");
                 }
@@ -412,20 +440,20 @@ impl World {
         self.model.as_ref().expect("clients build with the map")
     }
 
-    fn lags(&self, at: usize) -> bool {
-        let (Some(model), Some(calm), own) = (&self.model, self.calm, &self.clients[at].recipes) else {
+    fn does_watcher_lag(&self, client_index: usize) -> bool {
+        let (Some(model), Some(calm), own) =
+            (&self.model, self.faults_ended_at, &self.clients[client_index].recipes)
+        else {
             return false;
         };
-        own.mirror.view().index().min(own.cursor.after) < model.index_at(calm)
+        own.mirror.view().index().min(own.cursor.after) < model.visible_index_at(calm)
     }
 
     /// At the end no watch or mirror lags, and no key outlives its TTL.
-    pub fn followers_have_all(&self) -> Result<(), String> {
-        match (0..self.clients.len()).find(|at| self.lags(*at)) {
+    pub fn check_watchers_caught_up(&self) -> Result<(), String> {
+        match (0..self.clients.len()).find(|at| self.does_watcher_lag(*at)) {
             Some(at) => Err(format!("client {at} follows, and lags")),
-            None if self.model.as_ref().is_some_and(Model::has_lives) => {
-                Err("keys outlive their time".into())
-            }
+            None if self.model.as_ref().is_some_and(Model::has_ttls) => Err("keys outlive their time".into()),
             None => Ok(()),
         }
     }

@@ -9,10 +9,10 @@ use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, Position, S
 use raftmap_storage::{Recovered, find};
 
 /// An entry's term and checksum, which identify it at its index.
-pub type Mark = (Term, u32);
+pub type EntryFingerprint = (Term, u32);
 
 /// An entry's mark at each index that it spans.
-pub fn marks(entry: &Entry) -> impl Iterator<Item = (Index, Mark)> + use<> {
+pub fn fingerprints(entry: &Entry) -> impl Iterator<Item = (Index, EntryFingerprint)> + use<> {
     let crc = entry.payload_crc;
     positions(entry).map(move |Position { index, term }| (index, (term, crc)))
 }
@@ -37,63 +37,63 @@ pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
 
 /// Marks of entries without a gap between them.
 #[derive(Clone, Debug, Default)]
-pub struct Marks {
+pub struct Fingerprints {
     /// The index of the first of them.
     first: u64,
-    marks: Vec<Mark>,
+    fingerprints: Vec<EntryFingerprint>,
 }
 
-impl Marks {
-    pub fn get(&self, index: Index) -> Option<Mark> {
-        self.marks.get(index.0.checked_sub(self.first)? as usize).copied()
+impl Fingerprints {
+    pub fn get(&self, index: Index) -> Option<EntryFingerprint> {
+        self.fingerprints.get(index.0.checked_sub(self.first)? as usize).copied()
     }
 
     /// The index of the last one.
     pub fn last(&self) -> Option<Index> {
-        (!self.marks.is_empty()).then(|| Index(self.behind() - 1))
+        (!self.fingerprints.is_empty()).then(|| Index(self.end_index() - 1))
     }
 
     /// Those from `from` on.
-    pub fn from(&self, from: Index) -> impl Iterator<Item = (Index, Mark)> + '_ {
+    pub fn iter_from(&self, from: Index) -> impl Iterator<Item = (Index, EntryFingerprint)> + '_ {
         let from = from.0.max(self.first);
-        let marks = self.marks.get((from - self.first) as usize..).unwrap_or_default();
+        let marks = self.fingerprints.get((from - self.first) as usize..).unwrap_or_default();
         (from..).map(Index).zip(marks.iter().copied())
     }
 
-    fn put(&mut self, index: Index, mark: Mark) {
+    fn put(&mut self, index: Index, mark: EntryFingerprint) {
         match index.0.checked_sub(self.first).map(|place| place as usize) {
-            Some(place) if place < self.marks.len() => self.marks[place] = mark,
-            Some(place) if place == self.marks.len() && place > 0 => self.marks.push(mark),
-            _ => *self = Self { first: index.0, marks: vec![mark] },
+            Some(place) if place < self.fingerprints.len() => self.fingerprints[place] = mark,
+            Some(place) if place == self.fingerprints.len() && place > 0 => self.fingerprints.push(mark),
+            _ => *self = Self { first: index.0, fingerprints: vec![mark] },
         }
     }
 
-    fn cut_above(&mut self, last: Index) {
-        self.marks.truncate((last.0 + 1).saturating_sub(self.first) as usize);
+    fn truncate_above(&mut self, last: Index) {
+        self.fingerprints.truncate((last.0 + 1).saturating_sub(self.first) as usize);
     }
 
-    fn behind(&self) -> u64 {
-        self.first + self.marks.len() as u64
+    fn end_index(&self) -> u64 {
+        self.first + self.fingerprints.len() as u64
     }
 }
 
 /// The effect of one batch on a log.
 #[derive(Debug)]
-struct Change {
+struct LogChange {
     number: u64,
     hard_state: Option<HardState>,
     truncate: Option<Position>,
-    entries: Vec<(Index, Mark)>,
+    entries: Vec<(Index, EntryFingerprint)>,
     snapshot: Option<SnapshotMark>,
 }
 
-impl Change {
+impl LogChange {
     fn of(number: u64, batch: &Batch) -> Self {
         Self {
             number,
             hard_state: batch.hard_state,
             truncate: batch.truncate,
-            entries: batch.entries.iter().flat_map(marks).collect(),
+            entries: batch.entries.iter().flat_map(fingerprints).collect(),
             snapshot: batch.snapshot,
         }
     }
@@ -101,17 +101,17 @@ impl Change {
 
 /// A log by its entries' marks.
 #[derive(Clone, Debug, Default)]
-pub struct Log {
+pub struct ModelLog {
     /// The position of the current snapshot.
     pub base: Position,
     /// Some at and below `base` may still be here.
-    pub entries: Marks,
+    pub entries: Fingerprints,
     pub hard_state: HardState,
 }
 
-impl Log {
+impl ModelLog {
     /// Whether it holds this entry, or a snapshot that covers it.
-    pub fn holds(&self, index: Index, mark: Mark) -> bool {
+    pub fn holds(&self, index: Index, mark: EntryFingerprint) -> bool {
         self.base.index >= index || self.entries.get(index) == Some(mark)
     }
 
@@ -128,30 +128,30 @@ impl Log {
         }
     }
 
-    fn follow(&mut self, change: &Change) {
+    fn apply(&mut self, change: &LogChange) {
         if let Some(hard_state) = change.hard_state {
             self.hard_state = hard_state;
         }
         if let Some(to) = change.truncate {
-            self.entries.cut_above(to.index);
+            self.entries.truncate_above(to.index);
         }
         for (index, mark) in &change.entries {
             self.entries.put(*index, *mark);
         }
         if let Some(mark) = change.snapshot {
             if mark.reset {
-                self.entries = Marks::default();
+                self.entries = Fingerprints::default();
             }
             self.base = mark.snapshot.position;
         }
     }
 
     /// The log that recovery found.
-    pub fn of(recovered: &Recovered) -> Result<Self, String> {
+    pub fn from_recovered(recovered: &Recovered) -> Result<Self, String> {
         let base = recovered.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
         let tail: BTreeMap<Index, u32> =
-            recovered.tail.iter().flat_map(marks).map(|(index, (_, crc))| (index, crc)).collect();
-        let mut entries = Marks::default();
+            recovered.tail.iter().flat_map(fingerprints).map(|(index, (_, crc))| (index, crc)).collect();
+        let mut entries = Fingerprints::default();
         let mut index = base.index;
         for meta in &recovered.log {
             index = index.next();
@@ -171,12 +171,12 @@ impl Log {
 
 /// See the module's description.
 #[derive(Debug, Default)]
-pub struct Shadow {
+pub struct ShadowLog {
     /// With everything that was submitted.
-    pub log: Log,
+    pub log: ModelLog,
     /// With everything that was reported durable.
-    pub durable: Log,
-    pending: VecDeque<Change>,
+    pub durable: ModelLog,
+    pending: VecDeque<LogChange>,
     /// Votes that are durable or were sent, across restarts. Votes lost by a rollback are removed: the fault atlas ensures that
     /// a second vote in their terms elects no leader, and otherwise another check fails.
     votes: BTreeMap<Term, NodeId>,
@@ -185,10 +185,10 @@ pub struct Shadow {
     /// The hard state before the last sync: nothing need bear witness to a newer one.
     before_last_sync: HardState,
     /// The highest durable index in each term. An entry acknowledged in one term may be truncated in the next.
-    reached: BTreeMap<Term, Index>,
+    durable_index_by_term: BTreeMap<Term, Index>,
 }
 
-impl Shadow {
+impl ShadowLog {
     /// Terms do not go back, and a vote stays for its term.
     pub fn submit(&mut self, number: u64, batch: &Batch) -> Result<(), String> {
         let had = self.log.hard_state;
@@ -197,8 +197,8 @@ impl Shadow {
         {
             return Err(format!("goes from {had:?} to {has:?}"));
         }
-        let change = Change::of(number, batch);
-        self.log.follow(&change);
+        let change = LogChange::of(number, batch);
+        self.log.apply(&change);
         self.pending.push_back(change);
         Ok(())
     }
@@ -209,18 +209,18 @@ impl Shadow {
     }
 
     /// The directory was rolled back or wiped. The fault atlas ensures that the other nodes cover its lost state.
-    pub fn set_back(&mut self, found: Log) {
+    pub fn roll_back_to(&mut self, found: ModelLog) {
         self.votes.retain(|term, _| *term > self.durable.hard_state.term);
         self.pending.clear();
-        self.reached.clear();
+        self.durable_index_by_term.clear();
         (self.log, self.durable) = (found.clone(), found);
         self.last_sync = self.durable.last().next();
         self.before_last_sync = self.durable.hard_state;
-        self.reach(self.durable.hard_state.term, self.durable.last());
+        self.record_durable_index(self.durable.hard_state.term, self.durable.last());
     }
 
     /// Everything up to this batch is on the disk.
-    pub fn synced(&mut self, through: u64) -> Result<(), String> {
+    pub fn mark_durable_through(&mut self, through: u64) -> Result<(), String> {
         let next = self.durable.last().next();
         let mut first = None;
         if self.pending.front().is_some_and(|change| change.number <= through) {
@@ -231,42 +231,42 @@ impl Shadow {
             let lowest = change.entries.first().map_or(next, |(index, _)| *index);
             first = Some(first.map_or(lowest, |first: Index| first.min(lowest)));
             let before = self.durable.hard_state.term;
-            self.reach(before, self.durable.last());
-            self.durable.follow(&change);
+            self.record_durable_index(before, self.durable.last());
+            self.durable.apply(&change);
             // One batch may bring entries of the term before and the hard state of the next.
             let old = change.entries.iter().rev().find(|(_, mark)| mark.0 <= before);
-            self.reach(before, old.map_or(Index(0), |(index, _)| *index));
-            self.reach(self.durable.hard_state.term, self.durable.last());
-            self.voted(self.durable.hard_state)?;
+            self.record_durable_index(before, old.map_or(Index(0), |(index, _)| *index));
+            self.record_durable_index(self.durable.hard_state.term, self.durable.last());
+            self.check_one_vote_per_term(self.durable.hard_state)?;
         }
         self.last_sync = first.unwrap_or(self.last_sync);
         Ok(())
     }
 
     /// Whether recovery may accept a log that lacks this entry and its successors.
-    pub fn may_miss(&self, index: Index) -> bool {
+    pub fn may_lose_entry_undetected(&self, index: Index) -> bool {
         index >= self.last_sync
     }
 
     /// Whether this may be taken for the newest hard state.
-    pub fn may_forget(&self, found: HardState) -> bool {
+    pub fn may_lose_hard_state_undetected(&self, found: HardState) -> bool {
         let before = self.before_last_sync;
         found.term > before.term
             || found.term == before.term && (before.vote.is_none() || found.vote == before.vote)
     }
 
-    fn reach(&mut self, term: Term, last: Index) {
-        let reached = self.reached.entry(term).or_default();
+    fn record_durable_index(&mut self, term: Term, last: Index) {
+        let reached = self.durable_index_by_term.entry(term).or_default();
         *reached = (*reached).max(last);
     }
 
     /// An acknowledgement is sent in `term`. The disk must hold the entry, or have held it until a later term began. An entry
     /// that the later leader truncated was not on a majority, and never will be.
-    pub fn held(&self, matched: Index, term: Term) -> Result<(), String> {
+    pub fn check_acknowledgement_is_durable(&self, matched: Index, term: Term) -> Result<(), String> {
         let durable = &self.durable;
         let (last, now) = (durable.last(), durable.hard_state.term);
         let holds = matched <= last && durable.term_at(matched).is_none_or(|of| of <= term);
-        let held = self.reached.range(..=term).next_back().map(|(_, reached)| *reached);
+        let held = self.durable_index_by_term.range(..=term).next_back().map(|(_, reached)| *reached);
         if now >= term && holds || now > term && held.is_some_and(|held| matched <= held) {
             return Ok(());
         }
@@ -275,7 +275,7 @@ impl Shadow {
         ))
     }
 
-    fn voted(&mut self, hard_state: HardState) -> Result<(), String> {
+    fn check_one_vote_per_term(&mut self, hard_state: HardState) -> Result<(), String> {
         let Some(vote) = hard_state.vote else { return Ok(()) };
         let first = *self.votes.entry(hard_state.term).or_insert(vote);
         if first == vote {
@@ -285,8 +285,8 @@ impl Shadow {
     }
 
     /// A vote is sent. It must be the only vote of its term, and be durable or superseded by a durable later term.
-    pub fn speaks(&mut self, term: Term, candidate: NodeId) -> Result<(), String> {
-        self.voted(HardState { term, vote: Some(candidate) })?;
+    pub fn check_vote_is_durable(&mut self, term: Term, candidate: NodeId) -> Result<(), String> {
+        self.check_one_vote_per_term(HardState { term, vote: Some(candidate) })?;
         let durable = self.durable.hard_state;
         if durable.term > term || durable == (HardState { term, vote: Some(candidate) }) {
             return Ok(());
@@ -295,20 +295,20 @@ impl Shadow {
     }
 
     /// A new process begins with the recovered log: everything durable, and any part of the rest that survived the crash.
-    pub fn reborn(&mut self, recovered: &Recovered) -> Result<(), String> {
-        let found = Log::of(recovered)?;
-        self.keeps(&found)?;
-        self.voted(found.hard_state)?;
+    pub fn check_and_adopt_recovered(&mut self, recovered: &Recovered) -> Result<(), String> {
+        let found = ModelLog::from_recovered(recovered)?;
+        self.check_durable_state_kept(&found)?;
+        self.check_one_vote_per_term(found.hard_state)?;
         self.pending.clear();
         (self.log, self.durable) = (found.clone(), found);
         // Recovery adds no witness of its own.
         self.last_sync = self.last_sync.min(self.durable.last().next());
-        self.reach(self.durable.hard_state.term, self.durable.last());
+        self.record_durable_index(self.durable.hard_state.term, self.durable.last());
         Ok(())
     }
 
     /// Whether everything durable is still in `found`.
-    pub fn keeps(&self, found: &Log) -> Result<(), String> {
+    pub fn check_durable_state_kept(&self, found: &ModelLog) -> Result<(), String> {
         let (had, has) = (self.durable.hard_state, found.hard_state);
         if has.term < had.term || has.term == had.term && had.vote.is_some() && has.vote != had.vote {
             return Err(format!("recovered {has:?}, durable was {had:?}"));
@@ -318,7 +318,7 @@ impl Shadow {
         let reset = self.pending.iter().any(|change| change.snapshot.is_some_and(|mark| mark.reset));
         if !reset {
             let kept = cut.unwrap_or(Index(u64::MAX));
-            let durable = self.durable.entries.from(found.base.index.next());
+            let durable = self.durable.entries.iter_from(found.base.index.next());
             for (index, mark) in durable.take_while(|(index, _)| *index <= kept) {
                 if !found.holds(index, mark) {
                     let found = found.entries.get(index);

@@ -2,74 +2,75 @@
 //! remains goes wrong for the same reason.
 
 use crate::faults;
-use crate::less::{HARMS, Less};
+use crate::less::{BACKGROUND_FAULTS, Reduction};
 use crate::setup::Setup;
-use crate::world::{Failure, World};
+use crate::world::{World, WorldFailure};
 
 /// Worlds that are tried, at most.
-const TRIES: u64 = 600;
+const ATTEMPTS_MAX: u64 = 600;
 
 /// See the module's description.
-pub struct Shrink {
+pub struct Shrinker {
     setup: Setup,
     reason: String,
-    tries: u64,
+    attempts: u64,
     /// The least so far, and how it failed.
-    pub less: Less,
-    pub failure: Failure,
+    pub reduction: Reduction,
+    pub failure: WorldFailure,
 }
 
-impl Shrink {
+impl Shrinker {
     /// `None` where the world of `setup` does not fail.
     pub fn run(setup: Setup) -> Option<Self> {
-        let less = setup.less.clone();
-        let failure = World::attempt(setup.clone()).err()?;
-        let mut shrink = Self { reason: reason(&failure.what), setup, tries: 1, less, failure };
+        let reduction = setup.reduction.clone();
+        let failure = World::try_run(setup.clone()).err()?;
+        let mut shrink =
+            Self { reason: failure_signature(&failure.message), setup, attempts: 1, reduction, failure };
         loop {
-            let before = shrink.less.clone();
-            shrink.pass();
-            if shrink.less == before || shrink.tries >= TRIES {
+            let before = shrink.reduction.clone();
+            shrink.shrink_once();
+            if shrink.reduction == before || shrink.attempts >= ATTEMPTS_MAX {
                 return Some(shrink);
             }
         }
     }
 
-    fn pass(&mut self) {
-        let kinds = faults::names(&self.setup.faults, self.setup.nodes);
-        for name in kinds.into_iter().chain(HARMS.map(str::to_owned)) {
-            self.attempt(|less| less.without.insert(name));
+    fn shrink_once(&mut self) {
+        let kinds = faults::enabled_fault_names(&self.setup.faults, self.setup.nodes);
+        for name in kinds.into_iter().chain(BACKGROUND_FAULTS.map(str::to_owned)) {
+            self.try_reduction(|reduction| reduction.disabled_kinds.insert(name));
         }
-        self.fewer();
-        self.shorter();
+        self.reduce_nodes_clients_and_keys();
+        self.shorten_fault_phase();
         self.fewer_faults();
     }
 
-    fn fewer(&mut self) {
+    fn reduce_nodes_clients_and_keys(&mut self) {
         let (nodes, load) = (self.setup.nodes, self.setup.load.clone());
-        let _found = (1..self.less.nodes.unwrap_or(nodes))
-            .any(|nodes| self.attempt(|less| less.nodes.replace(nodes).is_none()));
-        let _found = (1..self.less.clients.unwrap_or(load.clients))
-            .any(|clients| self.attempt(|less| less.clients.replace(clients).is_none()));
-        let _found = (1..self.less.keys.unwrap_or(load.keys))
-            .any(|keys| self.attempt(|less| less.keys.replace(keys).is_none()));
+        let _found = (1..self.reduction.nodes.unwrap_or(nodes))
+            .any(|nodes| self.try_reduction(|reduction| reduction.nodes.replace(nodes).is_none()));
+        let _found = (1..self.reduction.clients.unwrap_or(load.clients))
+            .any(|clients| self.try_reduction(|reduction| reduction.clients.replace(clients).is_none()));
+        let _found = (1..self.reduction.keys.unwrap_or(load.keys))
+            .any(|keys| self.try_reduction(|reduction| reduction.keys.replace(keys).is_none()));
     }
 
     /// Faults end earlier.
-    fn shorter(&mut self) {
+    fn shorten_fault_phase(&mut self) {
         for parts in [1, 2, 4, 6, 7] {
-            let until = self.less.until.unwrap_or(self.setup.safety.as_millis() as u64);
-            self.attempt(|less| less.until.replace(until * parts / 8).is_none());
+            let until = self.reduction.until_ms.unwrap_or(self.setup.fault_duration.as_millis() as u64);
+            self.try_reduction(|reduction| reduction.until_ms.replace(until * parts / 8).is_none());
         }
     }
 
     /// All at once, then halves, down to single ones.
     fn fewer_faults(&mut self) {
-        let mut size = self.failure.struck.len();
+        let mut size = self.failure.injected.len();
         while size > 0 {
-            let numbers: Vec<u64> = self.failure.struck.iter().map(|struck| struck.number).collect();
+            let numbers: Vec<u64> = self.failure.injected.iter().map(|struck| struck.number).collect();
             for chunk in numbers.chunks(size) {
-                self.attempt(|less| {
-                    less.skip.extend(chunk);
+                self.try_reduction(|reduction| {
+                    reduction.skipped_faults.extend(chunk);
                     true
                 });
             }
@@ -78,22 +79,24 @@ impl Shrink {
     }
 
     /// Leaves more out, and keeps to that if the world fails for the same reason.
-    fn attempt<T>(&mut self, change: impl FnOnce(&mut Less) -> T) -> bool {
-        let mut less = self.less.clone();
-        let _changed = change(&mut less);
-        if less == self.less || self.tries >= TRIES {
+    fn try_reduction<T>(&mut self, change: impl FnOnce(&mut Reduction) -> T) -> bool {
+        let mut reduction = self.reduction.clone();
+        let _changed = change(&mut reduction);
+        if reduction == self.reduction || self.attempts >= ATTEMPTS_MAX {
             return false;
         }
-        self.tries += 1;
-        let found = World::attempt(less.clone().of(self.setup.clone())).err();
-        let Some(failure) = found.filter(|failure| reason(&failure.what) == self.reason) else {
+        self.attempts += 1;
+        let found = World::try_run(reduction.clone().apply_to(self.setup.clone())).err();
+        let Some(failure) = found.filter(|failure| failure_signature(&failure.message) == self.reason) else {
             return false;
         };
-        (self.less, self.failure) = (less, failure);
+        (self.reduction, self.failure) = (reduction, failure);
         // Skipped fault numbers mean nothing once every kind is disabled.
-        let without = &self.less.without;
-        if without.is_superset(&faults::names(&self.setup.faults, self.setup.nodes).into_iter().collect()) {
-            self.less.skip.clear();
+        let without = &self.reduction.disabled_kinds;
+        if without.is_superset(
+            &faults::enabled_fault_names(&self.setup.faults, self.setup.nodes).into_iter().collect(),
+        ) {
+            self.reduction.skipped_faults.clear();
         }
         true
     }
@@ -103,33 +106,35 @@ impl Shrink {
     }
 
     pub fn print(&self) {
-        let Self { setup, less, failure, tries, .. } = self;
+        let Self { setup, reduction, failure, attempts: tries, .. } = self;
         println!(
             "seed {} after {tries} worlds still fails at {:?}: {}",
-            setup.seed, failure.at, failure.what
+            setup.seed, failure.at, failure.message
         );
-        println!("{} faults are left:", failure.struck.len());
-        for struck in &failure.struck {
+        println!("{} faults are left:", failure.injected.len());
+        for struck in &failure.injected {
             println!("{:>12.6} {:>4} {}", struck.at.as_secs_f64(), struck.number, struck.kind);
         }
-        println!("{}", replay(&less.clone().of(setup.clone())));
+        println!("{}", replay_command(&reduction.clone().apply_to(setup.clone())));
     }
 }
 
 /// The command that runs exactly this world again.
-pub fn replay(setup: &Setup) -> String {
-    let sabotage = setup.sabotage.map_or(String::new(), |sabotage| format!(" --sabotage {sabotage:?}"));
-    format!("cargo sim replay --seed {}{sabotage}{}", setup.seed, setup.less)
+pub fn replay_command(setup: &Setup) -> String {
+    let planted_bug =
+        setup.planted_bug.map_or(String::new(), |planted_bug| format!(" --sabotage {planted_bug:?}"));
+    format!("cargo sim replay --seed {}{planted_bug}{}", setup.seed, setup.reduction)
 }
 
 /// The same, where it does: the command draws its world from the seed, and a test may have changed that one.
-pub fn replays(setup: &Setup) -> Option<String> {
-    let drawn = Setup { sabotage: setup.sabotage, ..setup.less.clone().of(Setup::draw(setup.seed)) };
-    (format!("{setup:?}") == format!("{drawn:?}")).then(|| replay(setup))
+pub fn replay_command_if_reproducible(setup: &Setup) -> Option<String> {
+    let drawn =
+        Setup { planted_bug: setup.planted_bug, ..setup.reduction.clone().apply_to(Setup::draw(setup.seed)) };
+    (format!("{setup:?}") == format!("{drawn:?}")).then(|| replay_command(setup))
 }
 
 /// A failure's message without its numbers and details. It is equal for failures of one invariant.
-pub fn reason(what: &str) -> String {
-    let end = what.find([':', '{', '[']).unwrap_or(what.len());
-    what[..end].chars().filter(|character| !character.is_ascii_digit()).collect()
+pub fn failure_signature(description: &str) -> String {
+    let end = description.find([':', '{', '[']).unwrap_or(description.len());
+    description[..end].chars().filter(|character| !character.is_ascii_digit()).collect()
 }

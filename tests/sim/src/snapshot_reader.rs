@@ -4,7 +4,7 @@ use raftmap::kv::{ReadSnapshotId, SnapshotRead, SnapshotRequest, SnapshotRespons
 use raftmap::storage::types::Index;
 use raftmap::{Keys, Page, Pair, Scan};
 
-use crate::dice::Dice;
+use crate::dice::Rng;
 use crate::model::Model;
 
 const KEYS: [&str; 6] = ["r", "r/bank/a", "r/bank/c", "r/cache/2", "reg-0", "s"];
@@ -14,16 +14,16 @@ const KEYS: [&str; 6] = ["r", "r/bank/a", "r/bank/c", "r/cache/2", "reg-0", "s"]
 pub(crate) struct SnapshotReader(Option<ReadSnapshotId>);
 
 impl SnapshotReader {
-    pub(crate) fn next(&mut self, dice: &mut Dice) -> SnapshotRequest {
-        let Some(id) = self.0 else { return SnapshotRequest::Open { token: dice.below(1 << 40) } };
-        let keys = match dice.below(3) {
-            0 => Keys::prefix(dice.pick(&["r", "r/", "r/bank/"])),
-            1 => Keys::range(dice.pick(&KEYS)..dice.pick(&KEYS)),
-            _ => Keys::range(dice.pick(&KEYS)..),
+    pub(crate) fn draw_next_request(&mut self, rng: &mut Rng) -> SnapshotRequest {
+        let Some(id) = self.0 else { return SnapshotRequest::Open { token: rng.below(1 << 40) } };
+        let keys = match rng.below(3) {
+            0 => Keys::prefix(rng.pick(&["r", "r/", "r/bank/"])),
+            1 => Keys::range(rng.pick(&KEYS)..rng.pick(&KEYS)),
+            _ => Keys::range(rng.pick(&KEYS)..),
         };
-        let after = (dice.below(2) == 0).then(|| dice.pick(&KEYS).into());
-        let scan = Scan { keys, after, limit: dice.between(1, 6) as u32 };
-        let read = match dice.below(9) {
+        let after = (rng.below(2) == 0).then(|| rng.pick(&KEYS).into());
+        let scan = Scan { keys, after, limit: rng.between(1, 6) as u32 };
+        let read = match rng.below(9) {
             0 => return SnapshotRequest::Close(id),
             1 | 2 => SnapshotRead::Keys(KEYS.map(|key| WantedKey(key.into())).into()),
             3 | 4 => SnapshotRead::Page(scan),
@@ -34,7 +34,7 @@ impl SnapshotReader {
     }
 
     /// Returns the mark that the answer has reached, if any.
-    pub(crate) fn take(
+    pub(crate) fn check_response(
         &mut self,
         model: &Model,
         request: &SnapshotRequest,
@@ -52,8 +52,8 @@ impl SnapshotReader {
                 matches!(request, SnapshotRequest::Read(..)).then_some("a read snapshot was gone")
             }
             (SnapshotRequest::Read(id, read), response) => {
-                assert_eq!(response, expected(model, read, id.index.0), "{request:?}");
-                (response != expected(model, read, model.index()))
+                assert_eq!(response, expected_response(model, read, id.index.0), "{request:?}");
+                (response != expected_response(model, read, model.last_index()))
                     .then_some("a read snapshot showed what had changed since")
             }
             other => panic!("an answer to another question: {other:?}"),
@@ -61,9 +61,9 @@ impl SnapshotReader {
     }
 }
 
-fn expected(model: &Model, read: &SnapshotRead, index: u64) -> SnapshotResponse {
+fn expected_response(model: &Model, read: &SnapshotRead, index: u64) -> SnapshotResponse {
     let page = |scan: &Scan, is_back: bool| {
-        let mut pairs = model.pairs(&scan.keys, index);
+        let mut pairs = model.pairs_at(&scan.keys, index);
         pairs.retain(|(key, _)| {
             scan.after.as_ref().is_none_or(|after| if is_back { *key < after } else { *key > after })
         });
@@ -82,7 +82,7 @@ fn expected(model: &Model, read: &SnapshotRead, index: u64) -> SnapshotResponse 
     };
     match read {
         SnapshotRead::Keys(keys) => {
-            SnapshotResponse::Values(keys.iter().map(|key| model.get(&key.0, index).cloned()).collect())
+            SnapshotResponse::Values(keys.iter().map(|key| model.value_at(&key.0, index).cloned()).collect())
         }
         SnapshotRead::Page(scan) => SnapshotResponse::Page(page(scan, false)),
         SnapshotRead::PageBack(scan) => SnapshotResponse::Page(page(scan, true)),

@@ -5,12 +5,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::setup::Setup;
-use crate::speed::cpu;
+use crate::speed::thread_cpu_time;
 use crate::tally::Tally;
 use crate::world::World;
 
 /// How often the tally is saved.
-const SAVE: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs worlds until `length` has passed, adding to the tally in `file`. A new tally begins at seed `from`. The seeds are
 /// `step` apart. A failure is printed immediately.
@@ -19,28 +19,28 @@ const SAVE: Duration = Duration::from_secs(60);
 /// The file cannot be read, written or understood.
 pub fn run(file: &Path, (from, step): (u64, u64), length: Duration, threads: usize) -> Result<Tally, String> {
     let mut tally = Tally::load(file, from)?;
-    let build = build()?;
+    let build = executable_hash()?;
     // The seeds that were running when the previous run stopped.
-    let again = std::mem::take(&mut tally.open);
-    tally.open.clone_from(&again);
+    let again = std::mem::take(&mut tally.running_seeds);
+    tally.running_seeds.clone_from(&again);
     let (begun, again, tally) = (Instant::now(), Mutex::new(again), Mutex::new(tally));
     let work = || {
         while begun.elapsed() < length {
-            let left = hold(&again).pop_first();
+            let left = lock_ignoring_poison(&again).pop_first();
             let seed = left.unwrap_or_else(|| {
-                let mut tally = hold(&tally);
-                let seed = tally.begin();
-                tally.next = seed + step.max(1);
+                let mut tally = lock_ignoring_poison(&tally);
+                let seed = tally.begin_next_seed();
+                tally.next_seed = seed + step.max(1);
                 seed
             });
-            let before = cpu();
-            let ended = World::attempt(Setup::draw(seed)).map_err(|failure| failure.what);
+            let before = thread_cpu_time();
+            let ended = World::try_run(Setup::draw(seed)).map_err(|failure| failure.message);
             if let Err(what) = &ended {
                 eprintln!("cargo sim replay --seed {seed}: {what}");
             }
-            let mut tally = hold(&tally);
-            tally.end(seed, ended, cpu() - before);
-            tally.ran_by(&build);
+            let mut tally = lock_ignoring_poison(&tally);
+            tally.record_result(seed, ended, thread_cpu_time() - before);
+            tally.count_world_of_build(&build);
         }
     };
     std::thread::scope(|scope| {
@@ -48,9 +48,9 @@ pub fn run(file: &Path, (from, step): (u64, u64), length: Duration, threads: usi
         let mut saved = Instant::now();
         while workers.iter().any(|worker| !worker.is_finished()) {
             std::thread::sleep(Duration::from_millis(100));
-            if saved.elapsed() >= SAVE {
+            if saved.elapsed() >= SAVE_INTERVAL {
                 saved = Instant::now();
-                hold(&tally).save(file)?;
+                lock_ignoring_poison(&tally).save(file)?;
             }
         }
         Ok::<(), String>(())
@@ -61,11 +61,11 @@ pub fn run(file: &Path, (from, step): (u64, u64), length: Duration, threads: usi
 }
 
 /// The name of this program: the first digits of its file's hash.
-fn build() -> Result<String, String> {
+fn executable_hash() -> Result<String, String> {
     let bytes = std::env::current_exe().and_then(std::fs::read).map_err(|error| error.to_string())?;
     Ok(blake3::hash(&bytes).to_hex().chars().take(12).collect())
 }
 
-fn hold<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -7,78 +7,85 @@ use raftmap::Timing;
 use raftmap::node::io::inbox::Bounds;
 use raftmap::node::start::open::Sizes;
 
-use crate::setup::{Faults, Load, Net, Setup, WAKEUP};
-use crate::world::{Report, World};
+use crate::setup::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX};
+use crate::world::{World, WorldReport};
 
 /// Writes that one of the clients' slots has under way or is pausing between; each comes round every 200 ms.
-const SLOTS: usize = 40;
+const CONCURRENT_WRITES: usize = 40;
 
 /// The result of one measurement.
 #[derive(Debug)]
-pub struct Speed {
-    pub report: Report,
+pub struct SpeedMeasurement {
+    pub report: WorldReport,
     /// Time of the processor.
-    pub took: Duration,
+    pub cpu_time: Duration,
     /// The same, where nothing was checked.
-    pub unwatched: Duration,
+    pub cpu_time_without_checks: Duration,
 }
 
 /// Three nodes as production has them, on disks and a network of a small data centre.
-pub fn setup(seed: u64, length: Duration) -> Setup {
-    let mut setup = Setup::fixed(seed);
+pub fn benchmark_setup(seed: u64, length: Duration) -> Setup {
+    let mut setup = Setup::draw_with_static_members(seed);
     let millis = Duration::from_millis;
     let limits = setup.limits;
     (setup.nodes, setup.timing, setup.max_raft_state) = (3, Timing::default(), Some(1 << 20));
-    (setup.clocks, setup.syncs) = (vec![1_000; 3], vec![millis(1); 3]);
+    (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![millis(1); 3]);
     setup.sizes = Sizes::new(setup.max_raft_state, limits.proposal_bytes() as u32 + 1);
     setup.limits.sessions = 1_024;
-    (setup.wakeup, setup.inbox) = (WAKEUP, Bounds::default());
-    (setup.faults, setup.looks_often, setup.rebound) = (Faults::none(), false, false);
+    (setup.wake_delay_max, setup.inbox) = (WAKE_DELAY_MAX, Bounds::default());
+    (setup.faults, setup.checks_disks_often, setup.varies_log_bound) = (EnabledFaults::none(), false, false);
     let quarter = millis(1) / 4;
-    setup.net =
-        Net { delay: quarter, jitter: quarter, loss: 0, doubled: 0, late: 0, broken: 0, uneven: false };
+    setup.net = NetworkConditions {
+        delay: quarter,
+        jitter: quarter,
+        loss: 0,
+        duplicated: 0,
+        late: 0,
+        broken: 0,
+        uneven: false,
+    };
     setup.load = Load {
         clients: 5,
-        pipeline: SLOTS / 5,
-        open: false,
+        pipeline: CONCURRENT_WRITES / 5,
+        is_open_loop: false,
         window: 1_024,
         keys: 5,
-        filler: 100,
-        reads: 0,
-        lazy: 1,
-        think: millis(400),
+        filler_bytes_max: 100,
+        reads_per_mille: 0,
+        slow_client_factor: 1,
+        think_time_max: millis(400),
         deadline: millis(5_000),
-        forget: 0,
-        keeps_up: false,
+        abandon_per_mille: 0,
+        refreshes_members: false,
     };
-    setup.safety = length;
+    setup.fault_duration = length;
     setup
 }
 
 /// Runs it, checks and all, and once more without.
-pub fn measure(seed: u64, length: Duration) -> Speed {
+pub fn measure(seed: u64, length: Duration) -> SpeedMeasurement {
     let run = |watched| {
-        let before = cpu();
-        let report = World::run(Setup { watched, ..setup(seed, length) });
-        (report, cpu() - before)
+        let before = thread_cpu_time();
+        let report = World::run(Setup { checks_invariants: watched, ..benchmark_setup(seed, length) });
+        (report, thread_cpu_time() - before)
     };
     let ((report, took), (other, unwatched)) = (run(true), run(false));
-    assert_eq!(report.popped, other.popped, "the checks change nothing but the time");
-    Speed { report, took, unwatched }
+    assert_eq!(report.events_handled, other.events_handled, "the checks change nothing but the time");
+    SpeedMeasurement { report, cpu_time: took, cpu_time_without_checks: unwatched }
 }
 
-impl Speed {
+impl SpeedMeasurement {
     /// Simulated hours in one hour of a processor.
-    pub fn ratio(&self) -> f64 {
-        self.report.time.as_secs_f64() / self.took.as_secs_f64()
+    pub fn simulated_time_per_cpu_time(&self) -> f64 {
+        self.report.time.as_secs_f64() / self.cpu_time.as_secs_f64()
     }
 
     pub fn print(&self) {
-        let Self { report, took, unwatched } = self;
+        let Self { report, cpu_time: took, cpu_time_without_checks: unwatched } = self;
         let (world, cpu, alone) = (report.time.as_secs_f64(), took.as_secs_f64(), unwatched.as_secs_f64());
         println!(
             "{world:.0} s in the world, {cpu:.2} s of a processor: {:.0} simulated hours per CPU-hour",
-            self.ratio()
+            self.simulated_time_per_cpu_time()
         );
         println!(
             "without checks {alone:.2} s of a processor: {:.0} simulated hours per CPU-hour; checks take {:.0} %",
@@ -87,21 +94,21 @@ impl Speed {
         );
         println!(
             "{:.0} calls/s in the world, {} events, {:.0} events/s of a processor",
-            report.done as f64 / world,
-            report.popped,
-            report.popped as f64 / cpu
+            report.answered_calls as f64 / world,
+            report.events_handled,
+            report.events_handled as f64 / cpu
         );
     }
 }
 
 /// This thread's CPU time, or wall time if the system does not report that.
-pub fn cpu() -> Duration {
+pub fn thread_cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let ran = text.split_whitespace().next().and_then(|nanos| nanos.parse().ok());
-    ran.map_or_else(since_start, Duration::from_nanos)
+    ran.map_or_else(time_since_first_call, Duration::from_nanos)
 }
 
-fn since_start() -> Duration {
+fn time_since_first_call() -> Duration {
     static START: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
     START.get_or_init(std::time::Instant::now).elapsed()
 }

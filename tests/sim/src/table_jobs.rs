@@ -13,34 +13,34 @@ use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap::storage::table::TableDir;
 
-use crate::node::{CLUSTER, Node};
-use crate::world::{Inner, World};
+use crate::node::{CLUSTER, SimNode};
+use crate::world::{NodeEvent, World};
 
 /// After one sweep or merge in this many, the tables are read as a power cut would leave them.
-const COVER_EVERY: u64 = 16;
+const JOBS_PER_POWER_CUT_CHECK: u64 = 16;
 
 /// The table jobs of one process.
 pub struct TableJobs {
     pub dir: Arc<TableDir<ModelFs>>,
     /// By the order in which they were started.
-    out: BTreeMap<u64, Stage>,
+    in_flight: BTreeMap<u64, JobStage>,
     started: u64,
-    /// This many of the next cold reads hang until [`World::end_hanging_reads`].
+    /// This many of the next cold reads hang until [`World::release_hanging_reads`].
     pub reads_to_hang: u32,
     hanging: Vec<u64>,
 }
 
-enum Stage {
+enum JobStage {
     Started(Job),
     Done(Input),
 }
 
 /// A thread that may read ahead for its batch.
-struct Thread {
+struct SimRunner {
     reads_ahead: bool,
 }
 
-impl Runner for Thread {
+impl Runner for SimRunner {
     fn is_cancelled(&self) -> bool {
         false
     }
@@ -52,49 +52,49 @@ impl Runner for Thread {
 
 impl TableJobs {
     pub fn new(dir: Arc<TableDir<ModelFs>>) -> Self {
-        Self { dir, out: BTreeMap::new(), started: 0, reads_to_hang: 0, hanging: Vec::new() }
+        Self { dir, in_flight: BTreeMap::new(), started: 0, reads_to_hang: 0, hanging: Vec::new() }
     }
 
     /// Without the scrub, which never ends.
-    pub fn count(&self) -> usize {
-        let scrubs = |stage: &&Stage| {
+    pub fn in_flight_count(&self) -> usize {
+        let scrubs = |stage: &&JobStage| {
             matches!(
                 stage,
-                Stage::Started(Job::Tables(TableJob::Scrub { .. }))
-                    | Stage::Done(Input::Tables(TableEvent::Scrubbed(_)))
+                JobStage::Started(Job::Tables(TableJob::Scrub { .. }))
+                    | JobStage::Done(Input::Tables(TableEvent::Scrubbed(_)))
             )
         };
-        self.out.len() - self.out.values().filter(scrubs).count()
+        self.in_flight.len() - self.in_flight.values().filter(scrubs).count()
     }
 
-    pub fn hanging(&self) -> usize {
+    pub fn hanging_read_count(&self) -> usize {
         self.hanging.len()
     }
 
-    fn add(&mut self, stage: Stage) -> u64 {
+    fn add(&mut self, stage: JobStage) -> u64 {
         self.started += 1;
-        self.out.insert(self.started, stage);
+        self.in_flight.insert(self.started, stage);
         self.started
     }
 
     /// Whether a merge or a sweep has yet to do its work.
     pub fn is_changing_files(&self) -> bool {
-        self.out.values().any(|stage| matches!(stage, Stage::Started(job) if changes_files(job)))
+        self.in_flight.values().any(|stage| matches!(stage, JobStage::Started(job) if changes_files(job)))
     }
 
     /// Does that work, for a node that dies in the midst of it.
-    pub fn change_files(&mut self) {
-        for stage in std::mem::take(&mut self.out).into_values() {
-            if let Stage::Started(Job::Tables(job @ (TableJob::Merge { .. } | TableJob::Sweep { .. }))) =
+    pub fn run_merges_and_sweeps(&mut self) {
+        for stage in std::mem::take(&mut self.in_flight).into_values() {
+            if let JobStage::Started(Job::Tables(job @ (TableJob::Merge { .. } | TableJob::Sweep { .. }))) =
                 stage
             {
-                let _unheard = job.run(&self.dir, &Thread { reads_ahead: false });
+                let _unheard = job.run(&self.dir, &SimRunner { reads_ahead: false });
             }
         }
     }
 
     /// Writes a snapshot, and returns what the replica is to learn.
-    pub fn write_snapshot(&self, node: &Node, image: Image, configuration: &Configuration) -> Vec<Input> {
+    pub fn write_snapshot(&self, node: &SimNode, image: Image, configuration: &Configuration) -> Vec<Input> {
         let target = Target { fs: &node.disk, dir: node.dir(), cluster: CLUSTER, guard: None };
         let mut inputs = Vec::new();
         jobs::write_own(target, &self.dir, (image, configuration), drop, |input| inputs.push(input));
@@ -107,7 +107,7 @@ fn changes_files(job: &Job) -> bool {
 }
 
 /// Whether the node gives this job a thread of its own.
-pub fn is_on_tables(job: &Job) -> bool {
+pub fn is_table_job(job: &Job) -> bool {
     matches!(job, Job::Tables(_))
         || matches!(job, Job::SendSnapshot { tables, stream, .. } if !tables.is_empty() || stream.is_some())
 }
@@ -121,58 +121,67 @@ pub fn with_fault<T>(disk: &ModelFs, fault: Option<Fault>, work: impl FnOnce() -
 }
 
 impl World {
-    pub fn start_table_job(&mut self, at: usize, job: Job) {
+    pub fn start_table_job(&mut self, node_index: usize, job: Job) {
         let is_long = changes_files(&job) || matches!(job, Job::SendSnapshot { .. });
-        let is_fatal = changes_files(&job) && self.nodes[at].doomed;
-        let syncs = if is_long { self.table_dice.pick(&[1, 4, 20]) } else { 1 };
-        let time = self.lengthy(at, syncs) + self.lateness();
-        let Some(jobs) = self.nodes[at].life.as_mut().map(|life| &mut life.table_jobs) else { return };
+        let is_fatal = changes_files(&job) && self.nodes[node_index].crashes_in_next_job;
+        let syncs = if is_long { self.table_rng.pick(&[1, 4, 20]) } else { 1 };
+        let time = self.draw_long_disk_duration(node_index, syncs) + self.draw_job_delay();
+        let Some(jobs) = self.nodes[node_index].process.as_mut().map(|process| &mut process.table_jobs)
+        else {
+            return;
+        };
         let hangs = matches!(job, Job::Tables(TableJob::Read { .. })) && jobs.reads_to_hang > 0;
-        let number = jobs.add(Stage::Started(job));
+        let number = jobs.add(JobStage::Started(job));
         if hangs {
             jobs.reads_to_hang -= 1;
             return jobs.hanging.push(number);
         }
-        self.inside(at, time, Inner::TableJob(number));
+        self.schedule_node_event(node_index, time, NodeEvent::TableJob(number));
         if is_fatal {
-            self.die(at);
+            self.crash_and_restart(node_index);
         }
     }
 
-    pub fn end_hanging_reads(&mut self, at: usize) {
-        let hanging = self.nodes[at].life.as_mut().map(|life| std::mem::take(&mut life.table_jobs.hanging));
+    pub fn release_hanging_reads(&mut self, node_index: usize) {
+        let hanging = self.nodes[node_index]
+            .process
+            .as_mut()
+            .map(|process| std::mem::take(&mut process.table_jobs.hanging));
         for number in hanging.into_iter().flatten() {
-            self.inside(at, Duration::ZERO, Inner::TableJob(number));
+            self.schedule_node_event(node_index, Duration::ZERO, NodeEvent::TableJob(number));
         }
     }
 
     /// The replica learns of a job's result after this time, or late.
-    pub fn report_later(&mut self, at: usize, time: Duration, input: Input) {
-        let time = time + self.lateness();
-        let Some(life) = &mut self.nodes[at].life else { return };
-        let number = life.table_jobs.add(Stage::Done(input));
-        self.inside(at, time, Inner::TableJob(number));
+    pub fn deliver_job_result_later(&mut self, node_index: usize, time: Duration, input: Input) {
+        let time = time + self.draw_job_delay();
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        let number = process.table_jobs.add(JobStage::Done(input));
+        self.schedule_node_event(node_index, time, NodeEvent::TableJob(number));
     }
 
     /// A fault for the next job. It grants no failure allowance, so the node must keep running.
     pub fn draw_job_fault(&mut self, writes: bool) -> Option<Fault> {
-        let failing = self.setup.tables.filter(|_| self.calm.is_none())?.failing;
-        let dice = &mut self.table_dice;
-        let (on, effect) = if writes && dice.below(2) == 0 {
+        let failing = self.setup.tables.filter(|_| self.faults_ended_at.is_none())?.failing;
+        let rng = &mut self.table_rng;
+        let (on, effect) = if writes && rng.below(2) == 0 {
             (Op::WriteAt, Effect::Enospc)
         } else {
             (Op::ReadAt, Effect::Eio)
         };
-        let fault = Fault { on: Some(on), after: dice.pick(&[0, 0, 0, 1, 2, 5]), effect, lasting: false };
-        dice.permille(failing).then_some(fault)
+        let fault = Fault { on: Some(on), after: rng.pick(&[0, 0, 0, 1, 2, 5]), effect, lasting: false };
+        rng.chance_per_mille(failing).then_some(fault)
     }
 
-    pub fn table_job(&mut self, at: usize, number: u64) {
-        let Some(jobs) = self.nodes[at].life.as_mut().map(|life| &mut life.table_jobs) else { return };
-        let (dir, is_overtaking) = (jobs.dir.clone(), jobs.out.range(..number).next().is_some());
-        let job = match jobs.out.remove(&number) {
-            Some(Stage::Started(job)) => job,
-            Some(Stage::Done(input)) => return self.push(at, input),
+    pub fn advance_table_job(&mut self, node_index: usize, number: u64) {
+        let Some(jobs) = self.nodes[node_index].process.as_mut().map(|process| &mut process.table_jobs)
+        else {
+            return;
+        };
+        let (dir, is_overtaking) = (jobs.dir.clone(), jobs.in_flight.range(..number).next().is_some());
+        let job = match jobs.in_flight.remove(&number) {
+            Some(JobStage::Started(job)) => job,
+            Some(JobStage::Done(input)) => return self.push_input(node_index, input),
             None => return,
         };
         if is_overtaking {
@@ -180,20 +189,20 @@ impl World {
         }
         let has_changed_files = changes_files(&job);
         let fault = self.draw_job_fault(has_changed_files || matches!(job, Job::SendSnapshot { .. }));
-        let disk = self.nodes[at].disk.clone();
-        let Job::Tables(job) = job else { return with_fault(&disk, fault, || self.run_job(at, job)) };
-        let thread = Thread { reads_ahead: self.table_dice.below(2) == 0 };
+        let disk = self.nodes[node_index].disk.clone();
+        let Job::Tables(job) = job else { return with_fault(&disk, fault, || self.run_job(node_index, job)) };
+        let thread = SimRunner { reads_ahead: self.table_rng.below(2) == 0 };
         match with_fault(&disk, fault, || job.run(&dir, &thread)) {
             // Before its failure allowance ends.
-            Some(failed @ Input::Failed(_)) => return self.push(at, failed),
+            Some(failed @ Input::Failed(_)) => return self.push_input(node_index, failed),
             Some(input) => {
-                let time = self.disk_time(at) * u32::from(has_changed_files);
-                self.report_later(at, time, input);
+                let time = self.draw_sync_duration(node_index) * u32::from(has_changed_files);
+                self.deliver_job_result_later(node_index, time, input);
             }
             None => {}
         }
-        if has_changed_files && self.table_dice.below(COVER_EVERY) == 0 {
-            self.check_cover(at);
+        if has_changed_files && self.table_rng.below(JOBS_PER_POWER_CUT_CHECK) == 0 {
+            self.check_tables_survive_power_cut(node_index);
         }
     }
 }

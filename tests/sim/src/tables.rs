@@ -12,135 +12,144 @@ use raftmap::storage::model::{Cut, ModelFs};
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, cover};
 
-use crate::dice::Dice;
-use crate::node::Node;
+use crate::dice::Rng;
+use crate::node::SimNode;
 use crate::setup::Setup;
 use crate::world::World;
 
 /// How the jobs on tables fare while there are faults.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct JobFaults {
+pub struct TableFaultRates {
     /// Thousandths that end late, some by many election timeouts.
     pub late: u64,
     /// Thousandths that meet a read error or a lack of space.
     pub failing: u64,
     /// Thousandths of the other faults that come with a damaged table.
-    pub rotting: u64,
+    pub damaged: u64,
 }
 
 impl Setup {
     /// Whether this seed's maps outgrow memory. The lower seeds are those in which the known bugs are found.
-    pub fn draws_tables(seed: u64) -> bool {
+    pub fn seed_has_tables(seed: u64) -> bool {
         seed % 8 == 3 && seed > 1_600
     }
 
     /// Whether tables are damaged.
-    pub fn rots(&self) -> bool {
-        self.tables.is_some_and(|faults| faults.rotting > 0)
+    pub fn damages_tables(&self) -> bool {
+        self.tables.is_some_and(|faults| faults.damaged > 0)
     }
 
     /// The seed of the nth world with tables.
-    pub fn nth_with_tables(nth: u64) -> u64 {
+    pub fn nth_seed_with_tables(nth: u64) -> u64 {
         1_603 + 8 * nth
     }
 
     /// The same world of an operator at cluster version 4, with maps that outgrow memory.
     #[must_use]
-    pub fn with_operators_tables(self) -> Self {
+    pub fn with_tables_for_operator(self) -> Self {
         let max_raft_state = self.max_raft_state.or(Some(16_000));
-        Self { tables: Some(JobFaults::default()), third_from: 0, fourth_from: 0, max_raft_state, ..self }
+        Self {
+            tables: Some(TableFaultRates::default()),
+            protocol_3_from_start: 0,
+            protocol_4_from_start: 0,
+            max_raft_state,
+            ..self
+        }
     }
 
     /// The same at cluster version 4, with maps that outgrow memory. In one world of four a node begins alone.
     pub(crate) fn with_tables(mut self) -> Self {
-        let mut dice = Dice::new(self.seed, "tables");
-        let (late, failing) = (dice.pick(&[0, 3, 20]), dice.pick(&[0, 10, 50]));
-        let rotting = Dice::new(self.seed, "rot").pick(&[0, 100, 400]);
-        self.tables = Some(JobFaults { late, failing, rotting });
-        (self.third_from, self.fourth_from, self.short_hellos) = (0, 0, 0);
+        let mut rng = Rng::new(self.seed, "tables");
+        let (late, failing) = (rng.pick(&[0, 3, 20]), rng.pick(&[0, 10, 50]));
+        let rotting = Rng::new(self.seed, "rot").pick(&[0, 100, 400]);
+        self.tables = Some(TableFaultRates { late, failing, damaged: rotting });
+        (self.protocol_3_from_start, self.protocol_4_from_start, self.short_hello_bits) = (0, 0, 0);
         self.max_raft_state = self.max_raft_state.or(Some(16_000));
-        self.faults.full_disk |= dice.below(3) == 0;
-        self.load.keys *= dice.pick(&[1, 4, 16]);
-        if dice.below(4) == 0 {
-            (self.nodes, self.net.doubled, self.faults.leave) = (1, 0, false);
-            self.faults.members = dice.below(2) == 0;
+        self.faults.full_disk |= rng.below(3) == 0;
+        self.load.keys *= rng.pick(&[1, 4, 16]);
+        if rng.below(4) == 0 {
+            (self.nodes, self.net.duplicated, self.faults.graceful_stop) = (1, 0, false);
+            self.faults.membership_changes = rng.below(2) == 0;
         }
-        if dice.below(4) == 0 { self.with_packs() } else { self }
+        if rng.below(4) == 0 { self.with_packs() } else { self }
     }
 }
 
 /// The bounds of one member. One of five has no limit on its memory.
-pub fn draw_sizes(dice: &mut Dice) -> TableSizes {
-    if dice.below(5) == 0 {
+pub fn draw_table_sizes(rng: &mut Rng) -> TableSizes {
+    if rng.below(5) == 0 {
         return TableSizes::for_memory(None);
     }
     TableSizes {
-        map_bytes: dice.pick(&[0, 300, 300, 3_000]),
-        tree_bytes: dice.pick(&[300, 1_500, 10_000]),
-        lookups: dice.pick(&[4, 16_384]),
-        log_bytes: dice.pick(&[2_000, 20_000, 1 << 20]),
-        cache_bytes: dice.pick(&[0, 4_000, 20_000, 1 << 20]),
-        ttl_bytes: dice.pick(&[500, 1 << 20, 1 << 20]),
-        held_tree_bytes: dice.pick(&[1_000, 1 << 20]),
-        block_bytes: dice.pick(&[64, 64, 64, 512]),
-        tables: dice.pick(&[2, 4, 8, 96]),
-        slack_bytes: dice.pick(&[0, 200, 5_000]),
-        trailing_bytes: dice.pick(&[0, 0, 4_000, 1 << 20]),
-        readers: dice.pick(&[1, 2, 4]),
-        batch_keys: dice.pick(&[1, 4, 1_024]),
+        map_bytes: rng.pick(&[0, 300, 300, 3_000]),
+        tree_bytes: rng.pick(&[300, 1_500, 10_000]),
+        lookups: rng.pick(&[4, 16_384]),
+        log_bytes: rng.pick(&[2_000, 20_000, 1 << 20]),
+        cache_bytes: rng.pick(&[0, 4_000, 20_000, 1 << 20]),
+        ttl_bytes: rng.pick(&[500, 1 << 20, 1 << 20]),
+        held_tree_bytes: rng.pick(&[1_000, 1 << 20]),
+        block_bytes: rng.pick(&[64, 64, 64, 512]),
+        tables: rng.pick(&[2, 4, 8, 96]),
+        slack_bytes: rng.pick(&[0, 200, 5_000]),
+        trailing_bytes: rng.pick(&[0, 0, 4_000, 1 << 20]),
+        readers: rng.pick(&[1, 2, 4]),
+        batch_keys: rng.pick(&[1, 4, 1_024]),
         amplifying_writes: 16,
-        scrub_bytes: dice.pick(&[700, 1 << 20]),
+        scrub_bytes: rng.pick(&[700, 1 << 20]),
         follows_memory: false,
         merges: true,
     }
 }
 
-fn name_of(path: &Path) -> Option<TableName> {
+fn table_name_of(path: &Path) -> Option<TableName> {
     TableName::parse(path.file_name()?.to_str()?)
 }
 
 /// The files that count, and the tables.
 pub fn files_and_tables(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
-    let tables = disk.files().into_iter().filter(|path| name_of(path).is_some());
+    let tables = disk.files().into_iter().filter(|path| table_name_of(path).is_some());
     let tables = tables.filter_map(|path| disk.peek(&path).map(|bytes| (path, bytes)));
-    crate::damage::files(disk).into_iter().chain(tables).collect()
+    crate::damage::log_and_snapshot_files(disk).into_iter().chain(tables).collect()
 }
 
 /// The tables that a disk lists.
-pub fn names(disk: &ModelFs) -> Vec<TableName> {
-    disk.files().iter().filter_map(|path| name_of(path)).collect()
+pub fn table_names(disk: &ModelFs) -> Vec<TableName> {
+    disk.files().iter().filter_map(|path| table_name_of(path)).collect()
 }
 
-impl Node {
+impl SimNode {
     /// Lets a check read the node's tables, without meeting or using up a fault.
-    pub fn inspect<T>(&self, check: impl FnOnce() -> T) -> T {
+    pub fn without_disk_faults<T>(&self, check: impl FnOnce() -> T) -> T {
         self.disk.with_faults([], check)
     }
 
     /// The digest of the running node's map. `None`: a table is damaged.
-    pub fn digest(&self, map: &StateMachine) -> Option<[u8; 32]> {
-        self.unless_rotten(self.inspect(|| map.digest()))
+    pub fn map_digest(&self, map: &StateMachine) -> Option<[u8; 32]> {
+        self.ok_unless_damaged(self.without_disk_faults(|| map.digest()))
     }
 
     /// The result of a check's read of the node's tables. An error is allowed only if the world damages tables.
-    pub fn unless_rotten<T>(&self, read: Result<T, TableError>) -> Option<T> {
-        read.inspect_err(|error| assert!(self.may_rot && error.is_damage(), "{}: {error:?}", self.id())).ok()
+    pub fn ok_unless_damaged<T>(&self, read: Result<T, TableError>) -> Option<T> {
+        read.inspect_err(|error| {
+            assert!(self.may_have_damaged_tables && error.is_damage(), "{}: {error:?}", self.id())
+        })
+        .ok()
     }
 
     /// Since the disk's trace began, only the replica has run.
     pub fn check_replica_left_tables_alone(&self) {
-        let call = self.disk.trace().into_iter().find(|step| name_of(&step.path).is_some());
+        let call = self.disk.trace().into_iter().find(|step| table_name_of(&step.path).is_some());
         assert!(call.is_none(), "{}: the replica's task has made a call on a table: {call:?}", self.id());
     }
 
     /// No superseded table is left, and the others are in proportion to the map.
-    pub fn tables_have_settled(&self) -> Result<(), String> {
-        let (id, Some(life)) = (self.id(), &self.life) else { return Ok(()) };
-        if life.table_jobs.count() > 0 {
+    pub fn check_tables_merged(&self) -> Result<(), String> {
+        let (id, Some(process)) = (self.id(), &self.process) else { return Ok(()) };
+        if process.table_jobs.in_flight_count() > 0 {
             return Err(format!("node {id} still has jobs on its tables"));
         }
-        let (map, recorded) = (life.replica.map(), life.replica.raft().snapshot_index().0);
-        let mut listed = names(&self.disk);
+        let (map, recorded) = (process.replica.map(), process.replica.raft().snapshot_index().0);
+        let mut listed = table_names(&self.disk);
         listed.retain(|name| name.through <= recorded);
         let needed = cover(&listed, recorded).ok().filter(|_| map.has_tables()).unwrap_or_default();
         if listed.len() != needed.len() {
@@ -157,45 +166,48 @@ impl Node {
 
     /// The bytes of the tables on its disk.
     pub fn table_bytes(&self) -> u64 {
-        let files = self.disk.files().into_iter().filter(|path| name_of(path).is_some());
+        let files = self.disk.files().into_iter().filter(|path| table_name_of(path).is_some());
         files.filter_map(|path| self.disk.peek(&path)).map(|bytes| bytes.len() as u64).sum()
     }
 }
 
 impl World {
     /// After a power cut at this moment, the tables would give the map of the recorded snapshot.
-    pub fn check_cover(&mut self, at: usize) {
-        let node = &self.nodes[at];
-        let Some(disk_id) = node.disk_id.filter(|_| self.setup.watched && !node.excuse.is_given()) else {
+    pub fn check_tables_survive_power_cut(&mut self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        let Some(disk_id) =
+            node.disk_id.filter(|_| self.setup.checks_invariants && !node.allowance.allows_failure())
+        else {
             return;
         };
-        let disk = node.disk.cut(Cut::Some(self.table_dice.number()));
-        let Some(snapshot) = self.must(node.look(&disk)).snapshot else { return };
+        let disk = node.disk.cut(Cut::Some(self.table_rng.next_u64()));
+        let Some(snapshot) = self.expect_check(node.recover_copy(&disk)).snapshot else { return };
         let reader = Reader::open(&disk, node.dir(), &snapshot).expect("the log has opened");
         if !needs_tables(&reader).expect("it was verified") {
             return;
         }
         let (id, index) = (node.id(), snapshot.position.index);
         let tables = TableDir::new(disk, node.dir(), disk_id, BlockCache::new(0)).open_cover(index.0);
-        let Some(tables) = node.unless_rotten(tables.map_err(TableError::from)) else { return };
+        let Some(tables) = node.ok_unless_damaged(tables.map_err(TableError::from)) else { return };
         let map = map_on(&reader, tables).unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));
-        let Some(digest) = node.unless_rotten(map.digest()) else { return };
-        let checked = self.watch.digest(id, index, digest);
-        self.must(checked);
+        let Some(digest) = node.ok_unless_damaged(map.digest()) else { return };
+        let checked = self.checker.check_map_digest(id, index, digest);
+        self.expect_check(checked);
         self.trace.sometimes("tables were read as a power cut would leave them");
     }
 
     /// How much longer than usual a job on the tables takes.
-    pub fn lateness(&mut self) -> Duration {
-        let late = self.setup.tables.filter(|_| self.calm.is_none()).map_or(0, |faults| faults.late);
-        if !self.table_dice.permille(late) {
+    pub fn draw_job_delay(&mut self) -> Duration {
+        let late =
+            self.setup.tables.filter(|_| self.faults_ended_at.is_none()).map_or(0, |faults| faults.late);
+        if !self.table_rng.chance_per_mille(late) {
             return Duration::ZERO;
         }
         let timeout = self.setup.timing.election_max;
-        let by = self.table_dice.time(timeout / 4, (timeout * 16).min(Duration::from_secs(5)));
+        let by = self.table_rng.duration_between(timeout / 4, (timeout * 16).min(Duration::from_secs(5)));
         if by > timeout {
             // A leader that cannot apply steps down.
-            self.upsets += 2;
+            self.election_budget += 2;
             self.trace.sometimes("a job on the tables outlasted an election timeout");
         }
         by

@@ -10,28 +10,28 @@ use raftmap::raft::{AppendOutcome, Body, Message};
 use raftmap::storage::types::{Batch, Index, Term};
 use raftmap::wire::client::Response;
 
-use crate::dice::Dice;
-use crate::shadow::{marks, proposals};
+use crate::dice::Rng;
+use crate::shadow::{fingerprints, proposals};
 
 /// The client that a script proposes as. No connection has this number.
-pub const SCRIPT: ClientId = ClientId(u64::MAX);
+pub const SCRIPT_CLIENT: ClientId = ClientId(u64::MAX);
 
 /// A write's session and sequence number.
-pub type Number = (SessionId, u64);
+pub type WriteNumber = (SessionId, u64);
 
 /// See the module's description.
 #[derive(Debug)]
-pub struct Tap {
+pub struct ScriptObserver {
     limits: Limits,
     /// By the request's id. Each request is answered at most once.
-    pub answers: BTreeMap<u64, Response>,
+    pub responses: BTreeMap<u64, Response>,
     /// Every entry that was ever submitted, with its number if it is a client's write.
-    entries: BTreeMap<(Index, Term), (u32, Option<Number>)>,
+    entries: BTreeMap<(Index, Term), (u32, Option<WriteNumber>)>,
     pub traffic: Traffic,
     /// Client calls that have ended since this was last taken, by client and index in the history.
-    pub ended: Vec<(usize, usize)>,
+    pub ended_calls: Vec<(usize, usize)>,
     /// Holds back two replies of three.
-    pub late: Option<Dice>,
+    pub reply_delay_rng: Option<Rng>,
 }
 
 /// The traffic between members.
@@ -41,42 +41,42 @@ pub struct Traffic {
     pub requests: u64,
     pub replies: u64,
     /// Replies that refuse an append: the logs agree further back.
-    pub refusals: u64,
+    pub append_rejections: u64,
     /// Of all messages and pieces.
     pub bytes: u64,
 }
 
-impl Tap {
+impl ScriptObserver {
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             entries: BTreeMap::new(),
             traffic: Traffic::default(),
-            ended: Vec::new(),
-            late: None,
+            ended_calls: Vec::new(),
+            reply_delay_rng: None,
         }
     }
 
-    pub fn answered(&mut self, response: Response) {
+    pub fn record_response(&mut self, response: Response) {
         let id = response.id;
-        let earlier = self.answers.insert(id, response);
+        let earlier = self.responses.insert(id, response);
         assert!(earlier.is_none(), "request {id} was answered twice: {earlier:?}");
     }
 
     /// Entries go to a disk. One index and term never stand for two entries (Raft paper, Figure 3, log
     /// matching).
-    pub fn submitted(&mut self, batch: &Batch) {
+    pub fn record_batch(&mut self, batch: &Batch) {
         for entry in &batch.entries {
-            let mut numbers = proposals(entry, &self.limits).into_iter().map(Self::number);
-            for (index, (term, own)) in marks(entry) {
+            let mut numbers = proposals(entry, &self.limits).into_iter().map(Self::write_number);
+            for (index, (term, own)) in fingerprints(entry) {
                 let (crc, _) = *self.entries.entry((index, term)).or_insert((own, numbers.next().flatten()));
                 assert_eq!(crc, own, "two entries at {index} in term {term}");
             }
         }
     }
 
-    fn number(proposal: Proposal) -> Option<Number> {
+    fn write_number(proposal: Proposal) -> Option<WriteNumber> {
         match proposal.request {
             Request::Write { write, .. } => Some((write.id.session, write.id.sequence)),
             Request::Transact { transact, .. } => Some((transact.id.session, transact.id.sequence)),
@@ -85,25 +85,25 @@ impl Tap {
     }
 
     /// The client's write at this index and term, if there is one.
-    pub fn write_at(&self, index: Index, term: Term) -> Option<Number> {
+    pub fn write_at(&self, index: Index, term: Term) -> Option<WriteNumber> {
         self.entries.get(&(index, term)).and_then(|(_, number)| *number)
     }
 
     /// A message leaves; how long it is held back.
-    pub fn sent(&mut self, message: &Message, bytes: usize) -> Duration {
+    pub fn count_and_delay_message(&mut self, message: &Message, bytes: usize) -> Duration {
         self.traffic.bytes += bytes as u64;
         if is_reply(&message.body) {
             self.traffic.replies += 1;
             let refuses = matches!(message.body, Body::AppendReply(AppendOutcome::Rejected { .. }));
-            self.traffic.refusals += u64::from(refuses);
-            return self.late.as_mut().map_or(Duration::ZERO, held_back);
+            self.traffic.append_rejections += u64::from(refuses);
+            return self.reply_delay_rng.as_mut().map_or(Duration::ZERO, draw_reply_delay);
         }
         self.traffic.requests += 1;
         Duration::ZERO
     }
 
     /// A piece of a snapshot has arrived.
-    pub fn piece(&mut self, bytes: usize) {
+    pub fn count_snapshot_chunk(&mut self, bytes: usize) {
         self.traffic.requests += 1;
         self.traffic.bytes += bytes as u64;
     }
@@ -127,10 +127,10 @@ fn is_reply(body: &Body) -> bool {
 }
 
 /// Two of three by 200 ms, and by up to two seconds more.
-fn held_back(dice: &mut Dice) -> Duration {
-    if dice.below(3) == 0 {
+fn draw_reply_delay(rng: &mut Rng) -> Duration {
+    if rng.below(3) == 0 {
         return Duration::ZERO;
     }
-    let most = dice.between(1, 2_000);
-    Duration::from_millis(200 + dice.below(most))
+    let most = rng.between(1, 2_000);
+    Duration::from_millis(200 + rng.below(most))
 }

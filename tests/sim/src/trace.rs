@@ -8,53 +8,53 @@ use std::time::Duration;
 use crate::marks;
 
 /// The number of recent events that are kept as text.
-const KEPT: usize = 400;
+const RECENT_EVENTS_KEPT: usize = 400;
 
 /// See the module's description.
 #[derive(Debug, Default)]
 pub struct Trace {
-    hash: Hash,
-    lines: VecDeque<Line>,
+    hash: TraceHash,
+    lines: VecDeque<TraceLine>,
     pub events: u64,
     /// How often each rare thing happened.
-    pub marks: Marks,
+    pub marks: MarkCounts,
     /// All of them together.
-    pub met: u64,
+    pub marks_hit: u64,
 }
 
 /// Counts by name.
-pub type Marks = BTreeMap<&'static str, u64>;
+pub type MarkCounts = BTreeMap<&'static str, u64>;
 
 #[derive(Debug)]
-struct Line {
+struct TraceLine {
     at: Duration,
     node: usize,
-    what: &'static str,
+    label: &'static str,
     a: u64,
     b: u64,
 }
 
 impl Trace {
     /// Records an event at a node or client, with two numbers that distinguish it from similar events.
-    pub fn note(&mut self, at: Duration, node: usize, what: &'static str, a: u64, b: u64) {
-        self.numbers(at, [node as u64, a, b]);
-        self.hash.bytes(what.as_bytes());
+    pub fn record_event(&mut self, at: Duration, node: usize, description: &'static str, a: u64, b: u64) {
+        self.hash_event(at, [node as u64, a, b]);
+        self.hash.hash_bytes(description.as_bytes());
         self.events += 1;
-        if self.lines.len() == KEPT {
+        if self.lines.len() == RECENT_EVENTS_KEPT {
             self.lines.pop_front();
         }
-        self.lines.push_back(Line { at, node, what, a, b });
+        self.lines.push_back(TraceLine { at, node, label: description, a, b });
     }
 
     /// An event, for the hash alone.
-    pub fn numbers(&mut self, at: Duration, numbers: [u64; 3]) {
-        self.hash.word(at.as_nanos() as u64);
-        numbers.into_iter().for_each(|number| self.hash.word(number));
+    pub fn hash_event(&mut self, at: Duration, numbers: [u64; 3]) {
+        self.hash.hash_word(at.as_nanos() as u64);
+        numbers.into_iter().for_each(|number| self.hash.hash_word(number));
     }
 
     /// Adds a message's bytes to the hash only.
-    pub fn bytes(&mut self, bytes: &[u8]) {
-        self.hash.bytes(bytes);
+    pub fn hash_bytes(&mut self, bytes: &[u8]) {
+        self.hash.hash_bytes(bytes);
     }
 
     /// Something rare happened: the table after many seeds shows what never did.
@@ -62,7 +62,7 @@ impl Trace {
     /// # Panics
     /// When the list in [`marks`] does not name it.
     pub fn sometimes(&mut self, name: &'static str) {
-        self.met += 1;
+        self.marks_hit += 1;
         if let Some(count) = self.marks.get_mut(name) {
             *count += 1;
             return;
@@ -77,9 +77,9 @@ impl Trace {
     }
 
     /// The latest events as text.
-    pub fn story(&self) -> String {
+    pub fn recent_events_text(&self) -> String {
         let mut story = String::new();
-        for Line { at, node, what, a, b } in &self.lines {
+        for TraceLine { at, node, label: what, a, b } in &self.lines {
             let _written = writeln!(story, "{:>12.6} {:>3} {what} {a} {b}", at.as_secs_f64(), node + 1);
         }
         story
@@ -88,20 +88,20 @@ impl Trace {
 
 /// A fast, non-cryptographic hash of eight bytes at a time, because it covers every message.
 #[derive(Clone, Copy, Debug, Default)]
-struct Hash(u64);
+struct TraceHash(u64);
 
-impl Hash {
-    fn word(&mut self, word: u64) {
+impl TraceHash {
+    fn hash_word(&mut self, word: u64) {
         let mixed = (self.0.rotate_left(26) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         self.0 = mixed ^ (mixed >> 32);
     }
 
-    fn bytes(&mut self, bytes: &[u8]) {
+    fn hash_bytes(&mut self, bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks::<8>();
-        words.iter().for_each(|word| self.word(u64::from_le_bytes(*word)));
+        words.iter().for_each(|word| self.hash_word(u64::from_le_bytes(*word)));
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
-        self.word(u64::from_le_bytes(last));
-        self.word(bytes.len() as u64);
+        self.hash_word(u64::from_le_bytes(last));
+        self.hash_word(bytes.len() as u64);
     }
 }

@@ -19,13 +19,13 @@ use raftmap::storage::table::Table;
 use raftmap::storage::types::{Membership, SnapshotId, Term};
 use raftmap::wire::peer::{Announcement, Offer};
 
-use crate::net::End;
+use crate::net::LinkEnd;
 use crate::world::{Event, World};
 
 /// See the module's description.
-pub struct Transfer {
+pub struct SimTransfer {
     from: usize,
-    from_life: u64,
+    from_process_number: u64,
     to: usize,
     /// The receiver.
     peer: Incarnation,
@@ -35,21 +35,21 @@ pub struct Transfer {
     receiving: Option<(u64, Arriving<ModelFs>)>,
     snapshot: SnapshotId,
     announcement: Bytes,
-    body: Body,
+    body: TransferBody,
     length: usize,
-    piece: usize,
+    chunk_bytes: usize,
     /// Between two pieces: bulk gives way to everything else.
     pause: Duration,
 }
 
-enum Body {
+enum TransferBody {
     File(Bytes),
     Stream(Arc<Outgoing>),
 }
 
-impl Transfer {
+impl SimTransfer {
     /// The places of sender and receiver.
-    pub fn ends(&self) -> [usize; 2] {
+    pub fn sender_and_receiver(&self) -> [usize; 2] {
         [self.from, self.to]
     }
 }
@@ -64,26 +64,27 @@ impl World {
         membership: Membership,
     ) {
         let Some((sent, body, length)) = self.open_body(from, snapshot, tables, stream) else {
-            return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
+            return self.push_input(from, Input::SnapshotSent { peer, result: Err(()) });
         };
-        let changes_after = if let Body::Stream(stream) = &body { Some(stream.after()) } else { None };
+        let changes_after =
+            if let TransferBody::Stream(stream) = &body { Some(stream.after()) } else { None };
         let node = &self.nodes[from];
         self.transfers_begun += 1;
         let number = self.transfers_begun;
         // At most 64 pieces: a transfer ends, however slow.
-        let piece = (self.schedule.between(50, 2_000) as usize).max(length / 64);
-        let pause = Duration::from_millis(self.schedule.pick(&[0, 0, 5, 50]));
-        let from_life = node.lives;
+        let piece = (self.scheduling_rng.between(50, 2_000) as usize).max(length / 64);
+        let pause = Duration::from_millis(self.scheduling_rng.pick(&[0, 0, 5, 50]));
+        let from_life = node.process_number;
         let is_it = |to: &usize| peer.disk == ANY_DISK || self.nodes[*to].incarnation() == peer;
-        let Some(to) = self.behind(from, peer.id).filter(is_it) else {
-            return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
+        let Some(to) = self.node_reached_as(from, peer.id).filter(is_it) else {
+            return self.push_input(from, Input::SnapshotSent { peer, result: Err(()) });
         };
         let announcement =
             Offer { announcement: Announcement { term, snapshot: sent, membership }, changes_after }.encode();
-        let announcement = self.must(announcement.map_err(|error| error.to_string()));
-        let transfer = Transfer {
+        let announcement = self.expect_check(announcement.map_err(|error| error.to_string()));
+        let transfer = SimTransfer {
             from,
-            from_life,
+            from_process_number: from_life,
             to,
             peer,
             term,
@@ -92,11 +93,11 @@ impl World {
             announcement,
             body,
             length,
-            piece,
+            chunk_bytes: piece,
             pause,
         };
         self.transfers.insert(number, transfer);
-        self.next_piece(number);
+        self.schedule_next_chunk(number);
     }
 
     /// The file that is announced, and the bytes that follow.
@@ -106,153 +107,160 @@ impl World {
         snapshot: SnapshotId,
         tables: Vec<Table>,
         stream: Option<Arc<Outgoing>>,
-    ) -> Option<(SnapshotId, Body, usize)> {
+    ) -> Option<(SnapshotId, TransferBody, usize)> {
         if let Some((stream, length)) = stream.clone().and_then(|it| it.length().map(|length| (it, length))) {
-            return Some((snapshot, Body::Stream(stream), length as usize));
+            return Some((snapshot, TransferBody::Stream(stream), length as usize));
         }
         let node = &self.nodes[from];
         let Ok(own) = Reader::open(&node.disk, node.dir(), &snapshot) else {
             // A purge may have come first; the leader tries again with its newest one.
             self.trace.sometimes("a snapshot to be sent was gone");
-            self.push(from, Input::SnapshotSpoiled(snapshot));
+            self.push_input(from, Input::SnapshotSpoiled(snapshot));
             return None;
         };
         let Some(stream) = stream.filter(|_| Outgoing::can_begin_with(&own)) else {
-            let whole = self.with_all_pairs(from, own, tables)?;
-            return Some((*whole.id(), Body::File(whole.raw()), whole.id().length as usize));
+            let whole = self.self_contained_snapshot(from, own, tables)?;
+            return Some((*whole.id(), TransferBody::File(whole.raw()), whole.id().length as usize));
         };
-        let length = stream.open(own, || false).map_err(|error| self.sending_failed(from, error)).ok()?;
-        Some((snapshot, Body::Stream(stream), length as usize))
+        let length =
+            stream.open(own, || false).map_err(|error| self.on_snapshot_send_error(from, error)).ok()?;
+        Some((snapshot, TransferBody::Stream(stream), length as usize))
     }
 
-    fn sending_failed(&mut self, at: usize, error: SendError) {
+    fn on_snapshot_send_error(&mut self, node_index: usize, error: SendError) {
         match error {
             SendError::Load(LoadError::File(error)) => match input_for(&error) {
-                Some(input) => self.push(at, input),
+                Some(input) => self.push_input(node_index, input),
                 None => self.trace.sometimes("a snapshot for a member could not be written"),
             },
-            error => panic!("{}: its tables do not fit its snapshot: {error}", self.nodes[at].id()),
+            error => panic!("{}: its tables do not fit its snapshot: {error}", self.nodes[node_index].id()),
         }
     }
 
     /// The file to send for a snapshot: the one that a member without tables would have written.
-    fn with_all_pairs(&mut self, at: usize, own: Reader, tables: Vec<Table>) -> Option<Reader> {
-        let node = &self.nodes[at];
+    fn self_contained_snapshot(
+        &mut self,
+        node_index: usize,
+        own: Reader,
+        tables: Vec<Table>,
+    ) -> Option<Reader> {
+        let node = &self.nodes[node_index];
         if self.setup.tables.is_none() {
             return Some(own);
         }
         match whole((&node.disk, node.dir()), own, tables, || false) {
             Ok(whole) => {
                 let whole = whole.expect("nothing cancels it");
-                if self.setup.watched {
-                    let checked = self.watch.snapshot(node.id(), *whole.id(), false);
-                    self.must(checked);
+                if self.setup.checks_invariants {
+                    let checked = self.checker.check_snapshot_id(node.id(), *whole.id(), false);
+                    self.expect_check(checked);
                 }
                 return Some(whole);
             }
-            Err(error) => self.sending_failed(at, error.into()),
+            Err(error) => self.on_snapshot_send_error(node_index, error.into()),
         }
         None
     }
 
     /// The next piece arrives, or the link is noticed to be broken.
-    fn next_piece(&mut self, number: u64) {
+    fn schedule_next_chunk(&mut self, number: u64) {
         let Some(transfer) = self.transfers.get(&number) else { return };
-        let carried = self.links.carry(End::Node(transfer.from), End::Node(transfer.to));
+        let carried = self.links.draw_stream_delay(LinkEnd::Node(transfer.from), LinkEnd::Node(transfer.to));
         let time = carried.map_or(Duration::from_millis(1_500), |time| time + transfer.pause);
-        self.after(time, Event::Transfer(number));
+        self.schedule_after(time, Event::SnapshotChunk(number));
     }
 
-    pub fn transfer(&mut self, number: u64) {
+    pub fn advance_snapshot_transfer(&mut self, number: u64) {
         let Some(mut transfer) = self.transfers.remove(&number) else { return };
-        let cut = self.links.is_cut(End::Node(transfer.from), End::Node(transfer.to))
-            || self.links.is_cut(End::Node(transfer.to), End::Node(transfer.from));
-        let sender = self.alive(transfer.from, transfer.from_life);
-        match if cut || !sender { Err(()) } else { self.receive(&mut transfer) } {
+        let cut = self.links.is_cut(LinkEnd::Node(transfer.from), LinkEnd::Node(transfer.to))
+            || self.links.is_cut(LinkEnd::Node(transfer.to), LinkEnd::Node(transfer.from));
+        let sender = self.is_process_running(transfer.from, transfer.from_process_number);
+        match if cut || !sender { Err(()) } else { self.receive_chunk(&mut transfer) } {
             Ok(true) => {
                 self.trace.sometimes("a snapshot was delivered");
-                self.sent(&transfer, Ok(transfer.snapshot));
+                self.report_transfer_result(&transfer, Ok(transfer.snapshot));
             }
             Ok(false) => {
                 self.transfers.insert(number, transfer);
-                self.next_piece(number);
+                self.schedule_next_chunk(number);
             }
             Err(()) => {
                 self.trace.sometimes("a snapshot transfer broke off");
-                self.sent(&transfer, Err(()));
+                self.report_transfer_result(&transfer, Err(()));
             }
         }
     }
 
-    fn alive(&self, at: usize, number: u64) -> bool {
-        let node = &self.nodes[at];
-        node.lives == number && node.life.as_ref().is_some_and(|life| life.paused.is_none())
+    fn is_process_running(&self, node_index: usize, number: u64) -> bool {
+        let node = &self.nodes[node_index];
+        node.process_number == number && node.process.as_ref().is_some_and(|process| process.paused.is_none())
     }
 
-    fn sent(&mut self, transfer: &Transfer, result: Result<SnapshotId, ()>) {
-        if self.nodes[transfer.from].lives == transfer.from_life {
-            self.push(transfer.from, Input::SnapshotSent { peer: transfer.peer, result });
+    fn report_transfer_result(&mut self, transfer: &SimTransfer, result: Result<SnapshotId, ()>) {
+        if self.nodes[transfer.from].process_number == transfer.from_process_number {
+            self.push_input(transfer.from, Input::SnapshotSent { peer: transfer.peer, result });
         }
     }
 
     /// One piece; true when it was the last one.
-    fn receive(&mut self, transfer: &mut Transfer) -> Result<bool, ()> {
+    fn receive_chunk(&mut self, transfer: &mut SimTransfer) -> Result<bool, ()> {
         let (receiving, mut arriving) = match transfer.receiving.take() {
             Some(receiving) => {
-                if self.watch.reigns_after(transfer.term) {
+                if self.checker.has_leader_after(transfer.term) {
                     self.trace.sometimes("a snapshot went on arriving when another leader was elected");
                 }
                 receiving
             }
-            None => self.accept(transfer)?,
+            None => self.accept_snapshot_offer(transfer)?,
         };
-        if !self.alive(transfer.to, receiving) {
+        if !self.is_process_running(transfer.to, receiving) {
             return Err(());
         }
         let begin = arriving.offset() as usize;
-        let end = (begin + transfer.piece).min(transfer.length);
+        let end = (begin + transfer.chunk_bytes).min(transfer.length);
         let piece = &match &transfer.body {
-            Body::File(raw) => raw.slice(begin..end),
-            Body::Stream(stream) => {
+            TransferBody::File(raw) => raw.slice(begin..end),
+            TransferBody::Stream(stream) => {
                 let read = |from: usize, to: usize| stream.read(from as u64, to - from, || false);
                 // A sender reads ahead of the receiver, and so seeks back when it resumes.
                 let piece =
                     read(begin, end).and_then(|it| read(end, (end + 100).min(transfer.length)).and(Ok(it)));
-                piece.map_err(|error| self.sending_failed(transfer.from, error))?
+                piece.map_err(|error| self.on_snapshot_send_error(transfer.from, error))?
             }
         }[..];
-        self.trace.bytes(piece);
-        if let Some(tap) = &mut self.tap {
-            tap.piece(piece.len());
+        self.trace.hash_bytes(piece);
+        if let Some(tap) = &mut self.observer {
+            tap.count_snapshot_chunk(piece.len());
         }
-        arriving.chunk(piece).map_err(|refused| self.refused_snapshot(transfer.to, refused))?;
+        arriving.chunk(piece).map_err(|refused| self.on_snapshot_refused(transfer.to, refused))?;
         if end < transfer.length {
             transfer.receiving = Some((receiving, arriving));
             return Ok(false);
         }
-        let arrived = arriving.finish().map_err(|refused| self.refused_snapshot(transfer.to, refused))?;
+        let arrived = arriving.finish().map_err(|refused| self.on_snapshot_refused(transfer.to, refused))?;
         match &transfer.body {
-            Body::Stream(stream) if stream.after() > 0 => {
+            TransferBody::Stream(stream) if stream.after() > 0 => {
                 self.trace.sometimes("the changes since a member's tables arrived")
             }
-            Body::Stream(_) => self.trace.sometimes("a whole map arrived as a stream"),
-            Body::File(_) => {}
+            TransferBody::Stream(_) => self.trace.sometimes("a whole map arrived as a stream"),
+            TransferBody::File(_) => {}
         }
-        self.push(transfer.to, Input::SnapshotArrived(Box::new(arrived)));
+        self.push_input(transfer.to, Input::SnapshotArrived(Box::new(arrived)));
         Ok(true)
     }
 
-    fn accept(&mut self, transfer: &Transfer) -> Result<(u64, Arriving<ModelFs>), ()> {
+    fn accept_snapshot_offer(&mut self, transfer: &SimTransfer) -> Result<(u64, Arriving<ModelFs>), ()> {
         let node = &self.nodes[transfer.to];
-        let life = node.life.as_ref().filter(|life| life.paused.is_none()).ok_or(())?;
+        let process = node.process.as_ref().filter(|process| process.paused.is_none()).ok_or(())?;
         // An offer travels on a connection, which no later disk of that machine has.
         if transfer.peer.disk != ANY_DISK && node.incarnation() != transfer.peer {
             return Err(());
         }
         let from = self.nodes[transfer.from].id();
         let length = transfer.length as u64;
-        let (number, arriving) = (node.lives, life.arrivals.accept(from, &transfer.announcement, length));
-        let arriving = arriving.map_err(|refused| self.refused_snapshot(transfer.to, refused))?;
+        let (number, arriving) =
+            (node.process_number, process.arrivals.accept(from, &transfer.announcement, length));
+        let arriving = arriving.map_err(|refused| self.on_snapshot_refused(transfer.to, refused))?;
         if arriving.offset() > 0 {
             self.trace.sometimes("a snapshot transfer was resumed");
             if arriving.is_stream() {
@@ -262,8 +270,8 @@ impl World {
         Ok((number, arriving))
     }
 
-    fn refused_snapshot(&mut self, at: usize, refused: Refused) {
+    fn on_snapshot_refused(&mut self, node_index: usize, refused: Refused) {
         self.trace.sometimes("a snapshot could not be received");
-        refused.fault.into_iter().for_each(|fault| self.push(at, Input::Failed(fault)));
+        refused.fault.into_iter().for_each(|fault| self.push_input(node_index, Input::Failed(fault)));
     }
 }

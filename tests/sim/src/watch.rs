@@ -12,86 +12,86 @@ use raftmap::raft::{Append, AppendOutcome, Body, Incarnation, Outbound, RoleKind
 use raftmap::storage::types::{Batch, Index, NodeId, SnapshotId, Term, frame_len};
 use raftmap::wire::client::{Answer, Response};
 
-use crate::atlas::Harm;
-use crate::entries::{self, Entries};
-use crate::incarnations::{self, Configurations, Lost};
-use crate::node::Node;
-use crate::reads::Reads;
-use crate::shadow::Mark;
+use crate::atlas::DiskDamage;
+use crate::entries::{self, WrittenEntries};
+use crate::incarnations::{self, CommittedConfigurations, LostDisks};
+use crate::node::SimNode;
+use crate::reads::ReadChecker;
+use crate::shadow::EntryFingerprint;
 
 /// Frames that may come on top of a full log: no-ops of new leaders, one each. Where there are more, they are
 /// counted.
-const NO_OPS: u64 = 16;
+const NO_OPS_ALLOWED: u64 = 16;
 
 /// See the module's description. A failed check returns its message as an error.
 #[derive(Debug, Default)]
-pub struct Watch {
+pub struct InvariantChecker {
     leaders: BTreeMap<Term, Incarnation>,
-    pub lost: Lost,
-    configurations: Configurations,
+    pub lost_disks: LostDisks,
+    configurations: CommittedConfigurations,
     /// All entries that were ever seen committed, from index 1.
-    committed: Vec<Mark>,
+    committed: Vec<EntryFingerprint>,
     /// The term in which each was.
     committed_in: Vec<Term>,
-    entries: Entries,
-    pub reads: Reads,
+    entries: WrittenEntries,
+    pub reads: ReadChecker,
     digests: BTreeMap<Index, [u8; 32]>,
     /// Maps that were compared with another node's at the same index.
-    pub compared: u64,
+    pub digests_compared: u64,
     /// By index, and whether the file leaves its pairs to tables.
     snapshots: BTreeMap<(Index, bool), SnapshotId>,
     /// For each node, the events since its whole log was checked.
-    unseen: Vec<u64>,
+    events_since_full_check: Vec<u64>,
     /// Bytes of the largest entry so far.
-    largest: u64,
-    largest_snapshot: u64,
+    largest_entry_bytes: u64,
+    largest_snapshot_bytes: u64,
     /// Bytes of each entry with a configuration.
     configurations_written: BTreeMap<Index, u64>,
     pub max_term: Term,
     pub elections: u64,
 }
 
-type Checked = Result<(), String>;
+type CheckResult = Result<(), String>;
 
-impl Watch {
+impl InvariantChecker {
     /// A node writes this.
-    pub fn submitted(&mut self, node: &mut Node, number: u64, batch: &Batch) -> Checked {
+    pub fn check_submitted_batch(&mut self, node: &mut SimNode, number: u64, batch: &Batch) -> CheckResult {
         let id = node.id();
         let largest = batch.entries.iter().map(|entry| frame_len(entry.payload.len() as u64)).max();
-        self.largest = self.largest.max(largest.unwrap_or(0));
+        self.largest_entry_bytes = self.largest_entry_bytes.max(largest.unwrap_or(0));
         for entry in batch.entries.iter().filter(|entry| kind(&entry.payload) == Ok(Kind::Configuration)) {
             let bytes = frame_len(entry.payload.len() as u64);
             let most = self.configurations_written.entry(entry.position.index).or_default();
             *most = bytes.max(*most);
         }
         node.shadow.submit(number, batch).map_err(|error| format!("{id} {error}"))?;
-        self.entries.written(id, &node.shadow.log, &batch.entries)
+        self.entries.check_log_matching(id, &node.shadow.log, &batch.entries)
     }
 
     /// A sole voter restarts in this term.
-    pub fn reborn_alone(&mut self, term: Term) {
-        self.entries.forget_above(term);
-        self.reads.forget_above(term);
+    pub fn on_sole_voter_restart(&mut self, term: Term) {
+        self.entries.forget_terms_above(term);
+        self.reads.forget_terms_above(term);
     }
 
     /// All entries that were ever seen committed: the first one has index 1.
-    pub fn committed(&self) -> &[Mark] {
+    pub fn committed(&self) -> &[EntryFingerprint] {
         &self.committed
     }
 
     /// The newest configuration that was ever seen committed.
-    pub fn configuration(&self) -> Option<&Arc<Configuration>> {
+    pub fn committed_configuration(&self) -> Option<&Arc<Configuration>> {
         self.configurations.newest()
     }
 
     /// Whether a leader was elected in a later term.
-    pub fn reigns_after(&self, term: Term) -> bool {
+    pub fn has_leader_after(&self, term: Term) -> bool {
         self.leaders.last_key_value().is_some_and(|(latest, _)| *latest > term)
     }
 
     /// At most one leader a term (election safety, Raft paper Figure 3), and it has everything that was
     /// committed.
-    pub fn changed(&mut self, now: Duration, node: &Node, state: SoftState) -> Checked {
+    pub fn check_soft_state(&mut self, now: Duration, node: &SimNode, state: SoftState) -> CheckResult {
         let (id, incarnation) = (node.id(), node.incarnation());
         self.max_term = self.max_term.max(state.term);
         if state.role != RoleKind::Leader {
@@ -102,16 +102,28 @@ impl Watch {
         if first != incarnation {
             return Err(format!("two leaders in term {}: {first:?} and {incarnation:?}", state.term));
         }
-        self.reads.elected(now, state.term);
-        entries::complete(id, state.term, &node.shadow.log, &self.committed, &self.committed_in)
+        self.reads.record_election(now, state.term);
+        entries::check_leader_completeness(
+            id,
+            state.term,
+            &node.shadow.log,
+            &self.committed,
+            &self.committed_in,
+        )
     }
 
     /// A message reflects only durable state of its sender, and only real commits.
-    pub fn sent(&self, nodes: &mut [Node], at: usize, to: Option<usize>, outbound: &Outbound) -> Checked {
+    pub fn check_outbound_message(
+        &self,
+        nodes: &mut [SimNode],
+        node_index: usize,
+        to: Option<usize>,
+        outbound: &Outbound,
+    ) -> CheckResult {
         if let Some(to) = to {
-            acknowledges_what_the_leader_has(nodes, at, to, outbound)?;
+            check_acknowledged_entry_matches_leader(nodes, node_index, to, outbound)?;
         }
-        let node = &mut nodes[at];
+        let node = &mut nodes[node_index];
         let (id, term) = (node.id(), outbound.message.term);
         let named = |error| format!("{id} {error}");
         let asks_ahead = matches!(outbound.message.body, Body::PreVote { .. } | Body::PreVoteReply { .. });
@@ -136,10 +148,12 @@ impl Watch {
             return Err(format!("{id} sends a transaction in a span, at which a member of 0.3.0 would stop"));
         }
         match &outbound.message.body {
-            Body::Vote { .. } => node.shadow.speaks(term, id).map_err(named),
-            Body::VoteReply { granted: true } => node.shadow.speaks(term, outbound.to).map_err(named),
+            Body::Vote { .. } => node.shadow.check_vote_is_durable(term, id).map_err(named),
+            Body::VoteReply { granted: true } => {
+                node.shadow.check_vote_is_durable(term, outbound.to).map_err(named)
+            }
             Body::AppendReply(AppendOutcome::Accepted { matched, .. }) => {
-                node.shadow.held(*matched, term).map_err(named)
+                node.shadow.check_acknowledgement_is_durable(*matched, term).map_err(named)
             }
             Body::VoteReply { granted: false }
             | Body::AppendReply(AppendOutcome::Rejected { .. })
@@ -156,31 +170,36 @@ impl Watch {
     }
 
     /// A write may be acknowledged once it is committed and on a majority of disks.
-    pub fn answered(&mut self, nodes: &[Node], by: &[&Arc<Configuration>], response: &Response) -> Checked {
+    pub fn check_write_response(
+        &mut self,
+        nodes: &[SimNode],
+        by: &[&Arc<Configuration>],
+        response: &Response,
+    ) -> CheckResult {
         let Ok(Answer::Written { index, .. } | Answer::Transacted { index, .. }) = &response.body else {
             return Ok(());
         };
-        self.reads.acknowledged(*index);
+        self.reads.record_acknowledged_write(*index);
         match self.committed.get(index.0 as usize - 1) {
-            Some(mark) => self.on_a_majority(nodes, by, *index, *mark),
+            Some(mark) => self.check_entry_on_quorum(nodes, by, *index, *mark),
             None => Err(format!("entry {index} is acknowledged and was never seen committed")),
         }
     }
 
     /// A node has made progress. Its committed entries must equal those of every other node, and be on a majority of disks.
-    pub fn moved(&mut self, nodes: &[Node], at: usize) -> Result<Index, String> {
-        let node = &nodes[at];
-        let Some(life) = &node.life else { return Ok(Index(0)) };
-        let (id, raft) = (node.id(), life.replica.raft());
+    pub fn check_commit_progress(&mut self, nodes: &[SimNode], node_index: usize) -> Result<Index, String> {
+        let node = &nodes[node_index];
+        let Some(process) = &node.process else { return Ok(Index(0)) };
+        let (id, raft) = (node.id(), process.replica.raft());
         let status = raft.status();
         raft.check_boundary_invariants();
-        if self.looks_within(at, raft.log_length()) {
+        if self.is_full_log_check_due(node_index, raft.log_length()) {
             raft.check_invariants();
         }
-        if status.committed < life.committed {
-            return Err(format!("{id} committed {} and now says {}", life.committed, status.committed));
+        if status.committed < process.committed {
+            return Err(format!("{id} committed {} and now says {}", process.committed, status.committed));
         }
-        let (snapshot, applied) = (status.snapshot, life.replica.map().applied_index());
+        let (snapshot, applied) = (status.snapshot, process.replica.map().applied_index());
         // A node that stops in the turn in which a snapshot arrives never hands it to its map.
         let has_snapshot = snapshot <= applied || raft.has_ready();
         if !(has_snapshot && applied <= status.committed && status.committed <= status.last.index) {
@@ -189,7 +208,7 @@ impl Watch {
                 "{id}: snapshot {snapshot}, applied {applied}, committed {committed}, last {last}"
             ));
         }
-        let leads = status.role == RoleKind::Leader && status.committed > life.committed;
+        let leads = status.role == RoleKind::Leader && status.committed > process.committed;
         if leads && node.shadow.log.term_at(status.committed) != Some(status.term) {
             // Thesis 3.6.2, Figure 8: copies of an old entry commit nothing.
             let found = node.shadow.log.term_at(status.committed);
@@ -203,7 +222,7 @@ impl Watch {
             true => status.committed.min(node.shadow.log.last()),
             false => status.committed,
         };
-        let mut index = life.committed.max(Index(node.shadow.log.base.index.0.min(status.committed.0)));
+        let mut index = process.committed.max(Index(node.shadow.log.base.index.0.min(status.committed.0)));
         while index < committed {
             index = index.next();
             let Some(mark) = node.shadow.log.entries.get(index) else {
@@ -211,39 +230,39 @@ impl Watch {
             };
             let by: Vec<_> =
                 [Some(raft.configuration()), raft.configuration_at(index)].into_iter().flatten().collect();
-            self.commit(nodes, &by, index, mark, status.term)?;
+            self.check_committed_entry(nodes, &by, index, mark, status.term)?;
             if let Some(configuration) = raft.configuration_at(index) {
-                self.configurations.committed(nodes, index, configuration)?;
+                self.configurations.check_no_dropped_disk_returns(nodes, index, configuration)?;
             }
         }
         // The size of the last entry is known only once the node has submitted it.
         if node.shadow.log.term_at(status.last.index) == Some(status.last.term) {
-            self.bytes(node, status.raft_state_bytes)?;
+            self.check_log_size(node, status.raft_state_bytes)?;
         }
-        held(node)?;
+        check_waiting_requests_bound(node)?;
         Ok(committed)
     }
 
     /// Checking a whole log costs its length, so it is done once in that many events.
-    fn looks_within(&mut self, at: usize, length: u64) -> bool {
-        self.unseen.resize(self.unseen.len().max(at + 1), 0);
-        self.unseen[at] += 1;
-        let due = self.unseen[at] >= length.max(8);
+    fn is_full_log_check_due(&mut self, node_index: usize, length: u64) -> bool {
+        self.events_since_full_check.resize(self.events_since_full_check.len().max(node_index + 1), 0);
+        self.events_since_full_check[node_index] += 1;
+        let due = self.events_since_full_check[node_index] >= length.max(8);
         if due {
-            self.unseen[at] = 0;
+            self.events_since_full_check[node_index] = 0;
         }
         due
     }
 
     /// A node calls this entry committed, in this term.
-    pub fn commit(
+    pub fn check_committed_entry(
         &mut self,
-        nodes: &[Node],
+        nodes: &[SimNode],
         by: &[&Arc<Configuration>],
         index: Index,
-        mark: Mark,
+        mark: EntryFingerprint,
         term: Term,
-    ) -> Checked {
+    ) -> CheckResult {
         match self.committed.get(index.0 as usize - 1) {
             Some(first) if *first == mark => return Ok(()),
             Some(first) => {
@@ -255,11 +274,17 @@ impl Watch {
             }
             None => return Err(format!("entry {index} is committed, those before it never were")),
         }
-        self.on_a_majority(nodes, by, index, mark)
+        self.check_entry_on_quorum(nodes, by, index, mark)
     }
 
-    fn on_a_majority(&self, nodes: &[Node], by: &[&Arc<Configuration>], index: Index, mark: Mark) -> Checked {
-        if incarnations::hold(nodes, &self.lost, by, index, mark) {
+    fn check_entry_on_quorum(
+        &self,
+        nodes: &[SimNode],
+        by: &[&Arc<Configuration>],
+        index: Index,
+        mark: EntryFingerprint,
+    ) -> CheckResult {
+        if incarnations::quorum_holds_entry(nodes, &self.lost_disks, by, index, mark) {
             return Ok(());
         }
         let holders = nodes.iter().filter(|node| node.shadow.durable.holds(index, mark)).count();
@@ -267,23 +292,26 @@ impl Watch {
     }
 
     /// The most that a node's bound may have grown to.
-    pub fn bound(&self, node: &Node) -> Option<u64> {
-        let grown = if node.log_follows_map { self.largest_snapshot / 2 } else { 0 };
+    pub fn log_bound(&self, node: &SimNode) -> Option<u64> {
+        let grown = if node.log_follows_map { self.largest_snapshot_bytes / 2 } else { 0 };
         node.config.max_raft_state.map(|bound| bound.max(grown))
     }
 
     /// The log keeps to its bound, but for the last entry, configurations and the no-ops of new leaders.
-    pub fn bytes(&self, node: &Node, bytes: u64) -> Checked {
-        let Some(bound) = self.bound(node) else { return Ok(()) };
-        let full = 2 * bound + self.largest;
-        if bytes <= full + NO_OPS * frame_len(8) {
+    pub fn check_log_size(&self, node: &SimNode, bytes: u64) -> CheckResult {
+        let Some(bound) = self.log_bound(node) else { return Ok(()) };
+        let full = 2 * bound + self.largest_entry_bytes;
+        if bytes <= full + NO_OPS_ALLOWED * frame_len(8) {
             return Ok(());
         }
         let configurations: u64 =
-            self.configurations_written.range(snapshot_of(node).next()..).map(|(_, bytes)| bytes).sum();
+            self.configurations_written.range(snapshot_index_of(node).next()..).map(|(_, bytes)| bytes).sum();
         let log = &node.sizes.log;
         let places = if node.was_full { (1 + log.spares as u64) * log.segment_bytes } else { 0 };
-        let most = full + configurations + places + terms_of(node).max(NO_OPS) * frame_len(8);
+        let most = full
+            + configurations
+            + places
+            + term_count_since_snapshot(node).max(NO_OPS_ALLOWED) * frame_len(8);
         if bytes <= most {
             return Ok(());
         }
@@ -291,9 +319,9 @@ impl Watch {
     }
 
     /// Equal logs make equal maps and sessions.
-    pub fn digest(&mut self, id: NodeId, applied: Index, digest: [u8; 32]) -> Checked {
+    pub fn check_map_digest(&mut self, id: NodeId, applied: Index, digest: [u8; 32]) -> CheckResult {
         let Some(first) = self.digests.insert(applied, digest) else { return Ok(()) };
-        self.compared += 1;
+        self.digests_compared += 1;
         if first == digest {
             return Ok(());
         }
@@ -301,9 +329,9 @@ impl Watch {
     }
 
     /// Equal maps make equal files: one with all pairs, and one that leaves them to tables.
-    pub fn snapshot(&mut self, id: NodeId, snapshot: SnapshotId, has_tables: bool) -> Checked {
+    pub fn check_snapshot_id(&mut self, id: NodeId, snapshot: SnapshotId, has_tables: bool) -> CheckResult {
         let index = snapshot.position.index;
-        self.largest_snapshot = self.largest_snapshot.max(snapshot.length);
+        self.largest_snapshot_bytes = self.largest_snapshot_bytes.max(snapshot.length);
         if *self.snapshots.entry((index, has_tables)).or_insert(snapshot) == snapshot {
             return Ok(());
         }
@@ -311,7 +339,7 @@ impl Watch {
     }
 
     /// Terms rise by elections, and elections take time.
-    pub fn terms(&self, most: u64) -> Checked {
+    pub fn check_term_at_most(&self, most: u64) -> CheckResult {
         if self.max_term.0 <= most {
             return Ok(());
         }
@@ -320,14 +348,18 @@ impl Watch {
 
     /// All that was ever committed is on a majority of disks, those not counted whose directories do not
     /// open.
-    pub fn whole(&self, nodes: &[Node], configuration: &Configuration) -> Checked {
+    pub fn check_committed_entries_on_quorum(
+        &self,
+        nodes: &[SimNode],
+        configuration: &Configuration,
+    ) -> CheckResult {
         self.committed.iter().enumerate().try_for_each(|(at, mark)| {
             let index = Index(at as u64 + 1);
-            let is_sound = |node: &Node| !matches!(node.harm, Harm::Spoiled(_));
-            let holds = |node: &Node| is_sound(node) && node.shadow.durable.holds(index, *mark);
-            if configuration
-                .is_quorum(|incarnation| nodes.iter().any(|node| node.has_seat(incarnation) && holds(node)))
-            {
+            let is_sound = |node: &SimNode| !matches!(node.damage, DiskDamage::Unopenable(_));
+            let holds = |node: &SimNode| is_sound(node) && node.shadow.durable.holds(index, *mark);
+            if configuration.is_quorum(|incarnation| {
+                nodes.iter().any(|node| node.is_incarnation(incarnation) && holds(node))
+            }) {
                 return Ok(());
             }
             let holders = nodes.iter().filter(|node| holds(node)).count();
@@ -337,25 +369,25 @@ impl Watch {
 }
 
 /// The snapshot that a node goes by.
-fn snapshot_of(node: &Node) -> Index {
-    let running = node.life.as_ref().map(|life| life.replica.raft().snapshot_index());
+fn snapshot_index_of(node: &SimNode) -> Index {
+    let running = node.process.as_ref().map(|process| process.replica.raft().snapshot_index());
     running.unwrap_or(node.shadow.log.base.index)
 }
 
 /// The number of terms in its log after its snapshot.
-fn terms_of(node: &Node) -> u64 {
-    let entries = node.shadow.log.entries.from(snapshot_of(node).next());
+fn term_count_since_snapshot(node: &SimNode) -> u64 {
+    let entries = node.shadow.log.entries.iter_from(snapshot_index_of(node).next());
     let mut terms: Vec<Term> = entries.map(|(_, mark)| mark.0).collect();
     terms.dedup();
     terms.len() as u64
 }
 
 /// The requests that wait at a node are bounded.
-fn held(node: &Node) -> Checked {
-    let Some(life) = &node.life else { return Ok(()) };
-    let held = life.replica.held();
+fn check_waiting_requests_bound(node: &SimNode) -> CheckResult {
+    let Some(process) = &node.process else { return Ok(()) };
+    let held = process.replica.held();
     // That many writes, and as many reads. With tables, the readers hold some more.
-    let readers = if node.table_dice.is_some() { node.sizes.tables.readers } else { 0 };
+    let readers = if node.table_rng.is_some() { node.sizes.tables.readers } else { 0 };
     let most = 2 * node.sizes.waiting + readers;
     if held.waiting <= most {
         return Ok(());
@@ -365,22 +397,36 @@ fn held(node: &Node) -> Checked {
 
 /// The last entry that a follower acknowledges equals the leader's at that index. A follower that has moved to a later term may
 /// have replaced it, which is equivalent to a long-delayed acknowledgement.
-fn acknowledges_what_the_leader_has(nodes: &[Node], at: usize, to: usize, outbound: &Outbound) -> Checked {
+fn check_acknowledged_entry_matches_leader(
+    nodes: &[SimNode],
+    node_index: usize,
+    to: usize,
+    outbound: &Outbound,
+) -> CheckResult {
     let Body::AppendReply(AppendOutcome::Accepted { matched, .. }) = &outbound.message.body else {
         return Ok(());
     };
-    if nodes[at].life.as_ref().is_none_or(|life| life.replica.soft_state().term != outbound.message.term) {
+    if nodes[node_index]
+        .process
+        .as_ref()
+        .is_none_or(|process| process.replica.soft_state().term != outbound.message.term)
+    {
         return Ok(());
     }
     let leader = &nodes[to];
-    let state = leader.life.as_ref().map(|life| life.replica.soft_state());
+    let state = leader.process.as_ref().map(|process| process.replica.soft_state());
     let leads = |state: SoftState| state.role == RoleKind::Leader && state.term == outbound.message.term;
-    let Some(mark) = nodes[at].shadow.durable.entries.get(*matched).filter(|_| state.is_some_and(leads))
+    let Some(mark) =
+        nodes[node_index].shadow.durable.entries.get(*matched).filter(|_| state.is_some_and(leads))
     else {
         return Ok(());
     };
     if leader.shadow.log.holds(*matched, mark) {
         return Ok(());
     }
-    Err(format!("{} acknowledges {matched} as {mark:?}, which is not {}'s", nodes[at].id(), leader.id()))
+    Err(format!(
+        "{} acknowledges {matched} as {mark:?}, which is not {}'s",
+        nodes[node_index].id(),
+        leader.id()
+    ))
 }

@@ -15,51 +15,51 @@ use raftmap::storage::types::{DiskId, NodeId};
 use raftmap::wire::client::Response;
 
 use crate::client::Client;
-use crate::damage::Directory;
-use crate::dice::Dice;
-use crate::end::Gained;
-use crate::end::PATIENCE;
+use crate::damage::DirectorySwap;
+use crate::dice::Rng;
+use crate::end::CatchUpProgress;
+use crate::end::RECOVERY_TIMEOUT;
 use crate::faults;
-use crate::history::Call;
+use crate::history::RecordedCall;
 use crate::meetings::Dial;
-use crate::members::Wishes;
+use crate::members::AdminRequests;
 use crate::model::Model;
-use crate::nemesis::{Schedule, Struck};
-use crate::net::{End, Links};
-use crate::node::{Connections, Node, Tray};
-use crate::operator::{Ledger, Step};
-use crate::promises::Promises;
-use crate::queue::Queue;
+use crate::nemesis::{FaultSchedule, InjectedFault};
+use crate::net::{LinkEnd, Links};
+use crate::node::{ClientConnections, EffectBuffer, SimNode};
+use crate::operator::{ClusterLedger, OperatorStep};
+use crate::promises::UnansweredRequests;
+use crate::queue::EventQueue;
 use crate::recipes::Recipe;
-use crate::setup::{Sabotage, Setup};
+use crate::setup::{PlantedBug, Setup};
 use crate::shrink;
-use crate::tap::Tap;
-use crate::trace::{Marks, Trace};
-use crate::transfer::Transfer;
-use crate::watch::Watch;
+use crate::tap::ScriptObserver;
+use crate::trace::{MarkCounts, Trace};
+use crate::transfer::SimTransfer;
+use crate::watch::InvariantChecker;
 
 /// Answers of a world that shows anything.
-const DONE_LEAST: u64 = 50;
+const ANSWERED_CALLS_MIN: u64 = 50;
 /// A world of more events than this has hung. The busiest have a tenth of it.
-const EVENTS_PER_SECOND: u64 = 200_000;
+const EVENTS_PER_SECOND_MAX: u64 = 200_000;
 
 /// Something that happens at its time.
 #[derive(Debug)]
 pub enum Event {
     /// For the node with this index, if it is still this process.
-    Node(usize, u64, Inner),
+    Node(usize, u64, NodeEvent),
     /// A message from a member and its disk at that time, to the receiver's current process.
     Peer {
         from: usize,
-        life: u64,
+        process_number: u64,
         disk: DiskId,
         to: usize,
         bytes: Bytes,
     },
     /// A dial has come through, or its time is over.
-    Hello {
+    DialFinished {
         from: usize,
-        life: u64,
+        process_number: u64,
         dial: Dial,
         is_answered: bool,
     },
@@ -69,7 +69,7 @@ pub enum Event {
         from: NodeId,
         number: u64,
     },
-    Operator(Step),
+    Operator(OperatorStep),
     /// An administrator sends or retries a request.
     AdminRequest(u64),
     Request {
@@ -89,7 +89,7 @@ pub enum Event {
     },
     Connected {
         client: usize,
-        life: u64,
+        process_number: u64,
         server: ServerId,
         node: usize,
         ok: bool,
@@ -97,8 +97,8 @@ pub enum Event {
     Disconnect {
         connection: u64,
     },
-    Transfer(u64),
-    Issue(usize),
+    SnapshotChunk(u64),
+    IssueCall(usize),
     /// A client issues the next call of a recipe, if it is still this process.
     Recipe(usize, u64, Recipe),
     ClientTick(usize),
@@ -106,32 +106,32 @@ pub enum Event {
     Resume(usize, u64),
     Fault,
     /// A node in a crash loop crashes again, if it is still this process.
-    Relapse(usize, u64),
+    CrashLoopCrash(usize, u64),
     /// A frozen clock resumes, if it is still this process.
-    ClockGoesOn(usize, u64),
+    UnfreezeClock(usize, u64),
     /// The nth attempt to replace a directory.
-    Directory(usize, Directory, u32),
+    SwapDirectory(usize, DirectorySwap, u32),
     /// A partition ends.
     HealLinks,
     /// One direction between two nodes is no longer slow.
-    MendLink(usize, usize),
+    RestoreLink(usize, usize),
     HealDisk(usize),
-    EndExcuse(usize),
-    Calm,
+    EndFailureAllowance(usize),
+    EndFaults,
     StopClients,
-    Look,
+    PollConvergence,
     /// Checks that no node serves. Holds the number of answered calls at the previous check.
-    Silent(Option<u64>),
+    CheckAllHalted(Option<u64>),
 }
 
 impl Event {
     /// The numbers that identify it in the trace. Its bytes were hashed when they were sent.
-    fn numbers(&self) -> [u64; 3] {
+    fn trace_numbers(&self) -> [u64; 3] {
         let pair = |kind: u64, a: usize, b: usize| [kind, a as u64, b as u64];
         match self {
-            Self::Node(at, life, inner) => [inner.number(), *at as u64, *life],
+            Self::Node(at, process_number, inner) => [inner.trace_number(), *at as u64, *process_number],
             Self::Peer { from, to, .. } => pair(20, *from, *to),
-            Self::Hello { from, life, .. } => [43, *from as u64, *life],
+            Self::DialFinished { from, process_number, .. } => [43, *from as u64, *process_number],
             Self::Note { to, number, .. } => [46, *to as u64, *number],
             Self::Operator(_) => [47, 0, 0],
             Self::AdminRequest(number) => [44, *number, 0],
@@ -140,30 +140,32 @@ impl Event {
             Self::Response { connection, response, .. } => [22, *connection, response.id],
             Self::Connected { client, node, ok, .. } => pair(23 + u64::from(*ok), *client, *node),
             Self::Disconnect { connection } => [25, *connection, 0],
-            Self::Transfer(number) => [26, *number, 0],
-            Self::Recipe(client, _, recipe) => pair(45, *client, recipe.number()),
-            Self::Issue(client) => pair(27, *client, 0),
+            Self::SnapshotChunk(number) => [26, *number, 0],
+            Self::Recipe(client, _, recipe) => pair(45, *client, recipe.trace_number()),
+            Self::IssueCall(client) => pair(27, *client, 0),
             Self::ClientTick(client) => pair(28, *client, 0),
             Self::Start(at) => pair(29, *at, 0),
-            Self::Resume(at, life) => [30, *at as u64, *life],
+            Self::Resume(at, process_number) => [30, *at as u64, *process_number],
             Self::Fault => [31, 0, 0],
             Self::HealLinks => [32, 0, 0],
             Self::HealDisk(at) => pair(33, *at, 0),
-            Self::Calm => [34, 0, 0],
+            Self::EndFaults => [34, 0, 0],
             Self::StopClients => [35, 0, 0],
-            Self::Look => [36, 0, 0],
-            Self::EndExcuse(at) => pair(39, *at, 0),
-            Self::MendLink(from, to) => pair(40, *from, *to),
-            Self::Silent(before) => [41, before.unwrap_or(0), 0],
-            Self::Relapse(at, life) => [37, *at as u64, *life],
-            Self::ClockGoesOn(at, life) => [42, *at as u64, *life],
-            Self::Directory(at, what, tries) => [38, *at as u64, (*what as u64) << 32 | u64::from(*tries)],
+            Self::PollConvergence => [36, 0, 0],
+            Self::EndFailureAllowance(at) => pair(39, *at, 0),
+            Self::RestoreLink(from, to) => pair(40, *from, *to),
+            Self::CheckAllHalted(before) => [41, before.unwrap_or(0), 0],
+            Self::CrashLoopCrash(at, process_number) => [37, *at as u64, *process_number],
+            Self::UnfreezeClock(at, process_number) => [42, *at as u64, *process_number],
+            Self::SwapDirectory(at, what, tries) => {
+                [38, *at as u64, (*what as u64) << 32 | u64::from(*tries)]
+            }
         }
     }
 }
 
-impl Inner {
-    fn number(self) -> u64 {
+impl NodeEvent {
+    fn trace_number(self) -> u64 {
         match self {
             Self::Tick => 1,
             Self::Wake => 2,
@@ -172,7 +174,7 @@ impl Inner {
             Self::Alarm => 5,
             Self::Job => 6,
             Self::ReadJob => 7,
-            Self::Call => 8,
+            Self::PollPeers => 8,
             Self::TableJob(number) => 9 | number << 8,
         }
     }
@@ -180,7 +182,7 @@ impl Inner {
 
 /// Something inside a node.
 #[derive(Clone, Copy, Debug)]
-pub enum Inner {
+pub enum NodeEvent {
     Tick,
     Wake,
     Sync,
@@ -189,7 +191,7 @@ pub enum Inner {
     Job,
     ReadJob,
     /// Calls other members.
-    Call,
+    PollPeers,
     /// The job on the tables with this number does its work, or reports.
     TableJob(u64),
 }
@@ -198,106 +200,106 @@ pub enum Inner {
 pub struct World {
     pub setup: Setup,
     pub now: Duration,
-    queue: Queue<Event>,
+    queue: EventQueue<Event>,
     /// Events that have happened.
-    popped: u64,
-    pub nodes: Vec<Node>,
+    events_handled: u64,
+    pub nodes: Vec<SimNode>,
     /// Empty, but for its room.
-    pub tray: Tray,
+    pub effect_buffer: EffectBuffer,
     pub clients: Vec<Client>,
-    pub connections: Connections,
-    pub promises: Promises,
+    pub connections: ClientConnections,
+    pub unanswered: UnansweredRequests,
     /// Connections between members so far.
     pub connections_made: u64,
-    pub ledger: Ledger,
-    pub admin_requests: Wishes,
+    pub ledger: ClusterLedger,
+    pub admin_requests: AdminRequests,
     pub links: Links,
-    pub transfers: BTreeMap<u64, Transfer>,
+    pub transfers: BTreeMap<u64, SimTransfer>,
     pub transfers_begun: u64,
-    pub watch: Watch,
+    pub checker: InvariantChecker,
     /// Present where clients build with the map.
     pub model: Option<Model>,
     pub trace: Trace,
     /// Present where a script drives the world.
-    pub tap: Option<Tap>,
-    pub history: Vec<Call>,
+    pub observer: Option<ScriptObserver>,
+    pub history: Vec<RecordedCall>,
     /// The latest version of each key that clients have seen.
     pub versions: BTreeMap<String, u64>,
     /// Calls that ended with an answer.
-    pub done: u64,
+    pub answered_calls: u64,
     pub checked: BTreeMap<&'static str, u64>,
     /// By client: when the latest of them began.
-    pub last_done: Vec<Duration>,
-    pub schedule: Dice,
+    pub last_answered_call_start: Vec<Duration>,
+    pub scheduling_rng: Rng,
     /// Draws the effects of crashes, and the seeds of copied disks.
-    pub disks: Dice,
+    pub disk_rng: Rng,
     /// How long disks take.
-    pub latencies: Dice,
+    pub latency_rng: Rng,
     /// How the jobs on tables fare.
-    pub table_dice: Dice,
+    pub table_rng: Rng,
     /// The tables that were damaged.
-    pub rotten: Vec<crate::rot::Rotten>,
+    pub damaged_tables: Vec<crate::rot::DamagedTable>,
     /// The quota has followed the disks: the voters all may have tables.
     pub has_quota_by_disk: bool,
     /// Belongs to the fault that strikes.
-    pub nemesis: Dice,
+    pub fault_rng: Rng,
     /// Draws the later consequences of faults: restarts, crash loops, repairs.
-    pub aftermath: Dice,
-    pub plan: Schedule,
-    pub calm: Option<Duration>,
-    pub gained: Gained,
+    pub follow_up_rng: Rng,
+    pub fault_schedule: FaultSchedule,
+    pub faults_ended_at: Option<Duration>,
+    pub catch_up: CatchUpProgress,
     /// Those that stay broken to the end: a minority.
-    pub broken: BTreeSet<usize>,
+    pub broken_nodes: BTreeSet<usize>,
     /// When the latest write began that was acknowledged to a client.
     pub last_write: Duration,
     /// A count of the events that may cause an election: faults, their ends, and crashes.
-    pub upsets: u64,
-    pub over: bool,
+    pub election_budget: u64,
+    pub is_finished: bool,
     /// Before total damage all came to rest.
-    pub rested: bool,
+    pub has_healed_before_total_damage: bool,
     /// It ended in total damage: there is nothing to judge.
     pub halted: bool,
 }
 
 /// The result of a world that passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct WorldReport {
     pub hash: u64,
     /// Notes in the trace.
     pub events: u64,
     /// Events of the queue.
-    pub popped: u64,
+    pub events_handled: u64,
     pub time: Duration,
-    pub done: u64,
-    pub marks: Marks,
+    pub answered_calls: u64,
+    pub marks: MarkCounts,
     /// The number of operations that each checker examined.
     pub checked: BTreeMap<&'static str, u64>,
     /// How often each kind of fault that was drawn struck.
     pub faults: BTreeMap<String, u64>,
 }
 
-impl Report {
+impl WorldReport {
     /// Whether it shows anything: something was done, and everything that was drawn went wrong.
-    pub fn counts(&self) -> bool {
+    pub fn is_meaningful(&self) -> bool {
         !self.is_idle() && self.faults.values().all(|count| *count > 0)
     }
 
     /// Hardly anything was done.
     pub fn is_idle(&self) -> bool {
-        self.done < DONE_LEAST
+        self.answered_calls < ANSWERED_CALLS_MIN
     }
 }
 
 /// Why a world ended before its time.
 #[derive(Clone, Debug)]
-pub struct Failure {
+pub struct WorldFailure {
     /// The panic message.
-    pub what: String,
+    pub message: String,
     /// The latest events, the nodes and the setup, as text.
-    pub story: String,
+    pub diagnostics: String,
     pub at: Duration,
     /// The faults until then.
-    pub struck: Vec<Struck>,
+    pub injected: Vec<InjectedFault>,
 }
 
 impl World {
@@ -305,88 +307,90 @@ impl World {
     ///
     /// # Panics
     /// When anything is not as it must be; the setup, the latest events and the reason are printed.
-    pub fn run(setup: Setup) -> Report {
-        Self::new(setup).to_the_end()
+    pub fn run(setup: Setup) -> WorldReport {
+        Self::new(setup).run_to_end()
     }
 
     /// As [`World::run`], and a failure is a result.
     ///
     /// # Errors
     /// When anything is not as it must be.
-    pub fn attempt(setup: Setup) -> Result<Report, Failure> {
-        Self::new(setup).lived()
+    pub fn try_run(setup: Setup) -> Result<WorldReport, WorldFailure> {
+        Self::new(setup).try_run_to_end()
     }
 
     /// Runs to the end.
     ///
     /// # Panics
     /// As [`World::run`].
-    pub fn to_the_end(mut self) -> Report {
-        self.lived().unwrap_or_else(|failure| {
-            eprintln!("{}", failure.story);
-            panic!("{}", failure.what)
+    pub fn run_to_end(mut self) -> WorldReport {
+        self.try_run_to_end().unwrap_or_else(|failure| {
+            eprintln!("{}", failure.diagnostics);
+            panic!("{}", failure.message)
         })
     }
 
-    /// As [`World::to_the_end`], and a failure is a result.
+    /// As [`World::run_to_end`], and a failure is a result.
     ///
     /// # Errors
     /// When anything is not as it must be.
-    pub fn lived(&mut self) -> Result<Report, Failure> {
+    pub fn try_run_to_end(&mut self) -> Result<WorldReport, WorldFailure> {
         let lived = catch_unwind(AssertUnwindSafe(|| {
-            self.live();
-            match self.setup.watched {
-                true if self.halted => self.judge_history(),
-                true => self.judge(),
-                false if self.has_operator() => self.judge_clusters(),
+            self.run_event_loop();
+            match self.setup.checks_invariants {
+                true if self.halted => self.check_linearizability(),
+                true => self.check_final_state(),
+                false if self.has_operator() => self.check_each_cluster_linearizable(),
                 false => {}
             }
         }));
-        lived.map(|()| self.report()).map_err(|payload| Failure {
-            what: words_of(&*payload),
-            story: self.story(),
+        lived.map(|()| self.report()).map_err(|payload| WorldFailure {
+            message: panic_message(&*payload),
+            diagnostics: self.diagnostics(),
             at: self.now,
-            struck: self.plan.struck.clone(),
+            injected: self.fault_schedule.injected.clone(),
         })
     }
 
-    pub fn live(&mut self) {
+    pub fn run_event_loop(&mut self) {
         // In events, not by a clock: a world that hangs does so again.
-        let most = (self.setup.safety * 3 + PATIENCE).as_secs().saturating_mul(EVENTS_PER_SECOND);
-        while !self.over {
-            self.next();
-            assert!(self.popped <= most, "hung: {most} events and no end");
+        let most = (self.setup.fault_duration * 3 + RECOVERY_TIMEOUT)
+            .as_secs()
+            .saturating_mul(EVENTS_PER_SECOND_MAX);
+        while !self.is_finished {
+            self.handle_next_event();
+            assert!(self.events_handled <= most, "hung: {most} events and no end");
         }
     }
 
     /// The next event, if it is due by then.
-    pub fn step(&mut self, until: Duration) -> bool {
-        let due = self.queue.due().is_some_and(|due| due <= until);
+    pub fn step_until(&mut self, until: Duration) -> bool {
+        let due = self.queue.next_due().is_some_and(|due| due <= until);
         if due {
-            self.next()
+            self.handle_next_event()
         } else {
             self.now = until
         }
         due
     }
 
-    fn next(&mut self) {
+    fn handle_next_event(&mut self) {
         if let Some((at, event)) = self.queue.pop() {
             self.now = at;
-            self.popped += 1;
-            self.trace.numbers(at, event.numbers());
-            self.handle(event);
+            self.events_handled += 1;
+            self.trace.hash_event(at, event.trace_numbers());
+            self.handle_event(event);
             take_marks(|name| self.trace.sometimes(name));
         }
     }
 
-    fn report(&self) -> Report {
-        Report {
+    fn report(&self) -> WorldReport {
+        WorldReport {
             hash: self.trace.hash(),
             events: self.trace.events,
-            popped: self.popped,
+            events_handled: self.events_handled,
             time: self.now,
-            done: self.done,
+            answered_calls: self.answered_calls,
             marks: self.trace.marks.clone(),
             checked: self.checked.clone(),
             faults: self.faults_by_kind(),
@@ -396,15 +400,18 @@ impl World {
     /// All that is drawn, and how often it struck.
     fn faults_by_kind(&self) -> BTreeMap<String, u64> {
         let setup = &self.setup;
-        let kinds = faults::names(&setup.faults, setup.nodes).into_iter();
-        let drawn = kinds.filter(|kind| setup.faults.every.is_some() && !setup.less.without.contains(kind));
-        let manners = faults::manners(&setup.faults, setup.nodes).filter(|_| setup.faults.every.is_some());
+        let kinds = faults::enabled_fault_names(&setup.faults, setup.nodes).into_iter();
+        let drawn = kinds.filter(|kind| {
+            setup.faults.interval_max.is_some() && !setup.reduction.disabled_kinds.contains(kind)
+        });
+        let manners = faults::enabled_unscheduled_faults(&setup.faults, setup.nodes)
+            .filter(|_| setup.faults.interval_max.is_some());
         let mut faults: BTreeMap<String, u64> =
             drawn.chain(manners.map(str::to_owned)).map(|kind| (kind, 0)).collect();
-        for struck in self.plan.struck.iter().filter(|struck| struck.fired) {
+        for struck in self.fault_schedule.injected.iter().filter(|struck| struck.took_effect) {
             *faults.entry(struck.kind.clone()).or_default() += 1;
         }
-        for (kind, marks) in faults::LATER {
+        for (kind, marks) in faults::DELAYED_FAULT_MARKS {
             if let Some(count) = faults.get_mut(kind) {
                 *count = marks.iter().filter_map(|mark| self.trace.marks.get(mark)).sum();
             }
@@ -412,7 +419,7 @@ impl World {
         let net = &setup.net;
         let links = [
             ("loss", net.loss, self.links.lost),
-            ("doubled", net.doubled, self.links.doubled),
+            ("doubled", net.duplicated, self.links.duplicated),
             ("late", net.late, self.links.late),
             ("broken", net.broken, self.links.broken),
         ];
@@ -428,215 +435,238 @@ impl World {
     pub fn new(setup: Setup) -> Self {
         let seed = setup.seed;
         let nodes = (0..setup.nodes).map(|at| {
-            let disk = ModelFs::new(Dice::new(seed, &format!("disk {at}")).number());
-            let mut node = Node::new(setup.node(at), setup.sizes, disk, setup.clocks[at], setup.syncs[at]);
-            node.inbox = setup.inbox;
+            let disk = ModelFs::new(Rng::new(seed, &format!("disk {at}")).next_u64());
+            let mut node = SimNode::new(
+                setup.node_config(at),
+                setup.sizes,
+                disk,
+                setup.clock_rates[at],
+                setup.sync_durations[at],
+            );
+            node.inbox_bounds = setup.inbox;
             node.log_follows_map = setup.log_follows_map;
-            node.no_lead = setup.no_lead >> at & 1 == 1;
-            (node.speaks, node.third_from) = (setup.speaks.of(at), setup.third_from);
-            node.is_of_0_3 = setup.fourth_from == u64::MAX && at == 0;
-            node.fourth_from = if setup.fourth_from == u64::MAX { 0 } else { setup.fourth_from };
-            node.says_short_hello = setup.short_hellos >> at & 1 == 1;
-            node.rebound = setup.rebound.then(|| Dice::new(seed, &format!("bounds {at}")));
-            (node.table_dice, node.may_rot) = (setup.table_dice(at), setup.rots());
-            node.ahead = setup.offsets.get(at).copied().unwrap_or_default();
-            if setup.sabotage == Some(Sabotage::LyingDisks) {
+            node.no_lead = setup.no_lead_bits >> at & 1 == 1;
+            (node.max_protocol, node.protocol_3_from_start) =
+                (setup.protocols.max_protocol_of(at), setup.protocol_3_from_start);
+            node.is_release_0_3 = setup.protocol_4_from_start == u64::MAX && at == 0;
+            node.protocol_4_from_start =
+                if setup.protocol_4_from_start == u64::MAX { 0 } else { setup.protocol_4_from_start };
+            node.sends_0_2_hello = setup.short_hello_bits >> at & 1 == 1;
+            node.log_bound_rng = setup.varies_log_bound.then(|| Rng::new(seed, &format!("bounds {at}")));
+            (node.table_rng, node.may_have_damaged_tables) = (setup.table_rng(at), setup.damages_tables());
+            node.clock_offset = setup.clock_offsets.get(at).copied().unwrap_or_default();
+            if setup.planted_bug == Some(PlantedBug::LyingDisks) {
                 let effect = Effect::SyncLied(seed);
                 node.disk.fail(Fault { on: Some(Op::SyncData), after: 40, effect, lasting: true });
             }
             node
         });
-        let client = |at| Client::new(&setup, Dice::new(seed, &format!("client {at}")));
+        let client = |at| Client::new(&setup, Rng::new(seed, &format!("client {at}")));
         let mut world = Self {
             nodes: nodes.collect(),
-            tray: Tray::default(),
+            effect_buffer: EffectBuffer::default(),
             clients: (0..setup.load.clients).map(client).collect(),
-            connections: Connections::default(),
-            promises: Promises::default(),
+            connections: ClientConnections::default(),
+            unanswered: UnansweredRequests::default(),
             connections_made: 0,
-            ledger: Ledger::default(),
-            admin_requests: Wishes::default(),
-            links: Links::new(setup.net.clone(), Dice::new(seed, "net"), Dice::new(seed, "each link")),
+            ledger: ClusterLedger::default(),
+            admin_requests: AdminRequests::default(),
+            links: Links::new(setup.net.clone(), Rng::new(seed, "net"), Rng::new(seed, "each link")),
             transfers: BTreeMap::new(),
             transfers_begun: 0,
-            watch: Watch::default(),
-            model: setup.recipes.then(|| Model::new(setup.limits)),
+            checker: InvariantChecker::default(),
+            model: setup.runs_recipes.then(|| Model::new(setup.limits)),
             trace: Trace::default(),
-            tap: None,
+            observer: None,
             history: Vec::new(),
             versions: BTreeMap::new(),
-            done: 0,
+            answered_calls: 0,
             checked: BTreeMap::new(),
-            last_done: vec![Duration::ZERO; setup.load.clients],
-            schedule: Dice::new(seed, "schedule"),
-            disks: Dice::new(seed, "disks"),
-            latencies: Dice::new(seed, "disk times"),
-            table_dice: Dice::new(seed, "table jobs"),
-            rotten: Vec::new(),
+            last_answered_call_start: vec![Duration::ZERO; setup.load.clients],
+            scheduling_rng: Rng::new(seed, "schedule"),
+            disk_rng: Rng::new(seed, "disks"),
+            latency_rng: Rng::new(seed, "disk times"),
+            table_rng: Rng::new(seed, "table jobs"),
+            damaged_tables: Vec::new(),
             has_quota_by_disk: false,
-            nemesis: Dice::new(seed, "nemesis"),
-            aftermath: Dice::new(seed, "aftermath"),
-            plan: Schedule::new(seed),
-            calm: None,
-            gained: Gained::default(),
-            broken: BTreeSet::new(),
+            fault_rng: Rng::new(seed, "nemesis"),
+            follow_up_rng: Rng::new(seed, "aftermath"),
+            fault_schedule: FaultSchedule::new(seed),
+            faults_ended_at: None,
+            catch_up: CatchUpProgress::default(),
+            broken_nodes: BTreeSet::new(),
             last_write: Duration::ZERO,
-            upsets: 0,
-            over: false,
-            rested: false,
+            election_budget: 0,
+            is_finished: false,
+            has_healed_before_total_damage: false,
             halted: false,
             now: Duration::ZERO,
-            queue: Queue::new(),
-            popped: 0,
+            queue: EventQueue::new(),
+            events_handled: 0,
             setup,
         };
         // Discards the marks that an earlier world left on this thread.
         take_marks(|_| {});
-        world.begin();
+        world.schedule_initial_events();
         world
     }
 
-    fn begin(&mut self) {
+    fn schedule_initial_events(&mut self) {
         match self.has_operator() {
-            true => self.deploy(),
-            false => (0..self.nodes.len()).for_each(|at| self.at(Duration::ZERO, Event::Start(at))),
+            true => self.deploy_cluster(),
+            false => (0..self.nodes.len()).for_each(|at| self.schedule_at(Duration::ZERO, Event::Start(at))),
         }
         for client in 0..self.clients.len() {
-            (0..self.setup.load.pipeline).for_each(|_| self.at(Duration::ZERO, Event::Issue(client)));
-            self.begin_recipes(client);
+            (0..self.setup.load.pipeline)
+                .for_each(|_| self.schedule_at(Duration::ZERO, Event::IssueCall(client)));
+            self.start_recipes(client);
         }
-        if self.setup.faults.every.is_some() {
-            self.next_fault();
+        if self.setup.faults.interval_max.is_some() {
+            self.schedule_next_fault();
         }
-        self.at(self.setup.safety, Event::Calm);
+        self.schedule_at(self.setup.fault_duration, Event::EndFaults);
     }
 
-    pub fn at(&mut self, time: Duration, event: Event) {
-        self.queue.put(time, event);
+    pub fn schedule_at(&mut self, time: Duration, event: Event) {
+        self.queue.push(time, event);
     }
 
-    pub fn after(&mut self, time: Duration, event: Event) {
-        self.at(self.now + time, event);
+    pub fn schedule_after(&mut self, time: Duration, event: Event) {
+        self.schedule_at(self.now + time, event);
     }
 
     /// A check that must hold.
     #[track_caller]
-    pub fn must<T>(&self, checked: Result<T, String>) -> T {
+    pub fn expect_check<T>(&self, checked: Result<T, String>) -> T {
         checked.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Node(at, life, inner) => {
-                let event = Event::Node(at, life, inner);
-                if self.nodes[at].lives == life && self.nodes[at].life.is_some() {
-                    self.in_node(at, event, |world| world.inner(at, inner));
+            Event::Node(at, process_number, inner) => {
+                let event = Event::Node(at, process_number, inner);
+                if self.nodes[at].process_number == process_number && self.nodes[at].process.is_some() {
+                    self.run_or_defer_if_paused(at, event, |world| world.handle_node_event(at, inner));
                 }
             }
-            Event::Peer { from, life, .. } if life < self.nodes[from].mishaps.since_life => {}
-            Event::Peer { from, life, disk, to, bytes } => {
-                let event = Event::Peer { from, life, disk, to, bytes: bytes.clone() };
-                self.in_node(to, event, |world| world.heard(from, life, disk, to, &bytes));
+            Event::Peer { from, process_number, .. }
+                if process_number < self.nodes[from].directory_faults.first_valid_process => {}
+            Event::Peer { from, process_number, disk, to, bytes } => {
+                let event = Event::Peer { from, process_number, disk, to, bytes: bytes.clone() };
+                self.run_or_defer_if_paused(to, event, |world| {
+                    world.deliver_peer_message(from, process_number, disk, to, &bytes)
+                });
             }
-            Event::Hello { from, life, .. } if self.nodes[from].lives != life => {}
-            Event::Hello { from, life, dial, is_answered } => {
-                let event = Event::Hello { from, life, dial: dial.clone(), is_answered };
-                self.in_node(from, event, |world| world.meet(from, dial, is_answered));
+            Event::DialFinished { from, process_number, .. }
+                if self.nodes[from].process_number != process_number => {}
+            Event::DialFinished { from, process_number, dial, is_answered } => {
+                let event = Event::DialFinished { from, process_number, dial: dial.clone(), is_answered };
+                self.run_or_defer_if_paused(from, event, |world| {
+                    world.on_dial_finished(from, dial, is_answered)
+                });
             }
             Event::Note { to, from, number } => {
-                self.in_node(to, Event::Note { to, from, number }, |world| {
-                    world.note_arrives(to, from, number)
+                self.run_or_defer_if_paused(to, Event::Note { to, from, number }, |world| {
+                    world.deliver_note(to, from, number)
                 });
             }
             Event::Operator(step) => self.operator_step(step),
-            Event::AdminRequest(number) => self.admin_request(number),
+            Event::AdminRequest(number) => self.retry_admin_request(number),
             Event::Request { connection, bytes } => {
                 let Some(found) = self.connections.open.get(&connection).copied() else { return };
-                if self.nodes[found.node].lives == found.life {
+                if self.nodes[found.node].process_number == found.process_number {
                     let event = Event::Request { connection, bytes: bytes.clone() };
-                    self.in_node(found.node, event, |world| world.asked(connection, found.node, &bytes));
+                    self.run_or_defer_if_paused(found.node, event, |world| {
+                        world.deliver_client_frame(connection, found.node, &bytes)
+                    });
                 }
             }
             Event::Pack { client, connection } => self.send_pack(client, connection),
             Event::Response { connection, response, info } => {
-                self.note_reading(connection, &response);
-                self.responded(connection, *response, info);
+                self.record_response_delivery(connection, &response);
+                self.on_client_response(connection, *response, info);
             }
-            Event::Connected { client, life, server, node, ok } => {
-                self.connected(client, life, server, node, ok);
+            Event::Connected { client, process_number, server, node, ok } => {
+                self.on_client_connect_result(client, process_number, server, node, ok);
             }
-            Event::Disconnect { connection } => self.disconnect(connection),
-            Event::Transfer(number) => self.transfer(number),
-            Event::Recipe(client, life, recipe) => self.cook(client, life, recipe),
-            Event::Issue(client) => self.issue(client),
+            Event::Disconnect { connection } => self.on_client_disconnect(connection),
+            Event::SnapshotChunk(number) => self.advance_snapshot_transfer(number),
+            Event::Recipe(client, process_number, recipe) => {
+                self.issue_recipe_call(client, process_number, recipe)
+            }
+            Event::IssueCall(client) => self.issue_random_call(client),
             Event::ClientTick(client) => self.client_tick(client),
-            Event::Start(at) => self.start(at),
-            Event::Resume(at, life) => self.resume(at, life),
-            Event::Fault => self.fault(),
-            Event::Relapse(at, life) => self.relapsed(at, life),
-            Event::ClockGoesOn(at, life) => self.clock_goes_on(at, life),
-            Event::Directory(at, what, tries) => self.directory(at, what, tries),
-            Event::HealLinks => self.links.heal(),
-            Event::MendLink(from, to) => self.links.mend(End::Node(from), End::Node(to)),
+            Event::Start(at) => self.start_node(at),
+            Event::Resume(at, process_number) => self.resume_node(at, process_number),
+            Event::Fault => self.inject_next_fault(),
+            Event::CrashLoopCrash(at, process_number) => self.on_crash_loop_crash(at, process_number),
+            Event::UnfreezeClock(at, process_number) => self.unfreeze_clock(at, process_number),
+            Event::SwapDirectory(at, what, tries) => self.try_directory_swap(at, what, tries),
+            Event::HealLinks => self.links.heal_partitions(),
+            Event::RestoreLink(from, to) => self.links.restore_link(LinkEnd::Node(from), LinkEnd::Node(to)),
             Event::HealDisk(at) => self.heal_disk(at),
-            Event::EndExcuse(at) => self.end_excuse(at),
-            Event::Calm if self.shows_nothing_yet() => self.after(Duration::from_secs(1), Event::Calm),
-            Event::Calm => self.calm_down(),
+            Event::EndFailureAllowance(at) => self.maybe_end_failure_allowance(at),
+            Event::EndFaults if self.needs_longer_fault_phase() => {
+                self.schedule_after(Duration::from_secs(1), Event::EndFaults)
+            }
+            Event::EndFaults => self.end_faults(),
             Event::StopClients => self.clients.iter_mut().for_each(|client| client.stopped = true),
-            Event::Look => self.look(),
-            Event::Silent(before) => self.silent(before),
+            Event::PollConvergence => self.poll_convergence(),
+            Event::CheckAllHalted(before) => self.check_all_nodes_halted(before),
         }
     }
 
     /// Faults continue for up to three times as long, until each enabled kind has taken effect and clients have been served.
     /// Otherwise the world would prove nothing.
-    fn shows_nothing_yet(&self) -> bool {
-        let Setup { safety, less, .. } = &self.setup;
-        let waits =
-            |(kind, count): (&String, &u64)| *count == 0 && !faults::AT_THE_END.contains(&kind.as_str());
-        less.until.is_none()
+    fn needs_longer_fault_phase(&self) -> bool {
+        let Setup { fault_duration: safety, reduction, .. } = &self.setup;
+        let waits = |(kind, count): (&String, &u64)| {
+            *count == 0 && !faults::FINAL_PHASE_FAULTS.contains(&kind.as_str())
+        };
+        reduction.until_ms.is_none()
             && self.now < *safety * 3
-            && (self.done < DONE_LEAST && !self.has_operator() || self.faults_by_kind().iter().any(waits))
+            && (self.answered_calls < ANSWERED_CALLS_MIN && !self.has_operator()
+                || self.faults_by_kind().iter().any(waits))
     }
 
     /// Lets it happen, now or when the process runs again.
-    fn in_node(&mut self, at: usize, event: Event, act: impl FnOnce(&mut Self)) {
-        match self.nodes[at].life.as_mut().map(|life| life.paused.as_mut()) {
+    fn run_or_defer_if_paused(&mut self, node_index: usize, event: Event, act: impl FnOnce(&mut Self)) {
+        match self.nodes[node_index].process.as_mut().map(|process| process.paused.as_mut()) {
             None => {}
             Some(Some(paused)) => paused.push(event),
             Some(None) => act(self),
         }
     }
 
-    fn resume(&mut self, at: usize, number: u64) {
-        if self.nodes[at].lives != number || self.broken.contains(&at) {
+    fn resume_node(&mut self, node_index: usize, number: u64) {
+        if self.nodes[node_index].process_number != number || self.broken_nodes.contains(&node_index) {
             return;
         }
-        let Some(life) = &mut self.nodes[at].life else { return };
-        self.upsets += 1;
-        let mut missed = life.paused.take().unwrap_or_default();
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        self.election_budget += 1;
+        let mut missed = process.paused.take().unwrap_or_default();
         // A socket's buffer is not endless.
-        if self.aftermath.below(2) == 0 {
+        if self.follow_up_rng.below(2) == 0 {
             missed.retain(|event| !matches!(event, Event::Peer { .. }));
         }
-        self.trace.note(self.now, at, "goes on", missed.len() as u64, 0);
-        missed.into_iter().for_each(|event| self.at(self.now, event));
+        self.trace.record_event(self.now, node_index, "goes on", missed.len() as u64, 0);
+        missed.into_iter().for_each(|event| self.schedule_at(self.now, event));
     }
 }
 
 impl World {
     /// The latest events, the nodes, and everything that was drawn.
-    fn story(&self) -> String {
-        let mut story = self.trace.story();
+    fn diagnostics(&self) -> String {
+        let mut story = self.trace.recent_events_text();
         for node in &self.nodes {
-            let life = node.life.as_ref();
-            let status = life.map(|life| (life.replica.raft().status(), life.replica.status()));
-            let configuration = life.map(|life| life.replica.raft().configuration());
+            let process = node.process.as_ref();
+            let status = process.map(|process| (process.replica.raft().status(), process.replica.status()));
+            let configuration = process.map(|process| process.replica.raft().configuration());
             story.push_str(&format!("{:?}, {configuration:?}\n{status:#?}\n", node.incarnation()));
             if self.has_operator() {
                 story.push_str(&format!(
                     "machine {}: {:?} {:?} {:?}\n",
-                    node.place(),
+                    node.index(),
                     node.config.peers,
                     node.join,
                     node.volume
@@ -644,22 +674,24 @@ impl World {
             }
         }
         let Self { setup, now, .. } = self;
-        story += &format!("members: {}\n", self.admin_requests.story.join(", "));
+        story += &format!("members: {}\n", self.admin_requests.log.join(", "));
         story += &format!("{setup:#?}\nat {now:?}, the world of seed {}\n", setup.seed);
-        story + &shrink::replays(setup).map_or_else(String::new, |command| command + "\n")
+        story
+            + &shrink::replay_command_if_reproducible(setup)
+                .map_or_else(String::new, |command| command + "\n")
     }
 }
 
-/// A world that a test drives prints its diagnostics on a panic. [`World::attempt`] returns them instead.
+/// A world that a test drives prints its diagnostics on a panic. [`World::try_run`] returns them instead.
 impl Drop for World {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.story());
+            eprintln!("{}", self.diagnostics());
         }
     }
 }
 
-fn words_of(payload: &(dyn Any + Send)) -> String {
+fn panic_message(payload: &(dyn Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message").to_owned()
 }

@@ -12,38 +12,38 @@ use raftmap::storage::types::Batch;
 use raftmap::storage::{Chore, Reclaim, StoreError, Wal};
 
 /// See the module's description.
-pub struct Writer {
+pub struct SimLogWriter {
     log: LogWriter<ModelFs>,
     orders: VecDeque<Order<ModelFs>>,
     /// A sync was begun and has not ended.
-    syncing: Option<Syncing>,
+    syncing: Option<SyncKind>,
     /// The maintenance in progress, which a crash may leave half done.
     pub chore: Option<Chore<ModelFs>>,
     /// When the thread is to be woken, in the world's time.
-    pub alarm: Option<Duration>,
+    pub wake_at: Option<Duration>,
 }
 
 #[derive(Clone, Copy)]
-enum Syncing {
+enum SyncKind {
     Batches,
     Witness,
 }
 
 /// The result of one step.
 #[derive(Default)]
-pub struct Done {
-    pub tell: Option<Input>,
+pub struct WriterStep {
+    pub input: Option<Input>,
     /// A chore was handed out.
-    pub chore: bool,
+    pub started_maintenance: bool,
     /// A sync was begun.
-    pub syncs: bool,
+    pub started_sync: bool,
     /// If nothing comes before that, the next turn is due, by the node's clock.
-    pub until: Option<Duration>,
+    pub wait_until: Option<Duration>,
 }
 
-impl Writer {
+impl SimLogWriter {
     pub fn new(wal: Wal<ModelFs>) -> Self {
-        Self { log: LogWriter::new(wal), orders: VecDeque::new(), syncing: None, chore: None, alarm: None }
+        Self { log: LogWriter::new(wal), orders: VecDeque::new(), syncing: None, chore: None, wake_at: None }
     }
 
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
@@ -60,11 +60,11 @@ impl Writer {
     }
 
     /// A chore has failed, and the thread does not know it yet: it waits for a sync that was begun before.
-    pub fn will_fail(&self) -> bool {
+    pub fn has_unseen_failure(&self) -> bool {
         self.orders.iter().any(|order| matches!(order, Order::ChoreDone(Err(_))))
     }
 
-    pub fn is_quick(&self) -> bool {
+    pub fn can_sync_inline(&self) -> bool {
         !self.is_syncing() && !self.has_orders() && self.log.is_quick()
     }
 
@@ -73,37 +73,38 @@ impl Writer {
     }
 
     /// Once round. Nothing while a sync runs: the thread waits for the disk.
-    pub fn turn(&mut self, clock: Duration) -> Result<Done, StoreError> {
+    pub fn step(&mut self, clock: Duration) -> Result<WriterStep, StoreError> {
         if self.is_syncing() {
-            return Ok(Done::default());
+            return Ok(WriterStep::default());
         }
         while let Some(order) = self.orders.pop_front() {
             self.log.take(order, clock)?;
         }
         let Turn { tell, chore, step } = self.log.turn(clock);
-        let mut done = Done { tell, chore: chore.is_some(), ..Done::default() };
+        let mut done =
+            WriterStep { input: tell, started_maintenance: chore.is_some(), ..WriterStep::default() };
         self.chore = chore.or(self.chore.take());
         match step {
-            Step::Sync => self.syncing = Some(Syncing::Batches),
-            Step::SyncWitness => self.syncing = Some(Syncing::Witness),
-            Step::Wait(until) => done.until = until,
+            Step::Sync => self.syncing = Some(SyncKind::Batches),
+            Step::SyncWitness => self.syncing = Some(SyncKind::Witness),
+            Step::Wait(until) => done.wait_until = until,
             Step::End => unreachable!("simulated processes are killed, not stopped"),
         }
-        done.syncs = self.is_syncing();
+        done.started_sync = self.is_syncing();
         Ok(done)
     }
 
     /// The sync that was begun ends.
-    pub fn sync(&mut self, clock: Duration) -> Result<Option<Input>, StoreError> {
+    pub fn complete_sync(&mut self, clock: Duration) -> Result<Option<Input>, StoreError> {
         match self.syncing.take() {
-            Some(Syncing::Batches) => self.log.sync().map(|synced| self.log.synced(synced, clock)),
-            Some(Syncing::Witness) => self.log.sync_witness().map(|()| None),
+            Some(SyncKind::Batches) => self.log.sync().map(|synced| self.log.synced(synced, clock)),
+            Some(SyncKind::Witness) => self.log.sync_witness().map(|()| None),
             None => Ok(None),
         }
     }
 
     /// The chore that was handed out is done.
-    pub fn run_chore(&mut self) {
+    pub fn run_maintenance(&mut self) {
         if let Some(chore) = self.chore.take() {
             self.orders.push_back(Order::ChoreDone(chore.run()));
         }

@@ -2,72 +2,72 @@
 
 use std::fs;
 
-use super::place::{Job, all_done, end, shared, until};
-use crate::process::{after, wrapped};
-use support::{Ended, Running};
+use super::place::{TestJob, assert_all_succeed, run_to_end, shared_server_address, wait_for_file_command};
+use crate::process::{after_shell_command, wrapped};
+use support::{CommandOutput, RunningProcess};
 
-const WORDS: &str = r#"tr -cs A-Za-z "\n""#;
+const SPLIT_WORDS_COMMAND: &str = r#"tr -cs A-Za-z "\n""#;
 
 #[track_caller]
-fn refused(ended: &Ended, code: i32, words: &[&str]) {
+fn assert_fails_with(ended: &CommandOutput, code: i32, expected: &[&str]) {
     assert_eq!(ended.code, Some(code), "{ended:?}");
-    for words in words {
-        assert!(ended.stderr.contains(words), "{words}: {ended:?}");
+    for expected in expected {
+        assert!(ended.stderr.contains(expected), "{expected}: {ended:?}");
     }
 }
 
 #[test]
 fn a_job_that_cannot_start_leaves_no_files_or_keys_behind() {
-    let mut job = Job::new("never", WORDS, "uniq -c");
+    let mut job = TestJob::new("never", SPLIT_WORDS_COMMAND, "uniq -c");
     let out = job.dir.path().join("never");
     for (file, words) in [("gone.txt", "No such file"), (".", "is not a file")] {
         job.files.push(file.into());
-        refused(&end(job.command()), 2, &[file, words]);
+        assert_fails_with(&run_to_end(job.command()), 2, &[file, words]);
         job.files.pop();
         assert!(!out.exists());
     }
     fs::create_dir(&out).unwrap();
     fs::write(out.join("mine"), "kept").unwrap();
-    refused(&end(job.command()), 2, &["never exists", "name a new folder"]);
+    assert_fails_with(&run_to_end(job.command()), 2, &["never exists", "name a new folder"]);
     let mut run = job.command();
-    run.args(["--servers", shared()]);
-    refused(&end(run), 2, &["never exists", "name a new folder"]);
+    run.args(["--servers", shared_server_address()]);
+    assert_fails_with(&run_to_end(run), 2, &["never exists", "name a new folder"]);
     assert_eq!(fs::read_dir(&out).unwrap().count(), 1);
     assert_eq!(fs::read(out.join("mine")).unwrap(), b"kept");
     fs::remove_file(out.join("mine")).unwrap();
-    assert_eq!(end(job.command()).code, Some(0), "an empty one is free");
-    job.check_alone();
+    assert_eq!(run_to_end(job.command()).code, Some(0), "an empty one is free");
+    job.assert_local_job_matches_sequential_run();
     job.reducers = 3;
-    refused(&end(job.command()), 2, &["reducers is 10 there, and not 3"]);
+    assert_fails_with(&run_to_end(job.command()), 2, &["reducers is 10 there, and not 3"]);
 }
 
 #[test]
 fn a_failing_task_is_tried_three_times_and_its_stderr_is_reported() {
     let map = r#"echo $RAFTMAP_FILE >> maps; [ $RAFTMAP_FILE != pg-5.txt ] || [ -e mended ] || { echo "no such luck" >&2; exit 7; }; cat"#;
-    let job = Job::new("failing", map, "wc -l");
+    let job = TestJob::new("failing", map, "wc -l");
     // With one worker nothing else is under way when the job stops.
     let run = || {
         let mut run = job.command();
         run.args(["--workers", "1"]);
-        end(run)
+        run_to_end(run)
     };
-    refused(&run(), 1, &["map 5 (pg-5.txt) failed 3 times", "no such luck", "exit status: 7"]);
-    let tried = job.lines("maps");
+    assert_fails_with(&run(), 1, &["map 5 (pg-5.txt) failed 3 times", "no such luck", "exit status: 7"]);
+    let tried = job.read_lines("maps");
     assert_eq!(tried.iter().filter(|file| *file == "pg-5.txt").count(), 3, "{tried:?}");
     job.touch("mended");
     assert_eq!(run().code, Some(0));
-    assert_eq!(job.lines("maps").len(), 8 + 3, "nothing that was finished is done again");
-    job.check_alone();
+    assert_eq!(job.read_lines("maps").len(), 8 + 3, "nothing that was finished is done again");
+    job.assert_local_job_matches_sequential_run();
 }
 
 /// Finished tasks stay finished under any later command, and lost or damaged files are recomputed.
 #[test]
 fn a_failed_job_resumes_with_a_corrected_command_and_keeps_finished_tasks() {
-    let mut job = Job::new("typo", "echo $RAFTMAP_FILE >> maps; catt", "unik -c");
-    refused(&end(job.command()), 1, &["catt"]);
+    let mut job = TestJob::new("typo", "echo $RAFTMAP_FILE >> maps; catt", "unik -c");
+    assert_fails_with(&run_to_end(job.command()), 1, &["catt"]);
     fs::remove_file(job.dir.path().join("maps")).unwrap();
     job.map = "echo $RAFTMAP_FILE >> maps; cat".into();
-    refused(&end(job.command()), 1, &["reduce ", "unik"]);
+    assert_fails_with(&run_to_end(job.command()), 1, &["reduce ", "unik"]);
 
     let folders = fs::read_dir(job.dir.path().join("typo/.raftmap")).unwrap();
     let folder =
@@ -75,18 +75,18 @@ fn a_failed_job_resumes_with_a_corrected_command_and_keeps_finished_tasks() {
     fs::remove_file(folder.join("mr-2-0")).unwrap();
     fs::write(folder.join("mr-3-1"), "something else").unwrap();
     job.reduce = "uniq -c".into();
-    let ended = end(job.command());
+    let ended = run_to_end(job.command());
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    let mut maps = job.lines("maps");
+    let mut maps = job.read_lines("maps");
     maps.sort_unstable();
     let mut expected = [job.files.clone(), vec![job.files[2].clone(), job.files[3].clone()]].concat();
     expected.sort_unstable();
     assert_eq!(maps, expected);
-    job.check_alone();
+    job.assert_local_job_matches_sequential_run();
 
     job.reduce = "uniq".into();
-    refused(
-        &end(job.command()),
+    assert_fails_with(
+        &run_to_end(job.command()),
         2,
         &["reduce is \"uniq -c\" there, and not \"uniq\"", "to start over, remove"],
     );
@@ -94,121 +94,128 @@ fn a_failed_job_resumes_with_a_corrected_command_and_keeps_finished_tasks() {
 
 #[test]
 fn a_changed_input_file_stops_the_job_until_the_file_is_restored() {
-    let mut job = Job::new("changing", format!("echo >> begun; {}; cat", until("go")), "uniq -c");
+    let mut job =
+        TestJob::new("changing", format!("echo >> begun; {}; cat", wait_for_file_command("go")), "uniq -c");
     job.files.truncate(3);
     let last = job.dir.path().join("pg-2.txt");
     let before = fs::read(&last).unwrap();
-    let mut run = [job.run(shared())];
+    let mut run = [job.spawn_run(shared_server_address())];
     job.wait_lines("begun", 1, &mut run);
     let [run] = run;
     fs::write(&last, "shorter").unwrap();
     job.touch("go");
-    let words = [
+    let args = [
         "map 2 (pg-2.txt) failed 3 times",
         "has changed since the job began",
         "raftmap delete mapreduce/job/changing",
     ];
-    refused(&run.ended(), 1, &words);
+    assert_fails_with(&run.wait_output(), 1, &args);
     fs::write(&last, before).unwrap();
-    all_done(vec![job.run(shared())]);
-    job.check();
+    assert_all_succeed(vec![job.spawn_run(shared_server_address())]);
+    job.assert_matches_sequential_run();
 }
 
 /// However the folder is typed, and though `*` names it, too, from the second time on.
 #[test]
 fn rerunning_a_finished_job_finds_its_result_and_reports_changed_inputs() {
-    let mut job = Job::new("found", "cat", "uniq -c");
-    refused(&end(job.command_to(".")), 2, &["add --job NAME"]);
-    assert_eq!(end(job.command()).code, Some(0));
-    job.check_alone();
+    let mut job = TestJob::new("found", "cat", "uniq -c");
+    assert_fails_with(&run_to_end(job.command_with_output(".")), 2, &["add --job NAME"]);
+    assert_eq!(run_to_end(job.command()).code, Some(0));
+    job.assert_local_job_matches_sequential_run();
     job.files.push("found".into());
     let home = job.dir.path().file_name().unwrap().to_str().unwrap();
     for typed in ["found/", "./found", &format!("../{home}/found")] {
-        let ended = end(job.command_to(typed));
-        assert!(ended.code == Some(0) && ended.text().contains(r#""changed":false"#), "{typed}: {ended:?}");
+        let ended = run_to_end(job.command_with_output(typed));
+        assert!(
+            ended.code == Some(0) && ended.stdout_text().contains(r#""changed":false"#),
+            "{typed}: {ended:?}"
+        );
     }
     fs::write(job.dir.path().join("pg-4.txt"), "another one").unwrap();
-    let ended = end(job.command());
-    assert!(ended.code == Some(0) && ended.text().contains(r#""changed":true"#), "{ended:?}");
+    let ended = run_to_end(job.command());
+    assert!(ended.code == Some(0) && ended.stdout_text().contains(r#""changed":true"#), "{ended:?}");
 }
 
 /// The other workers have the program, and take over its tasks.
 #[test]
 fn a_worker_without_the_program_does_not_stop_the_other_workers() {
-    let map = format!("[ $HAS_IT ] || {{ echo >> tried; exit 127; }}; {}; cat", until("go"));
-    let job = Job::new("lacking", map, "uniq -c");
-    let run =
-        Running::start(job.command().args(["--workers", "1", "--servers", shared()]).env("HAS_IT", "yes"));
-    job.wait(shared(), |job| job["map"]["under_way"] == 1);
-    let mut workers = vec![run, job.work(shared())];
+    let map = format!("[ $HAS_IT ] || {{ echo >> tried; exit 127; }}; {}; cat", wait_for_file_command("go"));
+    let job = TestJob::new("lacking", map, "uniq -c");
+    let run = RunningProcess::start(
+        job.command().args(["--workers", "1", "--servers", shared_server_address()]).env("HAS_IT", "yes"),
+    );
+    job.wait_for_status(shared_server_address(), |job| job["map"]["under_way"] == 1);
+    let mut workers = vec![run, job.spawn_worker(shared_server_address())];
     job.wait_lines("tried", 7, &mut workers);
     job.touch("go");
-    all_done(workers);
+    assert_all_succeed(workers);
 }
 
 #[test]
 fn an_interrupted_worker_releases_its_task() {
-    let job = Job::new("stopping", format!("{}; cat", until("go")), "uniq -c");
-    let run = job.run(shared());
-    job.wait(shared(), |job| job["map"]["under_way"] == 1);
+    let job = TestJob::new("stopping", format!("{}; cat", wait_for_file_command("go")), "uniq -c");
+    let run = job.spawn_run(shared_server_address());
+    job.wait_for_status(shared_server_address(), |job| job["map"]["under_way"] == 1);
     run.signal("INT");
-    refused(&run.ended(), 4, &["stopped by SIGINT"]);
-    assert_eq!(job.wait(shared(), |_| true)["map"]["under_way"], 0);
+    assert_fails_with(&run.wait_output(), 4, &["stopped by SIGINT"]);
+    assert_eq!(job.wait_for_status(shared_server_address(), |_| true)["map"]["under_way"], 0);
     job.touch("go");
-    all_done(vec![job.run(shared())]);
-    job.check();
+    assert_all_succeed(vec![job.spawn_run(shared_server_address())]);
+    job.assert_matches_sequential_run();
 }
 
 #[test]
 fn a_failed_job_holds_no_task_and_its_error_explains_how_to_recover() {
-    let map = format!("[ $RAFTMAP_FILE = pg-0.txt ] || exit 1; {}", until("never"));
-    let mut job = Job::new("given-up", map, "uniq -c");
+    let map = format!("[ $RAFTMAP_FILE = pg-0.txt ] || exit 1; {}", wait_for_file_command("never"));
+    let mut job = TestJob::new("given-up", map, "uniq -c");
     job.files.truncate(2);
     let run = || {
         let mut run = job.command();
-        run.args(["--workers", "2", "--servers", shared()]);
-        end(run)
+        run.args(["--workers", "2", "--servers", shared_server_address()]);
+        run_to_end(run)
     };
-    refused(&run(), 1, &["map 1 (pg-1.txt) failed 3 times"]);
-    let left = job.wait(shared(), |_| true);
+    assert_fails_with(&run(), 1, &["map 1 (pg-1.txt) failed 3 times"]);
+    let left = job.wait_for_status(shared_server_address(), |_| true);
     assert!(left["state"] == "failed" && left["map"]["under_way"] == 0, "{left}");
     fs::remove_dir_all(job.dir.path().join("given-up")).unwrap();
-    refused(&run(), 2, &["is not on this machine", "raftmap delete mapreduce/job/given-up"]);
-    assert_eq!(job.wait(shared(), |_| true)["state"], "failed");
+    assert_fails_with(&run(), 2, &["is not on this machine", "raftmap delete mapreduce/job/given-up"]);
+    assert_eq!(job.wait_for_status(shared_server_address(), |_| true)["state"], "failed");
 }
 
 /// `sh` runs it, and it does nothing.
 #[test]
 fn an_empty_reduce_command_is_valid_and_gives_empty_output() {
-    let job = Job::new("empty", "cat", "");
-    all_done(job.start(shared(), 2));
+    let job = TestJob::new("empty", "cat", "");
+    assert_all_succeed(job.start(shared_server_address(), 2));
     assert_eq!(job.results().concat(), "");
 }
 
 /// A limit on file size stands in for a full disk, which needs privileges. It affects the worker and not the node.
 #[test]
 fn an_unwritable_output_file_ends_the_worker_and_not_the_job() {
-    let mut job = Job::new("limited", "cat", "uniq -c");
+    let mut job = TestJob::new("limited", "cat", "uniq -c");
     job.reducers = 1;
     let mut run = job.command();
-    run.args(["--servers", shared()]);
-    let limited = after("trap '' XFSZ; ulimit -f 8", &run);
-    refused(&end(limited), 4, &["cannot write", "mr-", "File too large"]);
-    assert_eq!(parts(&job), 0, "nothing half written is left");
-    assert_eq!(end(run).code, Some(0));
-    job.check();
+    run.args(["--servers", shared_server_address()]);
+    let limited = after_shell_command("trap '' XFSZ; ulimit -f 8", &run);
+    assert_fails_with(&run_to_end(limited), 4, &["cannot write", "mr-", "File too large"]);
+    assert_eq!(partial_file_count(&job), 0, "nothing half written is left");
+    assert_eq!(run_to_end(run).code, Some(0));
+    job.assert_matches_sequential_run();
 }
 
 /// A real one, in a mount namespace: a few megabytes for the node, its files and the results.
 #[test]
 fn a_full_disk_is_reported_and_the_job_continues_when_there_is_room() {
-    let mut job = Job::new("full/results", "cat; seq 1000000 1080000", "wc -l");
+    let mut job = TestJob::new("full/results", "cat; seq 1000000 1080000", "wc -l");
     job.files.truncate(4);
     let script = "mkdir full && mount -t tmpfs -o size=4m none full || exit 99
         \"$@\"; echo \"first $?\" >&2; find full -name 'mr-*.*' >&2
         mount -o remount,size=500m full; \"$@\"; echo \"then $?\" >&2; cat full/results/mr-out-* | wc -l";
-    let ended =
-        end(wrapped(&["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"], &job.command()));
+    let ended = run_to_end(wrapped(
+        &["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"],
+        &job.command(),
+    ));
     assert_eq!(ended.code, Some(0), "this test needs `unshare --map-root-user --mount`: {ended:?}");
     let (first, then) = ended.stderr.split_once("first 4\n").unwrap_or_else(|| panic!("{ended:?}"));
     assert!(first.contains("No space left"), "{ended:?}");
@@ -217,7 +224,7 @@ fn a_full_disk_is_reported_and_the_job_continues_when_there_is_room() {
 }
 
 /// Files of attempts that did not come to their end.
-fn parts(job: &Job) -> usize {
+fn partial_file_count(job: &TestJob) -> usize {
     let folder = job.dir.path().join(job.name).join(".raftmap");
     let runs = fs::read_dir(folder).unwrap().flat_map(|run| fs::read_dir(run.unwrap().path()).unwrap());
     runs.filter(|file| file.as_ref().unwrap().file_name().to_str().unwrap().contains('.')).count()
@@ -227,7 +234,7 @@ fn parts(job: &Job) -> usize {
 /// data that exceeds memory spills to files.
 #[test]
 fn lines_of_any_content_pass_through_a_job_unchanged() {
-    let mut job = Job::new("bytes", "cat", "cat");
+    let mut job = TestJob::new("bytes", "cat", "cat");
     let mut state = 1_u32;
     let mut random = || {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -243,19 +250,20 @@ fn lines_of_any_content_pass_through_a_job_unchanged() {
     job.reducers = 3;
     let mut run = job.command();
     run.args(["--split", "50KiB", "--memory", "1MiB"]);
-    let ended = end(run);
+    let ended = run_to_end(run);
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    job.check_alone();
+    job.assert_local_job_matches_sequential_run();
 }
 
 /// Two processes cannot have the same node. The second one says so.
 #[test]
 fn a_second_run_of_a_running_local_job_is_refused() {
-    let job = Job::new("twice", format!("echo >> begun; {}; cat", until("go")), "uniq -c");
-    let mut first = vec![Running::start(&mut job.command())];
+    let job =
+        TestJob::new("twice", format!("echo >> begun; {}; cat", wait_for_file_command("go")), "uniq -c");
+    let mut first = vec![RunningProcess::start(&mut job.command())];
     job.wait_lines("begun", 1, &mut first);
-    refused(&end(job.command()), 5, &["in use by process"]);
+    assert_fails_with(&run_to_end(job.command()), 5, &["in use by process"]);
     job.touch("go");
-    all_done(first);
-    job.check_alone();
+    assert_all_succeed(first);
+    job.assert_local_job_matches_sequential_run();
 }

@@ -9,23 +9,27 @@ mod tools;
 
 use std::io::{Read, Write};
 
-use self::client::{Client, PATIENT, SPEAKS, connect, start, start_three};
-use super::process::after;
-use support::{Ended, Running, TIMEOUT, eventually_blocking, raftmap};
+use self::client::{LISTENING_LOG_PREFIX, LONG_DEADLINE_FLAGS, RedisClient, connect, start, start_three};
+use super::process::after_shell_command;
+use support::{CommandOutput, RunningProcess, TIMEOUT, eventually_blocking, raftmap_command};
 
 #[test]
 fn unsupported_redis_features_return_errors_and_bad_input_changes_nothing() {
     let (alone, port) = start(&["--redis-no-scripts"]);
     let mut client = connect(&port);
-    client.check("LPUSH l 1", "-ERR unknown command 'LPUSH': raftmap holds strings");
-    client.check("EVAL x 0", "-ERR unknown command 'EVAL': this listener runs no scripts");
-    client.check(
+    client.assert_replies_start_with("LPUSH l 1", "-ERR unknown command 'LPUSH': raftmap holds strings");
+    client
+        .assert_replies_start_with("EVAL x 0", "-ERR unknown command 'EVAL': this listener runs no scripts");
+    client.assert_replies_start_with(
         "SET l me NX PX 9000000\nSET l you IFEQ other\nDELEX l IFEQ you\nDELIFEQ l me",
         "+OK $-1 :0 :1",
     );
-    client.check("SET k 1 EX 9000\nEXPIRE k 99999 LT\nEXPIRE k 99999 GT\nINCR k\nTTL k", "+OK :0 :1 :2 :99");
-    client.check("SET a 1\nSET \"\" 1\nSET b 1", "+OK -ERR outside the limits: ");
-    client.check("MSET c 1 \"\" 1", "-ERR outside the limits: ");
+    client.assert_replies_start_with(
+        "SET k 1 EX 9000\nEXPIRE k 99999 LT\nEXPIRE k 99999 GT\nINCR k\nTTL k",
+        "+OK :0 :1 :2 :99",
+    );
+    client.assert_replies_start_with("SET a 1\nSET \"\" 1\nSET b 1", "+OK -ERR outside the limits: ");
+    client.assert_replies_start_with("MSET c 1 \"\" 1", "-ERR outside the limits: ");
     for refused in [
         "SELECT 1",
         "CONFIG SET save 1",
@@ -35,35 +39,35 @@ fn unsupported_redis_features_return_errors_and_bad_input_changes_nothing() {
         "SETRANGE c 9999999 x",
         "CLIENT MAINT_NOTIFICATIONS on", // go-redis#3536, redis-py#3852: an error, and the connection stays
     ] {
-        client.check(refused, "-ERR ");
+        client.assert_replies_start_with(refused, "-ERR ");
     }
     for malformed in ["*99999999999", "*2\r\n$99999999999", "*1\r\n$-3", "*1\r\n:1", "SET \"c 1"] {
         let mut stranger = connect(&port);
-        stranger.check(malformed, "-ERR Protocol error");
+        stranger.assert_replies_start_with(malformed, "-ERR Protocol error");
         assert_eq!(stranger.reply(), "");
     }
-    assert_eq!(connect(&port).ask("POST / HTTP/1.1\nSET c 1"), "+OK ");
-    client.check("KEYS *", "*3 $1 a $1 b $1 k");
-    assert_eq!(alone.call(&["get", "k"]).text(), "2");
+    assert_eq!(connect(&port).pipeline("POST / HTTP/1.1\nSET c 1"), "+OK ");
+    client.assert_replies_start_with("KEYS *", "*3 $1 a $1 b $1 k");
+    assert_eq!(alone.call(&["get", "k"]).stdout_text(), "2");
 
     let mut listener = connect(&port);
-    listener.check("SUBSCRIBE __keyspace@0__:e", "*3 $9 subscribe");
-    client.check("SET e 1 PX 10", "+OK");
+    listener.assert_replies_start_with("SUBSCRIBE __keyspace@0__:e", "*3 $9 subscribe");
+    client.assert_replies_start_with("SET e 1 PX 10", "+OK");
     assert!(listener.reply().ends_with(":e $3 set") && listener.reply().ends_with(":e $7 expired"));
-    client.ask(&(0..1_500).map(|key| format!("SET {key} x")).collect::<Vec<_>>().join("\n"));
-    client.check("DBSIZE\nFLUSHDB\nDBSIZE", ":1503 +OK :0");
+    client.pipeline(&(0..1_500).map(|key| format!("SET {key} x")).collect::<Vec<_>>().join("\n"));
+    client.assert_replies_start_with("DBSIZE\nFLUSHDB\nDBSIZE", ":1503 +OK :0");
 }
 
 /// jedis#3187, go-redis#1121: clients send again what is not answered in time.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_serves_the_same_map_over_redis_and_replies_without_a_quorum() {
     let (mut cluster, ports) = start_three(&[]).await;
-    client::all_count(&cluster, &ports, "MULTI\nINCR n\nEXPIRE n 9000\nEXEC", "*2 :", 10);
+    client::assert_no_increment_is_lost(&cluster, &ports, "MULTI\nINCR n\nEXPIRE n 9000\nEXEC", "*2 :", 10);
     [2, 3].into_iter().for_each(|id| cluster.kill(id));
     // The member soon closes each connection.
     let ask = |lines: &str| {
         eventually_blocking(lines, || {
-            let replies = connect(&ports[0]).ask(&format!("{lines}\nECHO end"));
+            let replies = connect(&ports[0]).pipeline(&format!("{lines}\nECHO end"));
             replies.strip_suffix(" $3 end").map(String::from)
         })
     };
@@ -71,7 +75,7 @@ async fn every_node_serves_the_same_map_over_redis_and_replies_without_a_quorum(
 
     // Only the first command waits, unless the others take long to arrive.
     let replies = ask("GET n\nDBSIZE\nMULTI\nINCR n\nEXEC\nECHO x\n".repeat(5).trim_end());
-    let counts = ["-TRYAGAIN", "+QUEUED", "$1 x"].map(|words| replies.matches(words).count());
+    let counts = ["-TRYAGAIN", "+QUEUED", "$1 x"].map(|message| replies.matches(message).count());
     assert!(counts == [15, 5, 5] && replies.contains("an earlier command"), "{replies}");
 
     let replies = ask("PING\nROLE\nSENTINEL MASTER raftmap");
@@ -86,31 +90,35 @@ async fn every_node_serves_the_same_map_over_redis_and_replies_without_a_quorum(
 async fn a_member_without_a_quorum_closes_its_connections() {
     let (mut cluster, ports) = start_three(&[]).await;
     let [mut idle, mut busy] = [(); 2].map(|()| connect(&ports[0]));
-    idle.check("ECHO x", "$1 x");
+    idle.assert_replies_start_with("ECHO x", "$1 x");
     [2, 3].into_iter().for_each(|id| cluster.kill(id));
-    busy.check("GET n", "-TRYAGAIN");
-    assert_eq!([idle.rest(), busy.rest()], ["", ""]);
+    busy.assert_replies_start_with("GET n", "-TRYAGAIN");
+    assert_eq!([idle.read_to_end(), busy.read_to_end()], ["", ""]);
 }
 
 #[test]
 fn a_member_with_a_quorum_names_itself_as_the_master() {
     let (_alone, port) = start(&[]);
     let mut client = connect(&port);
-    client.check(
+    client.assert_replies_start_with(
         "SENTINEL get-master-addr-by-name raftmap",
         &format!("*2 $9 127.0.0.1 ${} {port}", port.len()),
     );
-    client.check("SENTINEL GET-MASTER-ADDR-BY-NAME other\nSENTINEL MASTER other", "*-1 -ERR No such master");
-    client.check(
+    client.assert_replies_start_with(
+        "SENTINEL GET-MASTER-ADDR-BY-NAME other\nSENTINEL MASTER other",
+        "*-1 -ERR No such master",
+    );
+    client.assert_replies_start_with(
         "SENTINEL SENTINELS raftmap\nSENTINEL REPLICAS raftmap\nSENTINEL FAILOVER raftmap",
         "*0 *0 -ERR",
     );
-    client.check("PING\nROLE", "+PONG *3 $6 master");
-    assert!(client.ask("SENTINEL MASTERS").contains("$5 flags $6 master"));
-    client.check("INFO replication", "$28 # Replication\\r\\nrole:master");
+    client.assert_replies_start_with("PING\nROLE", "+PONG *3 $6 master");
+    assert!(client.pipeline("SENTINEL MASTERS").contains("$5 flags $6 master"));
+    client.assert_replies_start_with("INFO replication", "$28 # Replication\\r\\nrole:master");
 
     let (_alone, port) = start(&["--redis-advertise", "redis.example:7"]);
-    connect(&port).check("SENTINEL GET-MASTER-ADDR-BY-NAME raftmap", "*2 $13 redis.example $1 7");
+    connect(&port)
+        .assert_replies_start_with("SENTINEL GET-MASTER-ADDR-BY-NAME raftmap", "*2 $13 redis.example $1 7");
 }
 
 #[test]
@@ -125,25 +133,30 @@ fn redis_clients_need_a_password_and_beyond_loopback_tls() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(path("password"), "\u{feff}sesame\r\n").unwrap();
     let password = ["--redis-password-file", &path("password")];
-    let open =
-        raftmap(&["serve", "--redis", "0.0.0.0:0", "--dir", &path("data")]).args(password).output().unwrap();
-    assert!(Ended::of(open).code(2).stderr.contains("needs TLS") && !dir.path().join("data").exists());
+    let open = raftmap_command(&["serve", "--redis", "0.0.0.0:0", "--dir", &path("data")])
+        .args(password)
+        .output()
+        .unwrap();
+    assert!(
+        CommandOutput::from_output(open).expect_code(2).stderr.contains("needs TLS")
+            && !dir.path().join("data").exists()
+    );
 
     let (_alone, port) = start(&password);
     let mut client = connect(&port);
     for refused in ["SET a 1\nSET b 1", "HELLO 3", "MULTI", "PSUBSCRIBE *"] {
-        client.check(refused, "-NOAUTH");
+        client.assert_replies_start_with(refused, "-NOAUTH");
     }
-    client.check("AUTH root sesame", "-WRONGPASS");
-    client.check("AUTH sesam", "-WRONGPASS");
-    client.check("AUTH sesame\nDBSIZE\nRESET\nDBSIZE", "+OK :0 +RESET -NOAUTH");
+    client.assert_replies_start_with("AUTH root sesame", "-WRONGPASS");
+    client.assert_replies_start_with("AUTH sesam", "-WRONGPASS");
+    client.assert_replies_start_with("AUTH sesame\nDBSIZE\nRESET\nDBSIZE", "+OK :0 +RESET -NOAUTH");
 }
 
 #[test]
 fn a_reading_client_gets_all_replies_of_a_pipeline_larger_than_the_output_buffer() {
     let (alone, port) = start(&[]);
     let part = "x".repeat(100_000);
-    (0..10).for_each(|_| _ = alone.call(&["append", "large", &part]).code(0));
+    (0..10).for_each(|_| _ = alone.call(&["append", "large", &part]).expect_code(0));
     let mut client = connect(&port);
     client.0.get_mut().write_all(format!("{}QUIT\r\n", "GET large\r\n".repeat(40)).as_bytes()).unwrap();
     let mut replies = Vec::new();
@@ -156,28 +169,29 @@ fn unauthenticated_connections_neither_starve_the_log_of_descriptors_nor_lock_ou
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("password"), "sesame \n").unwrap();
     let address = support::free_address().to_string();
-    let mut serve = raftmap(&["serve", "--listen", &address, "--dir", "data", "--max-raft-state", "256KiB"]);
-    serve.args(["--redis", "127.0.0.1:0", "--redis-password-file", "password"]).args(PATIENT);
-    let node = Running::start(after("ulimit -n 128", &serve).current_dir(&dir));
-    let port = node.says(SPEAKS);
+    let mut serve =
+        raftmap_command(&["serve", "--listen", &address, "--dir", "data", "--max-raft-state", "256KiB"]);
+    serve.args(["--redis", "127.0.0.1:0", "--redis-password-file", "password"]).args(LONG_DEADLINE_FLAGS);
+    let node = RunningProcess::start(after_shell_command("ulimit -n 128", &serve).current_dir(&dir));
+    let port = node.wait_for_line(LISTENING_LOG_PREFIX);
     let mut early = connect(&port);
-    early.check("AUTH sesame", "+OK");
+    early.assert_replies_start_with("AUTH sesame", "+OK");
 
-    let _idle: Vec<Client> = (0..200).map(|_| connect(&port)).collect();
-    node.says("have not logged in");
+    let _idle: Vec<RedisClient> = (0..200).map(|_| connect(&port)).collect();
+    node.wait_for_line("have not logged in");
     let mut late = connect(&port);
-    late.check("AUTH sesame", "+OK");
+    late.assert_replies_start_with("AUTH sesame", "+OK");
     let value = "x".repeat(30_000);
     for _ in 0..30 {
-        support::run(&["put", "k", &value, "--servers", &address, "--timeout", TIMEOUT]).code(0);
+        support::run(&["put", "k", &value, "--servers", &address, "--timeout", TIMEOUT]).expect_code(0);
     }
-    early.check("PING", "+PONG");
+    early.assert_replies_start_with("PING", "+PONG");
 
     let mut clients = Vec::new();
     let is_refused = |_| {
         clients.push(connect(&port));
         let client = clients.last_mut().unwrap();
-        client.check("AUTH sesame", "+OK");
+        client.assert_replies_start_with("AUTH sesame", "+OK");
         let _closed = client.0.get_mut().write_all(b"PING\r\n");
         client.reply().contains("max number of clients")
     };

@@ -1,13 +1,13 @@
 //! The writes of a pipeline share commits.
 
-use super::client::{PATIENT, all_count, connect, start, start_three};
+use super::client::{LONG_DEADLINE_FLAGS, assert_no_increment_is_lost, connect, start, start_three};
 
 #[test]
 fn every_kind_of_write_shares_a_log_entry() {
     let (alone, port) = start(&[]);
     let index = || {
-        let stored = alone.call(&["put", "index", "", "--json"]).code(0);
-        serde_json::from_str::<serde_json::Value>(stored.text()).unwrap()["version"].as_u64().unwrap()
+        let stored = alone.call(&["put", "index", "", "--json"]).expect_code(0);
+        serde_json::from_str::<serde_json::Value>(stored.stdout_text()).unwrap()["version"].as_u64().unwrap()
     };
     let writes =
         "PSETEX # 900000 1\nINCR #\nGET #\nEXPIRE # 900\nEXISTS #\nAPPEND # 0\nMSET # 1\nPUBLISH # x\n";
@@ -15,7 +15,7 @@ fn every_kind_of_write_shares_a_log_entry() {
     let mut client = connect(&port);
     let before = index();
     let replies =
-        client.ask(&format!("{writes}EVAL \"return redis.call('incr', KEYS[1])\" 1 k0\n{writes}PING"));
+        client.pipeline(&format!("{writes}EVAL \"return redis.call('incr', KEYS[1])\" 1 k0\n{writes}PING"));
     let usual = "+OK :2 $1 2 :1 :1 :2 +OK :0 ".repeat(10);
     assert_eq!(replies, format!("{usual}:2 {usual}+PONG"));
     let entries = index() - before;
@@ -24,6 +24,6 @@ fn every_kind_of_write_shares_a_log_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pipelined_increments_of_one_key_on_every_member_all_count() {
-    let (cluster, ports) = start_three(&PATIENT).await;
-    all_count(&cluster, &ports, &["INCR n"; 10].join("\n"), " :", 100);
+    let (cluster, ports) = start_three(&LONG_DEADLINE_FLAGS).await;
+    assert_no_increment_is_lost(&cluster, &ports, &["INCR n"; 10].join("\n"), " :", 100);
 }

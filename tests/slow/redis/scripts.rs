@@ -1,12 +1,12 @@
 //! Scripts: atomicity over members, and the limits of the sandbox. `tools` compares their replies with a real server's.
 
-use super::client::{PATIENT, all_count, connect, start, start_three};
+use super::client::{LONG_DEADLINE_FLAGS, assert_no_increment_is_lost, connect, start, start_three};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_script_that_reads_and_writes_loses_no_update_on_any_member() {
-    let (cluster, ports) = start_three(&PATIENT).await;
+    let (cluster, ports) = start_three(&LONG_DEADLINE_FLAGS).await;
     let add = r#"EVAL "return redis.call('set', KEYS[1], redis.call('get', KEYS[1]) + 1)" 1 n"#;
-    all_count(&cluster, &[ports.clone(), ports].concat(), add, "+OK", 10);
+    assert_no_increment_is_lost(&cluster, &[ports.clone(), ports].concat(), add, "+OK", 10);
 }
 
 #[test]
@@ -17,7 +17,7 @@ fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
         let script = format!("redis.call('set', 'k', 1) redis.call('publish', 'c', 1) {script}");
         let reply = client.call(&["EVAL", &script, "0"]);
         assert!(reply.starts_with("-ERR") && reply.contains(says), "{script}: {reply}");
-        assert_eq!(client.ask("EXISTS k"), ":0", "{script}");
+        assert_eq!(client.pipeline("EXISTS k"), ":0", "{script}");
     };
     check("error('mine')", "mine");
     check("redis.call('lpush', 'l', 1)", "raftmap holds strings");
@@ -65,7 +65,7 @@ fn an_endless_script_is_stopped_and_changes_nothing() {
         let reply = client.call(&["EVAL", &format!("redis.call('set', 'k', 1) do {endless} end"), "0"]);
         assert!(reply.starts_with("-ERR") && reply.contains("was stopped after"), "{endless}: {reply}");
     }
-    alone.call(&["get", "k"]).code(1);
+    alone.call(&["get", "k"]).expect_code(1);
 }
 
 /// Each loop has few instructions, and the node's processor time for scripts is ample.
@@ -107,7 +107,7 @@ fn a_script_sees_no_globals_of_earlier_scripts_in_a_transaction() {
     let mut client = connect(&port);
     let look = "EVAL \"return {#KEYS, #ARGV, ('x'):len(), math.floor(1.5), cjson.encode(1 / 3), pcall(function() \
                 return own end), table.own or 0, redis.own or 0, (''):upper(), redis.call('exists', 'k')}\" 0";
-    let first = client.ask(look);
+    let first = client.pipeline(look);
     assert!(first.starts_with("*10 "), "{first}");
     for change in [
         "KEYS[1], ARGV[1] = 1, 1",
@@ -123,7 +123,7 @@ fn a_script_sees_no_globals_of_earlier_scripts_in_a_transaction() {
         "cjson.encode_number_precision(3)",
         "next, pairs, rawset = tostring, tostring, tostring",
     ] {
-        let replies = client.ask(&format!("MULTI\nEVAL \"{change}\" 0\n{look}\n{look}\nEXEC"));
+        let replies = client.pipeline(&format!("MULTI\nEVAL \"{change}\" 0\n{look}\n{look}\nEXEC"));
         assert!(replies.ends_with(&format!("*3 $-1 {first} {first}")), "{change}: {replies}");
     }
 }
@@ -157,16 +157,19 @@ fn the_script_cache_evicts_the_least_recently_used_script() {
         ["return 1", "return 2"].map(|script| client.call(&["SCRIPT", "LOAD", script])[4..].to_owned());
     for n in 0..140 {
         client.call(&["SCRIPT", "LOAD", &format!("return {n} --{}", "x".repeat(64_000))]);
-        client.check(&format!("EVALSHA {used} 0"), ":1");
+        client.assert_replies_start_with(&format!("EVALSHA {used} 0"), ":1");
     }
-    client.check(&format!("EVALSHA {unused} 0"), "-NOSCRIPT");
+    client.assert_replies_start_with(&format!("EVALSHA {unused} 0"), "-NOSCRIPT");
 }
 
 /// The counter is not the script's first key, and names a further one.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_scripts_on_declared_and_derived_keys_lose_no_update() {
-    let (cluster, ports) = start_three(&PATIENT).await;
+    let (cluster, ports) = start_three(&LONG_DEADLINE_FLAGS).await;
     let script = "local n = redis.call('incr', KEYS[2]) return redis.call('setnx', 'job:' .. n, '') == 1 and {ok = 'NEW'}";
     let ports = [ports.clone(), ports.clone(), ports].concat();
-    assert_eq!(all_count(&cluster, &ports, &format!("EVAL \"{script}\" 2 a n"), "+NEW", 10), 0);
+    assert_eq!(
+        assert_no_increment_is_lost(&cluster, &ports, &format!("EVAL \"{script}\" 2 a n"), "+NEW", 10),
+        0
+    );
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use raftmap_net::{Authority, Limits};
 use support::free_address;
 
-use super::endpoints::{Plan, node, runtime};
+use super::endpoints::{TransportPlan, node_identity, runtime};
 
 /// Runs itself once more where a file of its own stands in for the system's list of hosts.
 #[test]
@@ -27,7 +27,7 @@ fn a_host_name_that_resolves_to_a_new_address_is_followed() {
         return assert!(String::from_utf8_lossy(&ended.stdout).contains("ok. 1 passed"), "{ended:?}");
     };
     let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_address().port());
-    let mut plan = Plan::new(node(&authority, 1), free_address(), &[]);
+    let mut plan = TransportPlan::new(node_identity(&authority, 1), free_address(), &[]);
     // A dial to the old address must end.
     plan.limits.handshake = Limits::default().handshake;
     let one = plan.start(&runtime);
@@ -35,10 +35,10 @@ fn a_host_name_that_resolves_to_a_new_address_is_followed() {
         let addr = SocketAddr::from(([127, 0, 0, host], port));
         std::fs::write(&hosts, format!("{} two.test\n", addr.ip())).unwrap();
         // It has no peer addresses, so the other node must dial it.
-        let two = Plan::new(node(&authority, 2), addr, &[]).start(&runtime);
+        let two = TransportPlan::new(node_identity(&authority, 2), addr, &[]).start(&runtime);
         if host == 2 {
             one.peers.set([(2, vec![format!("two.test:{port}").into()])].into());
         }
-        assert_eq!(two.connected().0, 1);
+        assert_eq!(two.expect_connected().0, 1);
     }
 }

@@ -13,12 +13,12 @@ const VALUE_BYTES: usize = 4_000;
 
 /// For each key that exists, the round that wrote it.
 #[derive(Default)]
-pub struct Bulk {
+pub struct BulkPairs {
     rounds: BTreeMap<u64, u64>,
     round: u64,
 }
 
-impl Bulk {
+impl BulkPairs {
     /// Gives these keys new values.
     pub async fn put(&mut self, clerk: &Clerk, numbers: Range<u64>) {
         self.round += 1;

@@ -5,60 +5,60 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::{Program, Running};
+use crate::{Program, RunningProcess};
 
 /// This build's command with these arguments, not yet running.
-pub fn raftmap(args: &[&str]) -> Command {
+pub fn raftmap_command(args: &[&str]) -> Command {
     let mut command = Program::current().command();
     command.args(args);
     command
 }
 
 /// Runs it to its end.
-pub fn run(args: &[&str]) -> Ended {
+pub fn run(args: &[&str]) -> CommandOutput {
     Program::current().run(args)
 }
 
 /// A command's end.
-pub struct Ended {
+pub struct CommandOutput {
     pub code: Option<i32>,
     pub stdout: Vec<u8>,
     pub stderr: String,
 }
 
-impl Ended {
+impl CommandOutput {
     /// Runs the command to its end, and fails the test if it hangs.
     #[track_caller]
     pub fn run(command: &mut Command) -> Self {
-        Running::start(command).ended()
+        RunningProcess::start(command).wait_output()
     }
 
-    pub fn of(output: Output) -> Self {
+    pub fn from_output(output: Output) -> Self {
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         Self { code: output.status.code(), stdout: output.stdout, stderr }
     }
 
     /// Fails the test, with the whole output, unless the command exited with this code.
     #[track_caller]
-    pub fn code(self, code: i32) -> Self {
+    pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self:?}");
         self
     }
 
-    pub fn text(&self) -> &str {
+    pub fn stdout_text(&self) -> &str {
         std::str::from_utf8(&self.stdout).unwrap()
     }
 
     /// The object that `--json` promises: one, on one line, the last.
     #[track_caller]
     pub fn json(&self) -> Value {
-        let text = self.text();
+        let text = self.stdout_text();
         assert!(text.ends_with('\n') && text.lines().count() == 1, "{text}");
         serde_json::from_str(text).unwrap()
     }
 }
 
-impl fmt::Debug for Ended {
+impl fmt::Debug for CommandOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stdout = String::from_utf8_lossy(&self.stdout);
         write!(f, "code {:?}\nstdout: {stdout}\nstderr: {}", self.code, self.stderr)

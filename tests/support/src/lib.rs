@@ -24,16 +24,16 @@ mod program;
 mod running;
 mod wait;
 
-pub use self::bulk::{Bulk, PAIRS_PER_MIB};
-pub use self::command::{Ended, raftmap, run};
-pub use self::load::Load;
+pub use self::bulk::{BulkPairs, PAIRS_PER_MIB};
+pub use self::command::{CommandOutput, raftmap_command, run};
+pub use self::load::AppendLoad;
 pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
-pub use self::operator::{ALL, Gate, Init, PAST_BOOTSTRAP, files};
+pub use self::operator::{LONGER_THAN_BOOTSTRAP_WAIT, PeerGate, RunningInit, THREE_IDS, read_data_files};
 pub use self::ports::{free_address, free_addresses};
-pub use self::processes::{Cluster, Identities, Layout, SHORT_WAITS, copy_dir};
+pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir};
 pub use self::program::Program;
-pub use self::running::{Alone, Running};
+pub use self::running::{RunningProcess, SingleNode};
 pub use self::wait::{
-    DEADLINE, Observation, TIMEOUT, eventually, eventually_blocking, finishes, pause, pause_blocking,
-    stays_pending,
+    DEADLINE, Observation, TIMEOUT, assert_stays_pending, eventually, eventually_blocking, pause,
+    pause_blocking, within_deadline,
 };

@@ -10,10 +10,10 @@ use tokio::task::JoinHandle;
 use crate::{eventually, pause};
 
 /// Between two writes of a writer. It keeps the values far below their limit.
-const PACE: Duration = Duration::from_millis(5);
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Writers that each append numbers to a key of their own.
-pub struct Load {
+pub struct AppendLoad {
     progress: Arc<Progress>,
     writers: Vec<JoinHandle<(String, String)>>,
 }
@@ -24,15 +24,17 @@ struct Progress {
     is_over: AtomicBool,
 }
 
-impl Load {
+impl AppendLoad {
     pub fn start(clerk: &Clerk, writers: usize) -> Self {
         let progress = Arc::new(Progress::default());
-        let writer = |number| tokio::spawn(write(clerk.clone(), format!("load/{number}"), progress.clone()));
+        let writer = |number| {
+            tokio::spawn(append_until_stopped(clerk.clone(), format!("load/{number}"), progress.clone()))
+        };
         Self { writers: (0..writers).map(writer).collect(), progress }
     }
 
     /// Waits until so many more writes have been acknowledged.
-    pub async fn wait_for(&self, writes: u64) {
+    pub async fn wait_for_more_writes(&self, writes: u64) {
         let acknowledged = || self.progress.acknowledged.load(Ordering::Relaxed);
         let wanted = acknowledged() + writes;
         eventually("the load to go on", async || {
@@ -54,14 +56,14 @@ impl Load {
 }
 
 /// Returns the key and the value that it must have.
-async fn write(clerk: Clerk, key: String, progress: Arc<Progress>) -> (String, String) {
+async fn append_until_stopped(clerk: Clerk, key: String, progress: Arc<Progress>) -> (String, String) {
     let mut value = String::new();
     while !progress.is_over.load(Ordering::Relaxed) {
         let token = format!("{};", value.len());
         clerk.append(&key, &token).await.unwrap();
         value += &token;
         progress.acknowledged.fetch_add(1, Ordering::Relaxed);
-        pause(PACE).await;
+        pause(WRITE_INTERVAL).await;
     }
     (key, value)
 }

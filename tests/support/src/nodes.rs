@@ -44,7 +44,7 @@ impl Member {
     }
 
     /// Waits until the node has applied all that was committed before this call.
-    pub async fn ready(&self) {
+    pub async fn wait_ready(&self) {
         self.node.wait_ready(DEADLINE).await.unwrap();
     }
 }
@@ -160,18 +160,18 @@ impl Nodes {
     /// Waits until all that run have applied what is committed now.
     pub async fn wait_all_applied(&self) {
         for member in self.running.values() {
-            member.ready().await;
+            member.wait_ready().await;
         }
     }
 
     /// Waits until all that run are at one index, and compares their digests.
-    pub async fn wait_equal(&self) {
+    pub async fn wait_equal_digests(&self) {
         let digests = async || {
             let mut digests = Vec::new();
             for member in self.running.values() {
                 digests.push(member.node.digest().await.unwrap());
             }
-            at_one_index(digests)
+            check_digests_at_same_index(digests)
         };
         eventually("all nodes at one index", digests).await;
     }
@@ -186,7 +186,7 @@ impl Index<u64> for Nodes {
 }
 
 /// Fails the test if the digests are of one index and differ.
-pub(crate) fn at_one_index<T: std::fmt::Debug + PartialEq>(
+pub(crate) fn check_digests_at_same_index<T: std::fmt::Debug + PartialEq>(
     digests: Vec<(u64, T)>,
 ) -> Result<(), Vec<(u64, T)>> {
     if digests.iter().any(|(index, _)| *index != digests[0].0) {

@@ -13,66 +13,69 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
 use crate::{
-    Cluster, DEADLINE, Ended, Running, SHORT_WAITS, TIMEOUT, copy_dir, eventually, free_address, raftmap, run,
+    Cluster, CommandOutput, DEADLINE, RunningProcess, SHORT_WAITS, TIMEOUT, copy_dir, eventually,
+    free_address, raftmap_command, run,
 };
 
 /// Longer than a node with [`SHORT_WAITS`] waits for the others before it bootstraps.
-pub const PAST_BOOTSTRAP: &str = "3s";
-pub const ALL: [u64; 3] = [1, 2, 3];
+pub const LONGER_THAN_BOOTSTRAP_WAIT: &str = "3s";
+pub const THREE_IDS: [u64; 3] = [1, 2, 3];
 
 /// Clusters, as they begin.
 impl Cluster {
     /// So many nodes that do not run yet, each with `--join` and the addresses of all.
-    pub fn joining(nodes: u64) -> Self {
+    pub fn prepare_with_join(nodes: u64) -> Self {
         let mut cluster = Self::prepare(nodes, &SHORT_WAITS);
         cluster.founders.clear();
         cluster
     }
 
     /// Three nodes with `--join`, after `init`.
-    pub async fn by_init() -> Self {
-        let mut cluster = Self::joining(3);
-        cluster.spawn_each(&ALL);
-        cluster.init(&ALL, TIMEOUT).code(0);
-        cluster.wait_whole(3).await;
+    pub async fn start_with_init() -> Self {
+        let mut cluster = Self::prepare_with_join(3);
+        cluster.spawn_each(&THREE_IDS);
+        cluster.init(&THREE_IDS, TIMEOUT).expect_code(0);
+        cluster.wait_all_voting(3).await;
         cluster
     }
 
     /// Three nodes with `--peers`, at level 2.
-    pub async fn by_peers() -> Self {
+    pub async fn start_with_peers() -> Self {
         let cluster = Self::start(&SHORT_WAITS).await;
-        cluster.wait_whole(3).await;
+        cluster.wait_all_voting(3).await;
         cluster
     }
 
     /// `init` of these nodes, each at the address by which node 1 looks for it. Not yet running.
     pub fn init_command(&self, ids: &[u64], timeout: &str) -> Command {
-        let peers: Vec<String> = ids.iter().map(|id| format!("{id}={}", self.road(1, *id))).collect();
-        let mut command = raftmap(&["init", "--json", "--peers", &peers.join(","), "--timeout", timeout]);
+        let peers: Vec<String> =
+            ids.iter().map(|id| format!("{id}={}", self.address_seen_by(1, *id))).collect();
+        let mut command =
+            raftmap_command(&["init", "--json", "--peers", &peers.join(","), "--timeout", timeout]);
         command.arg("--identity").arg(self.dir.path().join("identity-1"));
         command
     }
 
-    pub fn init(&self, ids: &[u64], timeout: &str) -> Ended {
-        Ended::run(&mut self.init_command(ids, timeout))
+    pub fn init(&self, ids: &[u64], timeout: &str) -> CommandOutput {
+        CommandOutput::run(&mut self.init_command(ids, timeout))
     }
 
-    pub fn spawn_init(&self, ids: &[u64]) -> Init {
+    pub fn spawn_init(&self, ids: &[u64]) -> RunningInit {
         let mut command = self.init_command(ids, TIMEOUT);
-        Init(Some(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()))
+        RunningInit(Some(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()))
     }
 }
 
 /// An `init` that runs. Dropped, it is killed.
-pub struct Init(Option<Child>);
+pub struct RunningInit(Option<Child>);
 
-impl Init {
-    pub fn ended(mut self) -> Ended {
-        Ended::of(self.0.take().unwrap().wait_with_output().unwrap())
+impl RunningInit {
+    pub fn wait_output(mut self) -> CommandOutput {
+        CommandOutput::from_output(self.0.take().unwrap().wait_with_output().unwrap())
     }
 }
 
-impl Drop for Init {
+impl Drop for RunningInit {
     fn drop(&mut self) {
         let _ended = self.0.as_mut().map(|child| child.kill().and_then(|()| child.wait()));
     }
@@ -90,23 +93,23 @@ impl Cluster {
         }
     }
 
-    fn volume(&self, id: u64) -> PathBuf {
+    fn spare_volume_dir(&self, id: u64) -> PathBuf {
         self.dir.path().join(format!("volume-{id}"))
     }
 
     /// The next start finds no data directory.
     pub fn unmount(&self, id: u64) {
-        fs::rename(self.node_dir(id), self.volume(id)).unwrap();
+        fs::rename(self.node_dir(id), self.spare_volume_dir(id)).unwrap();
     }
 
     pub fn copy_volume(&self, id: u64) {
-        copy_dir(&self.node_dir(id), &self.volume(id));
+        copy_dir(&self.node_dir(id), &self.spare_volume_dir(id));
     }
 
     /// Replaces the data directory by the unmounted or copied volume.
     pub fn mount(&self, id: u64) {
         fs::remove_dir_all(self.node_dir(id)).unwrap();
-        fs::rename(self.volume(id), self.node_dir(id)).unwrap();
+        fs::rename(self.spare_volume_dir(id), self.node_dir(id)).unwrap();
     }
 
     pub fn log(&self, id: u64) -> String {
@@ -116,11 +119,11 @@ impl Cluster {
 
 /// Calls, each by a new process that knows these servers and no cluster id.
 impl Cluster {
-    pub fn call_at(&self, ids: &[u64], timeout: &str, args: &[&str]) -> Ended {
+    pub fn call_at(&self, ids: &[u64], timeout: &str, args: &[&str]) -> CommandOutput {
         let servers: Vec<String> = ids.iter().map(|id| self.addresses[id].to_string()).collect();
-        let mut command = raftmap(args);
+        let mut command = raftmap_command(args);
         command.args(["--servers", &servers.join(","), "--timeout", timeout]);
-        Ended::run(command.arg("--identity").arg(self.dir.path().join("client")))
+        CommandOutput::run(command.arg("--identity").arg(self.dir.path().join("client")))
     }
 
     #[track_caller]
@@ -131,15 +134,15 @@ impl Cluster {
 
     /// These nodes answer, and a write that is sent to them for `within` is definitely not done. Afterwards each is in the given
     /// state, and none has bootstrapped a cluster or taken in a request.
-    pub async fn acknowledges_nothing(&self, nodes: &[(u64, BootstrapState)], within: &str) {
+    pub async fn assert_no_write_is_acknowledged(&self, nodes: &[(u64, BootstrapState)], within: &str) {
         let mut before = BTreeMap::new();
         for (id, _) in nodes {
             before.insert(*id, self.status(*id).await.last);
         }
         self.call_at(&Vec::from_iter(before.keys().copied()), within, &["put", "unacknowledged", "v"])
-            .code(4);
+            .expect_code(4);
         for (id, state) in nodes {
-            assert_eq!(self.info(*id).await.state, *state, "node {id}");
+            assert_eq!(self.cluster_info(*id).await.state, *state, "node {id}");
             let status = self.status(*id).await;
             match state {
                 // The node leads, and appends configurations.
@@ -153,12 +156,12 @@ impl Cluster {
     }
 
     /// A command with a member's identity, to its end, with [`TIMEOUT`] unless it has a `--timeout`.
-    pub fn operate(&self, args: &[&str]) -> Ended {
+    pub fn call_as_operator(&self, args: &[&str]) -> CommandOutput {
         let servers: Vec<String> = self.addresses.values().map(ToString::to_string).collect();
         let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", TIMEOUT] };
-        let mut command = raftmap(args);
+        let mut command = raftmap_command(args);
         command.args(timeout).args(["--servers", &servers.join(",")]);
-        Ended::run(command.arg("--identity").arg(self.dir.path().join("identity-1")))
+        CommandOutput::run(command.arg("--identity").arg(self.dir.path().join("identity-1")))
     }
 
     /// All keys, by a linearizable read.
@@ -173,7 +176,7 @@ impl Cluster {
     pub fn restore(&self, from: &Path, dir: &Path, listen: SocketAddr) {
         let (from, dir, listen) = (from.to_str().unwrap(), dir.to_str().unwrap(), listen.to_string());
         let args = ["restore", "--from", from, "--dir", dir, "--id", "1", "--listen", &listen];
-        run(&[&args[..], &["--accept-lost-writes"]].concat()).code(0);
+        run(&[&args[..], &["--accept-lost-writes"]].concat()).expect_code(0);
     }
 
     /// The keys of a cluster that is restored from `from`, at an address of its own.
@@ -181,21 +184,21 @@ impl Cluster {
         let (temp, listen) = (tempfile::tempdir().unwrap(), free_address());
         let (dir, identity) = (temp.path().join("restored"), self.dir.path().join("identity-1"));
         self.restore(from, &dir, listen);
-        let mut serve = raftmap(&["serve", "--id", "1", "--listen", &listen.to_string()]);
-        let _node = Running::start(serve.arg("--dir").arg(dir).arg("--identity").arg(&identity));
-        let mut scan = raftmap(&["scan", "", "--timeout", TIMEOUT, "--servers", &listen.to_string()]);
-        keys_of(&Ended::run(scan.arg("--identity").arg(identity)).code(0))
+        let mut serve = raftmap_command(&["serve", "--id", "1", "--listen", &listen.to_string()]);
+        let _node = RunningProcess::start(serve.arg("--dir").arg(dir).arg("--identity").arg(&identity));
+        let mut scan = raftmap_command(&["scan", "", "--timeout", TIMEOUT, "--servers", &listen.to_string()]);
+        keys_of(&CommandOutput::run(scan.arg("--identity").arg(identity)).expect_code(0))
     }
 }
 
-fn keys_of(scan: &Ended) -> Vec<String> {
-    scan.text().lines().map(|line| line.split('\t').next().unwrap().into()).collect()
+fn keys_of(scan: &CommandOutput) -> Vec<String> {
+    scan.stdout_text().lines().map(|line| line.split('\t').next().unwrap().into()).collect()
 }
 
 /// Waits.
 impl Cluster {
     /// Until so many vote at level 2, all answer, and no change is under way.
-    pub async fn wait_whole(&self, voters: usize) -> Members {
+    pub async fn wait_all_voting(&self, voters: usize) -> Members {
         let clerk = self.clerk_of(&Vec::from_iter(self.addresses.keys().copied()));
         let is_whole = |members: &Members| {
             let all_answer = members.tolerates == Some((voters as u32 - 1) / 2);
@@ -205,7 +208,7 @@ impl Cluster {
     }
 
     /// A node's cluster information, once it responds.
-    pub async fn info(&self, id: u64) -> ClusterInfo {
+    pub async fn cluster_info(&self, id: u64) -> ClusterInfo {
         let (address, options) = (self.addresses[&id], self.options());
         let ask = async || admin::cluster_info(address, &options, DEADLINE).await;
         eventually("an answer", ask).await
@@ -213,7 +216,7 @@ impl Cluster {
 
     pub async fn wait_state(&self, id: u64, state: BootstrapState) {
         let what = format!("node {id} in state {state:?}");
-        eventually(&what, async || self.info(id).await.state == state).await;
+        eventually(&what, async || self.cluster_info(id).await.state == state).await;
     }
 
     /// Until any node has logged this text.
@@ -223,27 +226,34 @@ impl Cluster {
 
     /// Until a node has exited by itself, with the code of a storage that refuses.
     pub async fn wait_exit(&mut self, id: u64) {
-        let status = eventually(&format!("node {id} to exit"), async || self.has_ended(id)).await;
+        let status = eventually(&format!("node {id} to exit"), async || self.try_exit_status(id)).await;
         assert_eq!(status.code(), Some(5));
     }
 
     /// Waits until a node is fenced with this message. It must then refuse to start, and change no file.
-    pub async fn wait_fenced(&mut self, id: u64, words: &str) {
+    pub async fn wait_fenced(&mut self, id: u64, expected: &str) {
         self.wait_exit(id).await;
         let reason = fs::read_to_string(self.node_dir(id).join("FENCED")).unwrap_or_default();
-        assert!(reason.contains(words) && self.log(id).contains(words), "{reason}\n{}", self.logs());
-        let (before, logged) = (files(&self.node_dir(id)), self.log(id).len());
+        assert!(reason.contains(expected) && self.log(id).contains(expected), "{reason}\n{}", self.logs());
+        let (before, logged) = (read_data_files(&self.node_dir(id)), self.log(id).len());
         self.spawn(id);
         self.wait_exit(id).await;
-        let said = self.log(id).split_off(logged);
-        assert!(said.contains("FENCED") && said.contains(words) && !said.contains("is ready"), "{said}");
-        assert!(files(&self.node_dir(id)) == before, "a start has changed the files of node {id}");
+        let output = self.log(id).split_off(logged);
+        assert!(
+            output.contains("FENCED") && output.contains(expected) && !output.contains("is ready"),
+            "{output}"
+        );
+        assert!(read_data_files(&self.node_dir(id)) == before, "a start has changed the files of node {id}");
     }
 
     #[track_caller]
-    pub fn is_unharmed(&mut self, id: u64) {
+    pub fn assert_running_and_unfenced(&mut self, id: u64) {
         let marks = ["FENCED", "FORGOT", "damaged"].map(|name| self.node_dir(id).join(name).exists());
-        assert!(self.has_ended(id).is_none() && marks == [false; 3], "node {id}: {marks:?}\n{}", self.logs());
+        assert!(
+            self.try_exit_status(id).is_none() && marks == [false; 3],
+            "node {id}: {marks:?}\n{}",
+            self.logs()
+        );
     }
 
     /// Overrules the fence.
@@ -253,7 +263,7 @@ impl Cluster {
 }
 
 /// The files of a data directory and their bytes.
-pub fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+pub fn read_data_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     let files = entries.filter(|entry| entry.file_type().unwrap().is_file());
     files
@@ -264,18 +274,18 @@ pub fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 
 /// A relay before one node that lets clients through, and members only once it is open. It holds `init` between the
 /// bootstrap and the change that gives all their votes.
-pub struct Gate {
+pub struct PeerGate {
     is_open: Arc<AtomicBool>,
     _relay: JoinSet<()>,
 }
 
-impl Gate {
+impl PeerGate {
     /// Changes the command lines: the others know node `id` by the gate's address, and it knows only itself.
-    pub async fn before(cluster: &mut Cluster, id: u64) -> Self {
+    pub async fn in_front_of(cluster: &mut Cluster, id: u64) -> Self {
         let (front, node) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), cluster.addresses[&id]);
         for other in cluster.addresses.keys().filter(|other| **other != id) {
-            cluster.roads.insert((*other, id), front.local_addr().unwrap());
-            cluster.roads.insert((id, *other), node);
+            cluster.address_overrides.insert((*other, id), front.local_addr().unwrap());
+            cluster.address_overrides.insert((id, *other), node);
         }
         let (is_open, mut relay) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
         let (members, opened) = (Vec::from_iter(cluster.addresses.values().copied()), is_open.clone());
@@ -300,7 +310,7 @@ async fn forward(front: Arc<UdpSocket>, node: SocketAddr, passes: impl Fn(Socket
             Some(back) => Arc::clone(back),
             None => {
                 let back = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
-                answering.spawn(answer(back.clone(), front.clone(), from));
+                answering.spawn(forward_replies(back.clone(), front.clone(), from));
                 backs.entry(from).or_insert(back).clone()
             }
         };
@@ -308,7 +318,7 @@ async fn forward(front: Arc<UdpSocket>, node: SocketAddr, passes: impl Fn(Socket
     }
 }
 
-async fn answer(back: Arc<UdpSocket>, front: Arc<UdpSocket>, caller: SocketAddr) {
+async fn forward_replies(back: Arc<UdpSocket>, front: Arc<UdpSocket>, caller: SocketAddr) {
     let mut buffer = vec![0; 1 << 16];
     while let Ok((length, _)) = back.recv_from(&mut buffer).await {
         let _lost = front.send_to(&buffer[..length], caller).await;

@@ -8,20 +8,21 @@ use std::sync::Mutex;
 /// Above a node's default port, and below the ephemeral ports and those that `raftmap torture` and `local_cluster` take.
 const PORTS: Range<u16> = 7_296..11_968;
 /// A process reserves a block of so many ports by listening on the first.
-const BLOCK: usize = 64;
+const PORTS_PER_BLOCK: usize = 64;
 
-struct Reserved {
+struct ReservedPorts {
     blocks: Vec<TcpListener>,
     unused: Range<u16>,
 }
 
-static RESERVED: Mutex<Reserved> = Mutex::new(Reserved { blocks: Vec::new(), unused: 0..0 });
+static RESERVED: Mutex<ReservedPorts> = Mutex::new(ReservedPorts { blocks: Vec::new(), unused: 0..0 });
 
 /// An address that no other test gets, in this process or in another.
 pub fn free_address() -> SocketAddr {
     let mut reserved = RESERVED.lock().unwrap();
     if reserved.unused.is_empty() {
-        let (listener, unused) = PORTS.step_by(BLOCK).find_map(reserve).expect("all test ports are taken");
+        let (listener, unused) =
+            PORTS.step_by(PORTS_PER_BLOCK).find_map(reserve_port_block).expect("all test ports are taken");
         reserved.blocks.push(listener);
         reserved.unused = unused;
     }
@@ -29,9 +30,9 @@ pub fn free_address() -> SocketAddr {
 }
 
 /// Reserves the block that begins at `first`, unless another program uses one of its ports.
-fn reserve(first: u16) -> Option<(TcpListener, Range<u16>)> {
+fn reserve_port_block(first: u16) -> Option<(TcpListener, Range<u16>)> {
     let (listener, ports) =
-        (TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?, first + 1..first + BLOCK as u16);
+        (TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?, first + 1..first + PORTS_PER_BLOCK as u16);
     ports
         .clone()
         .all(|port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok())

@@ -9,14 +9,16 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use raftmap::{Clerk, ConnectOptions, NodeStatus};
 use tempfile::TempDir;
 
-use crate::nodes::at_one_index;
-use crate::{DEADLINE, Ended, Program, TIMEOUT, TIMING, eventually, free_addresses, raftmap, run};
+use crate::nodes::check_digests_at_same_index;
+use crate::{
+    CommandOutput, DEADLINE, Program, TIMEOUT, TIMING, eventually, free_addresses, raftmap_command, run,
+};
 
 /// Flags of `serve` for [`WAIT_UNIT`](crate::WAIT_UNIT).
 pub const SHORT_WAITS: [&str; 2] = ["--wait-unit", "200ms"];
 
 /// Where a cluster's data directories and identities are.
-pub struct Layout {
+pub struct ClusterFiles {
     /// Holds `node-ID` for each node.
     pub data: PathBuf,
     pub nodes: Identities,
@@ -33,7 +35,7 @@ pub enum Identities {
 pub struct Cluster {
     /// Holds the logs. After [`prepare`](Self::prepare), it also holds the data directories and identities.
     pub dir: TempDir,
-    layout: Layout,
+    layout: ClusterFiles,
     pub addresses: BTreeMap<u64, SocketAddr>,
     /// The initial members; the others join them. If there are none, each node has `--join` with the addresses of all.
     pub founders: Vec<u64>,
@@ -42,9 +44,9 @@ pub struct Cluster {
     /// The program of a node, where that may be a release's.
     pub programs: BTreeMap<u64, Program>,
     /// Where a node is to look for another one, where that is not its address.
-    pub roads: BTreeMap<(u64, u64), SocketAddr>,
+    pub address_overrides: BTreeMap<(u64, u64), SocketAddr>,
     /// Passed to each `serve`.
-    more: Vec<String>,
+    serve_args: Vec<String>,
     children: BTreeMap<u64, Child>,
 }
 
@@ -60,28 +62,40 @@ impl Cluster {
     pub fn prepare(nodes: u64, more: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).display().to_string();
-        run(&["cert", "new-cluster", "--out", &path("authority")]).code(0);
+        run(&["cert", "new-cluster", "--out", &path("authority")]).expect_code(0);
         for id in 1..=nodes {
             let (id, out) = (id.to_string(), path(&format!("identity-{id}")));
-            run(&["cert", "node", "--cluster", &path("authority"), "--id", &id, "--out", &out]).code(0);
+            run(&["cert", "node", "--cluster", &path("authority"), "--id", &id, "--out", &out])
+                .expect_code(0);
         }
         run(&["cert", "client", "--cluster", &path("authority"), "--name", "test", "--out", &path("client")])
-            .code(0);
+            .expect_code(0);
         let identities = Identities::Issued(path("identity-").into());
-        let layout = Layout { data: dir.path().into(), nodes: identities, client: path("client").into() };
+        let layout =
+            ClusterFiles { data: dir.path().into(), nodes: identities, client: path("client").into() };
         Self::new(dir, layout, free_addresses(nodes), more)
     }
 
     /// Nodes that do not run yet, on files that the caller owns.
-    pub fn with_layout(layout: Layout, addresses: BTreeMap<u64, SocketAddr>, more: &[&str]) -> Self {
+    pub fn with_layout(layout: ClusterFiles, addresses: BTreeMap<u64, SocketAddr>, more: &[&str]) -> Self {
         Self::new(tempfile::tempdir().unwrap(), layout, addresses, more)
     }
 
-    fn new(dir: TempDir, layout: Layout, addresses: BTreeMap<u64, SocketAddr>, more: &[&str]) -> Self {
+    fn new(dir: TempDir, layout: ClusterFiles, addresses: BTreeMap<u64, SocketAddr>, more: &[&str]) -> Self {
         let founders = addresses.keys().copied().collect();
         let more = more.iter().map(|argument| (*argument).to_owned()).collect();
         let (learners, programs, roads, children) = Default::default();
-        Self { dir, layout, addresses, founders, learners, programs, roads, more, children }
+        Self {
+            dir,
+            layout,
+            addresses,
+            founders,
+            learners,
+            programs,
+            address_overrides: roads,
+            serve_args: more,
+            children,
+        }
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -97,12 +111,12 @@ impl Cluster {
     }
 
     /// The nodes that command lines and clients name.
-    fn named(&self) -> Vec<u64> {
+    fn seed_ids(&self) -> Vec<u64> {
         if self.founders.is_empty() { self.ids() } else { self.founders.clone() }
     }
 
-    pub fn road(&self, from: u64, to: u64) -> SocketAddr {
-        self.roads.get(&(from, to)).copied().unwrap_or(self.addresses[&to])
+    pub fn address_seen_by(&self, from: u64, to: u64) -> SocketAddr {
+        self.address_overrides.get(&(from, to)).copied().unwrap_or(self.addresses[&to])
     }
 
     pub fn node_dir(&self, id: u64) -> PathBuf {
@@ -110,14 +124,17 @@ impl Cluster {
     }
 
     /// `serve` for a node, not yet running.
-    pub fn serve(&self, id: u64) -> Command {
-        self.serve_from(id, &self.node_dir(id), self.addresses[&id])
+    pub fn serve_command(&self, id: u64) -> Command {
+        self.serve_command_from(id, &self.node_dir(id), self.addresses[&id])
     }
 
     /// The same from another directory, at another address.
-    pub fn serve_from(&self, id: u64, dir: &Path, listen: SocketAddr) -> Command {
-        let peers: Vec<String> =
-            self.founders.iter().map(|other| format!("{other}={}", self.road(id, *other))).collect();
+    pub fn serve_command_from(&self, id: u64, dir: &Path, listen: SocketAddr) -> Command {
+        let peers: Vec<String> = self
+            .founders
+            .iter()
+            .map(|other| format!("{other}={}", self.address_seen_by(id, *other)))
+            .collect();
         let program = self.programs.get(&id).cloned().unwrap_or_else(Program::current);
         let mut command = program.command();
         command.args(["serve", "--exit-with-stdin", "--id", &id.to_string()]);
@@ -126,7 +143,7 @@ impl Cluster {
             command.args(["--peers", &peers.join(",")]);
         } else {
             let join: Vec<String> =
-                self.named().iter().map(|other| self.road(id, *other).to_string()).collect();
+                self.seed_ids().iter().map(|other| self.address_seen_by(id, *other).to_string()).collect();
             command
                 .args(["--join", &join.join(",")])
                 .args(self.learners.contains(&id).then_some("--learner"));
@@ -139,7 +156,7 @@ impl Cluster {
         } else {
             command.args(["--election-min", &min, "--election-max", &max]);
         }
-        command.args(&self.more).stdin(Stdio::piped());
+        command.args(&self.serve_args).stdin(Stdio::piped());
         match &self.layout.nodes {
             Identities::Issued(prefix) => command.arg("--identity").arg(format!("{}{id}", prefix.display())),
             Identities::Development(dir) => command.env("RAFTMAP_DEV_DIR", dir),
@@ -153,7 +170,7 @@ impl Cluster {
 
     /// With arguments of its own.
     pub fn spawn_with(&mut self, id: u64, more: &[&str]) {
-        self.spawn_command(id, self.serve(id).args(more));
+        self.spawn_command(id, self.serve_command(id).args(more));
     }
 
     /// The node runs `program`, also after later restarts.
@@ -162,7 +179,7 @@ impl Cluster {
         self.spawn_with(id, more);
     }
 
-    /// Starts a command that [`serve`](Self::serve) returned, after the caller has changed it.
+    /// Starts a command that [`serve_command`](Self::serve_command) returned, after the caller has changed it.
     pub fn spawn_command(&mut self, id: u64, serve: &mut Command) {
         let log = self.dir.path().join(format!("node-{id}.log"));
         let log = OpenOptions::new().create(true).append(true).open(log).unwrap();
@@ -175,7 +192,7 @@ impl Cluster {
     }
 
     /// How a node has ended by itself, if it has.
-    pub fn has_ended(&mut self, id: u64) -> Option<ExitStatus> {
+    pub fn try_exit_status(&mut self, id: u64) -> Option<ExitStatus> {
         let status = self.children.get_mut(&id)?.try_wait().unwrap()?;
         self.children.remove(&id);
         Some(status)
@@ -208,7 +225,7 @@ impl Cluster {
     /// SIGTERM, and how the node ended.
     pub async fn terminate(&mut self, id: u64) -> ExitStatus {
         self.signal(id, "TERM");
-        eventually(&format!("node {id} to stop"), async || self.has_ended(id)).await
+        eventually(&format!("node {id} to stop"), async || self.try_exit_status(id)).await
     }
 
     pub fn options(&self) -> ConnectOptions {
@@ -216,7 +233,7 @@ impl Cluster {
     }
 
     pub fn clerk(&self) -> Clerk {
-        self.clerk_of(&self.named())
+        self.clerk_of(&self.seed_ids())
     }
 
     /// A client that is given only these servers.
@@ -226,7 +243,7 @@ impl Cluster {
     }
 
     /// The arguments that reach it.
-    pub fn reach(&self) -> [String; 4] {
+    pub fn connection_args(&self) -> [String; 4] {
         ["--servers".into(), self.servers(), "--identity".into(), self.layout.client.display().to_string()]
     }
 
@@ -247,9 +264,9 @@ impl Cluster {
     }
 
     /// A client's command on this cluster, to its end, with [`TIMEOUT`] unless it has a `--timeout`.
-    pub fn call(&self, args: &[&str]) -> Ended {
+    pub fn call(&self, args: &[&str]) -> CommandOutput {
         let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", TIMEOUT] };
-        Ended::run(raftmap(args).args(self.reach()).args(timeout))
+        CommandOutput::run(raftmap_command(args).args(self.connection_args()).args(timeout))
     }
 
     /// The status of a node, once it answers.
@@ -293,14 +310,14 @@ impl Cluster {
     }
 
     /// Waits until all that run are at one index, and compares their digests.
-    pub async fn wait_equal(&self) {
+    pub async fn wait_equal_digests(&self) {
         let digests = async || {
             let mut digests = Vec::new();
             for id in self.children.keys() {
                 let digest = raftmap::admin::digest(self.addresses[id], &self.options(), DEADLINE).await;
                 digests.push(digest.map_err(|error| error.to_string())?);
             }
-            at_one_index(digests).map_err(|digests| format!("{digests:?}"))
+            check_digests_at_same_index(digests).map_err(|digests| format!("{digests:?}"))
         };
         eventually("all nodes at one index", digests).await;
     }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use crate::Ended;
+use crate::CommandOutput;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program(PathBuf);
@@ -12,12 +12,12 @@ pub struct Program(PathBuf);
 impl Program {
     /// The command of this build.
     pub fn current() -> Self {
-        Self(built().join("raftmap"))
+        Self(built_programs_dir().join("raftmap"))
     }
 
     /// A program of `examples/`.
     pub fn example(name: &str) -> Self {
-        Self(built().join("examples").join(name))
+        Self(built_programs_dir().join("examples").join(name))
     }
 
     pub fn at(path: impl Into<PathBuf>) -> Self {
@@ -47,8 +47,8 @@ impl Program {
     }
 
     /// Runs the program to its end.
-    pub fn run(&self, args: &[&str]) -> Ended {
-        Ended::run(self.command().args(args))
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
+        CommandOutput::run(self.command().args(args))
     }
 
     /// Cargo's build directory.
@@ -64,7 +64,7 @@ fn profile_dir() -> PathBuf {
 
 /// The directory of the programs, after cargo has brought them up to date. A test cannot depend on another package's binary,
 /// so `cargo test --test cli` would otherwise run an old one. After a plain `cargo test` there is nothing to build.
-fn built() -> &'static Path {
+fn built_programs_dir() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
         let dir = profile_dir();

@@ -8,20 +8,20 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::{DEADLINE, Ended, TIMEOUT, eventually_blocking, free_address, raftmap, run};
+use crate::{CommandOutput, DEADLINE, TIMEOUT, eventually_blocking, free_address, raftmap_command, run};
 
 /// For a whole process, which may make many calls.
 const RUN_DEADLINE: Duration = DEADLINE.saturating_mul(5);
 
 /// A process whose output is recorded, and whose lines are waited for. Dropped, it is killed.
-pub struct Running {
+pub struct RunningProcess {
     child: Child,
     lines: Receiver<String>,
     /// Standard output and standard error so far.
     outputs: [Arc<Mutex<Vec<u8>>>; 2],
 }
 
-impl Running {
+impl RunningProcess {
     pub fn start(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let pipes: [Box<dyn Read + Send>; 2] =
@@ -69,57 +69,57 @@ impl Running {
 
     /// Waits until the process has ended, and all descendants that share its output.
     #[track_caller]
-    pub fn ended(mut self) -> Ended {
+    pub fn wait_output(mut self) -> CommandOutput {
         let end = Instant::now() + RUN_DEADLINE;
         let next = || self.lines.recv_timeout(end.saturating_duration_since(Instant::now()));
         let last = std::iter::repeat_with(next).find_map(Result::err);
         assert_eq!(last, Some(RecvTimeoutError::Disconnected), "no end: {}", self.stderr());
         let status = eventually_blocking("its exit", || self.child.try_wait().unwrap());
         let stdout = std::mem::take(&mut *self.outputs[0].lock().unwrap());
-        Ended { code: status.code(), stdout, stderr: self.stderr() }
+        CommandOutput { code: status.code(), stdout, stderr: self.stderr() }
     }
 
     /// Waits for the next line that contains `text`, and returns the rest of that line.
     #[track_caller]
-    pub fn says(&self, words: &str) -> String {
+    pub fn wait_for_line(&self, message: &str) -> String {
         let (mut others, end) = (Vec::new(), Instant::now() + DEADLINE);
         while let Ok(line) = self.lines.recv_timeout(end.saturating_duration_since(Instant::now())) {
-            match line.split_once(words) {
+            match line.split_once(message) {
                 Some((_, rest)) => return rest.into(),
                 None => others.push(line),
             }
         }
-        panic!("no {words:?} in {others:#?}")
+        panic!("no {message:?} in {others:#?}")
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProcess {
     fn drop(&mut self) {
         self.kill();
     }
 }
 
 /// A node alone.
-pub struct Alone {
-    pub node: Running,
+pub struct SingleNode {
+    pub node: RunningProcess,
     pub address: String,
     pub dir: TempDir,
 }
 
-impl Alone {
+impl SingleNode {
     pub fn start(more: &[&str]) -> Self {
         let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
-        let mut serve = raftmap(&["serve", "--id", "1", "--listen", &address]);
-        let node = Running::start(serve.arg("--dir").arg(dir.path().join("data")).args(more));
+        let mut serve = raftmap_command(&["serve", "--id", "1", "--listen", &address]);
+        let node = RunningProcess::start(serve.arg("--dir").arg(dir.path().join("data")).args(more));
         Self { node, address, dir }
     }
 
     /// The arguments that reach it, with [`TIMEOUT`].
-    pub fn reach(&self) -> [&str; 4] {
+    pub fn connection_args(&self) -> [&str; 4] {
         ["--servers", &self.address, "--timeout", TIMEOUT]
     }
 
-    pub fn call(&self, args: &[&str]) -> Ended {
-        run(&[args, &self.reach()].concat())
+    pub fn call(&self, args: &[&str]) -> CommandOutput {
+        run(&[args, &self.connection_args()].concat())
     }
 }

@@ -44,20 +44,20 @@ impl<T, E: Debug> Observation for Result<T, E> {
 
 /// A wait in progress.
 struct Wait<'a> {
-    what: &'a str,
+    description: &'a str,
     caller: &'static Location<'static>,
     end: Instant,
 }
 
 impl<'a> Wait<'a> {
     #[track_caller]
-    fn begin(what: &'a str) -> Self {
-        Self { what, caller: Location::caller(), end: Instant::now() + DEADLINE }
+    fn begin(description: &'a str) -> Self {
+        Self { description, caller: Location::caller(), end: Instant::now() + DEADLINE }
     }
 
     /// `None`: poll again.
-    fn judge<O: Observation>(&self, observation: O) -> Option<O::Value> {
-        let Self { what, caller, end } = self;
+    fn value_or_check_deadline<O: Observation>(&self, observation: O) -> Option<O::Value> {
+        let Self { description: what, caller, end } = self;
         let check = |seen: &String| {
             assert!(
                 Instant::now() < *end,
@@ -68,16 +68,16 @@ impl<'a> Wait<'a> {
     }
 }
 
-/// Polls until `what` has happened, and fails the test after [`DEADLINE`].
+/// Polls until `description` has happened, and fails the test after [`DEADLINE`].
 #[track_caller]
 pub fn eventually<O: Observation>(
-    what: &str,
+    description: &str,
     mut poll: impl AsyncFnMut() -> O,
 ) -> impl Future<Output = O::Value> {
-    let wait = Wait::begin(what);
+    let wait = Wait::begin(description);
     async move {
         loop {
-            if let Some(value) = wait.judge(poll().await) {
+            if let Some(value) = wait.value_or_check_deadline(poll().await) {
                 return value;
             }
             pause(POLL_INTERVAL).await;
@@ -87,10 +87,10 @@ pub fn eventually<O: Observation>(
 
 /// [`eventually`] without async.
 #[track_caller]
-pub fn eventually_blocking<O: Observation>(what: &str, mut poll: impl FnMut() -> O) -> O::Value {
-    let wait = Wait::begin(what);
+pub fn eventually_blocking<O: Observation>(description: &str, mut poll: impl FnMut() -> O) -> O::Value {
+    let wait = Wait::begin(description);
     loop {
-        if let Some(value) = wait.judge(poll()) {
+        if let Some(value) = wait.value_or_check_deadline(poll()) {
             return value;
         }
         pause_blocking(POLL_INTERVAL);
@@ -99,7 +99,7 @@ pub fn eventually_blocking<O: Observation>(what: &str, mut poll: impl FnMut() ->
 
 /// Awaits a future that has no deadline of its own, and fails the test after [`DEADLINE`].
 #[track_caller]
-pub fn finishes<F: IntoFuture>(future: F) -> impl Future<Output = F::Output> {
+pub fn within_deadline<F: IntoFuture>(future: F) -> impl Future<Output = F::Output> {
     let caller = Location::caller();
     async move {
         let output = tokio::time::timeout(DEADLINE, future).await;
@@ -110,7 +110,7 @@ pub fn finishes<F: IntoFuture>(future: F) -> impl Future<Output = F::Output> {
 /// Fails the test if a future that must never finish in this situation does so within `window`. A slow machine passes this
 /// too, so the test must first wait until the situation has arisen.
 #[track_caller]
-pub fn stays_pending<F: IntoFuture>(window: Duration, future: F) -> impl Future<Output = ()> {
+pub fn assert_stays_pending<F: IntoFuture>(window: Duration, future: F) -> impl Future<Output = ()> {
     let caller = Location::caller();
     async move { assert!(tokio::time::timeout(window, future).await.is_err(), "{caller}: it has finished") }
 }

@@ -4,8 +4,8 @@
 #[allow(dead_code, reason = "tests/slow uses the rest")]
 mod client;
 
-use self::client::{all_count, connect, start_three};
-use super::within;
+use self::client::{assert_no_increment_is_lost, connect, start_three};
+use super::assert_finishes_within;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn most_commands_on_a_hot_key_succeed() {
@@ -17,7 +17,7 @@ async fn most_commands_on_a_hot_key_succeed() {
     ] {
         let (cluster, ports) = start_three(&[]).await;
         let ports = [ports.clone(), ports].concat();
-        let refused = all_count(&cluster, &ports, lines, success, times);
+        let refused = assert_no_increment_is_lost(&cluster, &ports, lines, success, times);
         assert!(refused == 0, "{refused} refusals of {lines}");
     }
 }
@@ -28,8 +28,8 @@ async fn without_a_majority_only_the_first_command_of_a_pipeline_waits() {
     let (mut cluster, ports) = start_three(&[]).await;
     [2, 3].into_iter().for_each(|id| cluster.kill(id));
     let pipeline = "GET n\nDBSIZE\nMULTI\nINCR n\nEXEC\nECHO x\n".repeat(500);
-    let replies = within(3, || connect(&ports[0]).ask(pipeline.trim_end()));
-    let counts =
-        ["-TRYAGAIN", "an earlier command", "+QUEUED", "$1 x"].map(|words| replies.matches(words).count());
+    let replies = assert_finishes_within(3, || connect(&ports[0]).pipeline(pipeline.trim_end()));
+    let counts = ["-TRYAGAIN", "an earlier command", "+QUEUED", "$1 x"]
+        .map(|message| replies.matches(message).count());
     assert_eq!(counts, [1_500, 1_499, 500, 500]);
 }

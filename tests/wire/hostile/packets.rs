@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn random_datagrams_on_the_port_change_nothing() {
-    let world = World::new(|_| {});
+    let world = ServerFixture::new(|_| {});
     let socket = std::net::UdpSocket::bind(any_port()).unwrap();
     // Bytes without a pattern, some shaped like first packets of QUIC, of every length.
     let mut state = 7_u64;
@@ -20,18 +20,18 @@ fn random_datagrams_on_the_port_change_nothing() {
         }
         socket.send_to(&packet, world.server.addr).unwrap();
     }
-    world.admits(|| world.shown("eve"));
+    world.assert_admits(|| world.credentials_of("eve"));
 }
 
 /// With a ticket of an earlier connection, a client could send requests before the handshake, and an eavesdropper could replay
 /// them.
 #[test]
 fn no_application_data_is_sent_before_the_handshake_completes() {
-    let world = World::new(|_| {});
-    let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
+    let world = ServerFixture::new(|_| {});
+    let config = bare::quic_config(world.tls_config(world.credentials_of("eve"), CLIENT_ALPN));
     let connecting =
         || world.endpoint.connect_with(config.clone(), world.server.addr, identity::SERVER_NAME).unwrap();
-    world.run(async {
+    world.block_on(async {
         // A ticket would come before the answer to the hello.
         let first = connecting().await.unwrap();
         let (mut send, mut recv) = first.open_bi().await.unwrap();
@@ -44,15 +44,15 @@ fn no_application_data_is_sent_before_the_handshake_completes() {
 /// Packets of a connection that arrive from another address get no response there.
 #[test]
 fn a_connection_cannot_migrate_to_another_address() {
-    let world = World::new(|_| {});
-    let (connection, hello) = (world.knock("eve", CLIENT), frame(HELLO, b"hi"));
-    world.run(async {
+    let world = ServerFixture::new(|_| {});
+    let (connection, hello) = (world.connect_without_hello("eve", CLIENT_ALPN), frame(HELLO, b"hi"));
+    world.block_on(async {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         send.write_all(&hello).await.unwrap();
         recv.read_exact(&mut vec![0; hello.len()]).await.unwrap();
         world.endpoint.rebind(UdpSocket::bind(any_port()).unwrap()).unwrap();
         send.write_all(&frame(REQUEST, b"from elsewhere")).await.unwrap();
-        stays_pending(SHORT, recv.read(&mut [0])).await;
+        assert_stays_pending(SHORT_TIMEOUT, recv.read(&mut [0])).await;
     });
 }
 
@@ -60,7 +60,7 @@ fn a_connection_cannot_migrate_to_another_address() {
 /// address.
 #[test]
 fn replayed_packets_have_no_effect() {
-    let world = World::new(|_| {});
+    let world = ServerFixture::new(|_| {});
     let server = world.server.addr;
     let (front, back) = (UdpSocket::bind(any_port()).unwrap(), UdpSocket::bind(any_port()).unwrap());
     let middle = front.local_addr().unwrap();
@@ -92,17 +92,17 @@ fn replayed_packets_have_no_effect() {
         }
     });
     let eve = Identity::load(&world.dir.path().join("eve")).unwrap();
-    let (connection, heard) = connect(&world.runtime, eve, middle).unwrap();
+    let (connection, received) = connect(&world.runtime, eve, middle).unwrap();
     for number in 0..50 {
-        let words = Bytes::from(format!("request {number}"));
-        connection.send(std::slice::from_ref(&words)).unwrap();
-        assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply(words), "once, in order");
+        let message = Bytes::from(format!("request {number}"));
+        connection.send(std::slice::from_ref(&message)).unwrap();
+        assert_eq!(received.recv_timeout(DEADLINE).unwrap(), ClientEvent::Reply(message), "once, in order");
     }
     stop.store(true, Ordering::SeqCst);
     let packets = middleman.join().unwrap();
     assert!(packets >= 50, "only {packets} packets went through the middle");
-    pause_blocking(SHORT);
-    assert!(heard.try_recv().is_err(), "a packet counted twice");
+    pause_blocking(SHORT_TIMEOUT);
+    assert!(received.try_recv().is_err(), "a packet counted twice");
     assert_eq!(world.server.peers.stats().client_connections, 1);
-    world.admits(|| world.shown("eve"));
+    world.assert_admits(|| world.credentials_of("eve"));
 }

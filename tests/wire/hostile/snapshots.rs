@@ -7,9 +7,9 @@ const SNAPSHOT_ACCEPT: u8 = 5;
 const SNAPSHOT_REFUSE: u8 = 6;
 
 /// Records only whether `finish` was called.
-struct Finished(Arc<AtomicBool>);
+struct FinishRecorder(Arc<AtomicBool>);
 
-impl SnapshotWriter for Finished {
+impl SnapshotWriter for FinishRecorder {
     fn chunk(&mut self, _: Bytes) -> Result<(), String> {
         Ok(())
     }
@@ -25,14 +25,14 @@ fn a_snapshot_of_another_length_than_announced_is_not_kept() {
     for (sent, expected) in [(99, "1 bytes fewer"), (101, "more bytes"), (100, "")] {
         let finished = Arc::new(AtomicBool::new(false));
         let writer = finished.clone();
-        let world = World::new(|plan| {
+        let world = ServerFixture::new(|plan| {
             plan.snapshot = Box::new(move |offer| {
                 assert_eq!((offer.length, &offer.announcement[..]), (100, &b"index 7"[..]));
-                Ok(SnapshotAccept { offset: 0, writer: Box::new(Finished(writer.clone())) })
+                Ok(SnapshotAccept { offset: 0, writer: Box::new(FinishRecorder(writer.clone())) })
             });
         });
-        let connection = world.peer();
-        let answer = world.run(async {
+        let connection = world.connect_as_peer();
+        let answer = world.block_on(async {
             let (mut send, mut recv) = connection.open_bi().await.unwrap();
             let offer = [&100_u64.to_le_bytes()[..], b"index 7"].concat();
             send.write_all(&frame(SNAPSHOT_OFFER, &offer)).await.unwrap();
@@ -52,15 +52,15 @@ fn a_snapshot_of_another_length_than_announced_is_not_kept() {
 /// often.
 #[test]
 fn a_truncated_snapshot_offer_is_counted() {
-    let world = World::new(|plan| plan.limits.snapshot_stall = SHORT);
-    let connection = world.peer();
+    let world = ServerFixture::new(|plan| plan.limits.snapshot_stall = SHORT_TIMEOUT);
+    let connection = world.connect_as_peer();
     let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());
     let refused = || world.server.peers.stats().snapshots_refused;
-    world.say_all(&connection, &offer[..20]);
+    world.write_and_finish_stream(&connection, &offer[..20]);
     eventually_blocking("one that is cut", || refused() == 1);
-    world.say(&connection, &offer[..20]);
+    world.write_on_new_stream(&connection, &offer[..20]);
     eventually_blocking("one that stalls", || refused() == 2);
-    world.say_all(&connection, b"");
+    world.write_and_finish_stream(&connection, b"");
     eventually_blocking("one that never began", || refused() == 3);
     assert!(connection.close_reason().is_none(), "{:?}", connection.close_reason());
     assert_eq!(world.server.peers.stats().malformed, 0);
@@ -78,14 +78,14 @@ fn a_malformed_snapshot_offer_closes_the_peer_connection() {
         ("checksum", flipped),
         ("4294967295 bytes", huge),
         ("offer without a length", frame(SNAPSHOT_OFFER, b"short")),
-        ("kind", frame(KIND, b"vote")),
+        ("kind", frame(TEST_FRAME_KIND, b"vote")),
     ];
-    for (words, bytes) in cases {
-        let world = World::new(|_| {});
-        let connection = world.peer();
-        world.say_all(&connection, &bytes);
-        let end = world.end(&connection);
-        assert!(says(&end, words), "{words}: {end}");
+    for (message, bytes) in cases {
+        let world = ServerFixture::new(|_| {});
+        let connection = world.connect_as_peer();
+        world.write_and_finish_stream(&connection, &bytes);
+        let end = world.close_reason(&connection);
+        assert!(is_close_reason(&end, message), "{message}: {end}");
         eventually_blocking("it is counted", || world.server.peers.stats().malformed == 1);
     }
 }
@@ -93,21 +93,21 @@ fn a_malformed_snapshot_offer_closes_the_peer_connection() {
 /// A receiver stops the stream before it gives its reason, and the two may arrive in separate packets.
 #[test]
 fn a_snapshot_refusal_that_follows_the_stream_stop_still_reaches_the_sender() {
-    let world = World::new(|_| {});
-    let connection = world.peer();
+    let world = ServerFixture::new(|_| {});
+    let connection = world.connect_as_peer();
     let (report, reports) = std::sync::mpsc::channel();
-    let report = Box::new(move |said| {
-        if let SnapshotReport::Ended(ended) = said {
+    let report = Box::new(move |output| {
+        if let SnapshotReport::Ended(ended) = output {
             report.send(ended).unwrap();
         }
     });
     world.server.peers.send_snapshot(1, "index 7".into(), vec![0; 4 << 20].into(), report).unwrap();
-    world.run(async {
+    world.block_on(async {
         let (mut send, mut recv) = connection.accept_bi().await.unwrap();
         send.write_all(&frame(SNAPSHOT_ACCEPT, &0_u64.to_le_bytes())).await.unwrap();
         recv.read_exact(&mut [0; 1_000]).await.unwrap();
         drop(recv);
-        pause(SHORT).await;
+        pause(SHORT_TIMEOUT).await;
         let _stopped_or_not = send.write_all(&frame(SNAPSHOT_REFUSE, b"disk full")).await;
     });
     assert_eq!(reports.recv_timeout(DEADLINE).unwrap(), Err(SnapshotError::Refused("disk full".into())));

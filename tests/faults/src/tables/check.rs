@@ -6,34 +6,35 @@ use std::path::Path;
 use raftmap::blocking::Map;
 use raftmap::{Keys, OpenOptions};
 
-use super::history::{History, KEYS, Pairs, key_name};
-use crate::ledger::Moment;
+use super::history::{KEYS, Pairs, WriteHistory, key_name};
+use crate::ledger::BlockLogPosition;
 use crate::tools;
 
 /// The writes of `history` that have survived a cut at `at`, or what the cut broke. `program` is the `raftmap` command.
-pub(super) fn survivors(
+pub(super) fn check_surviving_writes(
     program: &Path,
     dir: &Path,
     options: &OpenOptions,
-    history: &History,
-    at: Moment,
-) -> Result<History, String> {
+    history: &WriteHistory,
+    at: BlockLogPosition,
+) -> Result<WriteHistory, String> {
     let verify = |when: &str| {
         tools::run(&program.display().to_string(), &["log", "verify", "--dir", &dir.display().to_string()])
-            .map_err(|stop| format!("{when} recovery: {}", stop.words()))
+            .map_err(|stop| format!("{when} recovery: {}", stop.message()))
     };
     let before = verify("before");
     let map = Map::open_with(dir, options.clone())
         .map_err(|error| format!("LOST: the map does not open: {}", raftmap::chain(&error)))?;
-    let found = read(&map).map_err(|error| format!("reading the map: {}", raftmap::chain(&*error)))?;
-    let survivors = history.survivors(&found, at).map_err(|wrong| format!("LOST: {wrong}"))?;
+    let found =
+        read_all_pairs(&map).map_err(|error| format!("reading the map: {}", raftmap::chain(&*error)))?;
+    let survivors = history.surviving_writes(&found, at).map_err(|wrong| format!("LOST: {wrong}"))?;
     map.put(key_name(0), "after the cut").map_err(|error| format!("writing: {}", raftmap::chain(&error)))?;
     map.close().map_err(|fault| format!("the map has stopped: {fault}"))?;
     before.and(verify("after")).map(|()| survivors)
 }
 
 /// All pairs, by a get of every key. A whole scan and the count must agree with them.
-fn read(map: &Map) -> Result<Pairs, Box<dyn Error>> {
+fn read_all_pairs(map: &Map) -> Result<Pairs, Box<dyn Error>> {
     let (mut found, mut scan) = (Pairs::new(), map.pairs(Keys::prefix("")));
     for key in 0..KEYS {
         let name = key_name(key);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::ledger::Moment;
+use crate::ledger::BlockLogPosition;
 
 pub(super) const WRITERS: usize = 4;
 /// Keys of all writers. Key `n` belongs to writer `n % WRITERS`, so each table has keys of all.
@@ -19,18 +19,18 @@ pub(super) type Pairs = BTreeMap<usize, (u64, Bytes)>;
 
 /// A put, a delete, or a transaction of several.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Write {
+pub(super) struct RecordedWrite {
     /// The new value's length for each key; `None` deletes it.
     pub(super) changes: BTreeMap<usize, Option<usize>>,
     /// The version of the stored keys.
     pub(super) version: u64,
-    pub(super) sent: Moment,
-    pub(super) acked: Moment,
+    pub(super) sent: BlockLogPosition,
+    pub(super) acked: BlockLogPosition,
 }
 
 /// Each writer's writes, in order.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct History(pub(super) [Vec<Write>; WRITERS]);
+pub(super) struct WriteHistory(pub(super) [Vec<RecordedWrite>; WRITERS]);
 
 pub(super) fn key_name(key: usize) -> String {
     format!("key/{key:04}")
@@ -42,26 +42,26 @@ pub(super) fn value(key: usize, nth: usize, length: usize) -> Bytes {
     stamp.repeat(1 + length / stamp.len()).into()
 }
 
-impl History {
+impl WriteHistory {
     /// The number of writes that were acknowledged by `at`.
-    pub(super) fn acked(&self, at: Moment) -> usize {
+    pub(super) fn acked_count(&self, at: BlockLogPosition) -> usize {
         self.0.iter().map(|writes| writes.partition_point(|write| write.acked <= at)).sum()
     }
 
     /// The writes whose result is `found`, all due from the first moment of a later recording. The error names a wrong key.
-    pub(super) fn survivors(&self, found: &Pairs, at: Moment) -> Result<Self, String> {
+    pub(super) fn surviving_writes(&self, found: &Pairs, at: BlockLogPosition) -> Result<Self, String> {
         let mut survivors = Self::default();
         for (writer, writes) in self.0.iter().enumerate() {
             let acked = writes.partition_point(|write| write.acked <= at);
             let sent = writes.partition_point(|write| write.sent <= at);
             let mut kept = sent;
-            while let Some(wrong) = difference(writer, &writes[..kept], found) {
+            while let Some(wrong) = first_wrong_key(writer, &writes[..kept], found) {
                 if kept == acked {
                     return Err(wrong);
                 }
                 kept -= 1;
             }
-            let due = |write: &Write| Write { sent: 0, acked: 0, ..write.clone() };
+            let due = |write: &RecordedWrite| RecordedWrite { sent: 0, acked: 0, ..write.clone() };
             survivors.0[writer] = writes[..kept].iter().map(due).collect();
         }
         Ok(survivors)
@@ -69,14 +69,14 @@ impl History {
 }
 
 /// The first key of `writer` that is not as `writes` leave it.
-fn difference(writer: usize, writes: &[Write], found: &Pairs) -> Option<String> {
+fn first_wrong_key(writer: usize, writes: &[RecordedWrite], found: &Pairs) -> Option<String> {
     let mut latest = vec![None; KEYS];
     for (nth, write) in writes.iter().enumerate() {
         for (key, length) in &write.changes {
             latest[*key] = length.map(|length| (write.version, nth, length));
         }
     }
-    let words = |pair: Option<&(u64, Bytes)>| match pair {
+    let describe = |pair: Option<&(u64, Bytes)>| match pair {
         Some((version, value)) => {
             format!("{} bytes {:?}... at version {version}", value.len(), value.slice(..value.len().min(12)))
         }
@@ -85,7 +85,8 @@ fn difference(writer: usize, writes: &[Write], found: &Pairs) -> Option<String> 
     (writer..KEYS).step_by(WRITERS).find_map(|key| {
         let due = latest[key].map(|(version, nth, length)| (version, value(key, nth, length)));
         let (due, found) = (due.as_ref(), found.get(&key));
-        (due != found).then(|| format!("{} is {}, and should be {}", key_name(key), words(found), words(due)))
+        (due != found)
+            .then(|| format!("{} is {}, and should be {}", key_name(key), describe(found), describe(due)))
     })
 }
 
@@ -95,16 +96,16 @@ mod tests {
 
     /// `found` has each key with the write that stored it.
     #[track_caller]
-    fn check(at: Moment, found: &[(usize, usize)], survivors: Option<usize>) {
+    fn check(at: BlockLogPosition, found: &[(usize, usize)], survivors: Option<usize>) {
         let changes: [&[(usize, Option<usize>)]; 4] =
             [&[(0, Some(9))], &[(0, Some(9))], &[(4, Some(9)), (8, Some(9))], &[(0, None)]];
-        let mut history = History::default();
+        let mut history = WriteHistory::default();
         for (nth, changes) in (0..).zip(changes) {
             let changes = changes.iter().copied().collect();
-            history.0[0].push(Write { changes, version: nth, sent: 10 * nth, acked: 10 * nth + 5 });
+            history.0[0].push(RecordedWrite { changes, version: nth, sent: 10 * nth, acked: 10 * nth + 5 });
         }
         let found = found.iter().map(|&(key, nth)| (key, (nth as u64, value(key, nth, 9)))).collect();
-        assert_eq!(history.survivors(&found, at).ok().map(|kept| kept.acked(0)), survivors);
+        assert_eq!(history.surviving_writes(&found, at).ok().map(|kept| kept.acked_count(0)), survivors);
     }
 
     #[test]

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap::{Clerk, Node, OpenOptions, Transaction};
 
-use super::files::{self, Changes};
-use super::history::{History, KEYS, WRITERS, Write, key_name, value};
+use super::files::{self, TableChanges};
+use super::history::{KEYS, RecordedWrite, WRITERS, WriteHistory, key_name, value};
 use crate::block_log;
-use crate::error::{Result, Scenery, Stop};
-use crate::ledger::Moment;
-use crate::liar::{Liar, Lie};
+use crate::error::{Result, ScriptError, SetupContext};
+use crate::ledger::BlockLogPosition;
+use crate::liar::{SkippedSync, SyncSkippingFs};
 use crate::random::Random;
 
 /// For each run of the map: the writes of each writer, and the percentage of their changes that are deletes.
@@ -22,34 +22,34 @@ const INLINE_VALUE_MAX: u64 = 2048;
 /// The events of one recording.
 #[derive(Debug)]
 pub(super) struct Recording {
-    pub(super) history: History,
-    pub(super) changes: Changes,
+    pub(super) history: WriteHistory,
+    pub(super) changes: TableChanges,
     /// The map exists from here on.
-    pub(super) begin: Moment,
+    pub(super) begin: BlockLogPosition,
     /// When each open began.
-    pub(super) opens: Vec<Moment>,
-    pub(super) end: Moment,
+    pub(super) opens: Vec<BlockLogPosition>,
+    pub(super) end: BlockLogPosition,
 }
 
 /// A recording in progress.
 struct Recorder {
     dir: Box<Path>,
     log: File,
-    changes: Mutex<Changes>,
+    changes: Mutex<TableChanges>,
 }
 
 impl Recorder {
-    fn now(&self) -> Result<Moment> {
-        block_log::count(&self.log).or_broken("reading the block log's count")
+    fn now(&self) -> Result<BlockLogPosition> {
+        block_log::read_entry_count(&self.log).or_broken("reading the block log's count")
     }
 
-    fn changes(&self) -> MutexGuard<'_, Changes> {
+    fn changes(&self) -> MutexGuard<'_, TableChanges> {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn list_tables(&self) -> Result<()> {
         let mut changes = self.changes();
-        changes.note(files::tables(&self.dir), self.now()?);
+        changes.record_listing(files::list_tables(&self.dir), self.now()?);
         Ok(())
     }
 }
@@ -59,11 +59,11 @@ pub(super) async fn run(
     dir: &Path,
     log: File,
     options: &OpenOptions,
-    lie: Option<Lie>,
+    lie: Option<SkippedSync>,
     seed: u64,
-    inherited: Option<History>,
+    inherited: Option<WriteHistory>,
 ) -> Result<Recording> {
-    let changes = Mutex::new(Changes::new(files::tables(dir)));
+    let changes = Mutex::new(TableChanges::new(files::list_tables(dir)));
     let recorder = Arc::new(Recorder { dir: dir.into(), log, changes });
     let mut begin = 0;
     if inherited.is_none() {
@@ -75,7 +75,7 @@ pub(super) async fn run(
         opens.push(recorder.now()?);
         let node = open(dir, options, lie).await?;
         recorder.list_tables()?;
-        let spawn = |(id, done): (usize, &mut Vec<Write>)| {
+        let spawn = |(id, done): (usize, &mut Vec<RecordedWrite>)| {
             let (done, random) = (std::mem::take(done), Random::new(random.next()));
             let writer = Writer { id, done, random, deletes, map: node.clerk(), recorder: recorder.clone() };
             tokio::spawn(writer.run(writes))
@@ -94,21 +94,23 @@ pub(super) async fn run(
     Ok(Recording { history, changes, begin, opens, end: recorder.now()? })
 }
 
-async fn open(dir: &Path, options: &OpenOptions, lie: Option<Lie>) -> Result<Node> {
+async fn open(dir: &Path, options: &OpenOptions, lie: Option<SkippedSync>) -> Result<Node> {
     let opened = match lie {
         None => Node::open_with(dir, options.clone()).await,
-        Some(lie) => Node::open_on(Liar(lie), dir.into(), options.clone()).await,
+        Some(lie) => Node::open_on(SyncSkippingFs(lie), dir.into(), options.clone()).await,
     };
-    opened.map_err(|error| Stop::Red(format!("the map does not open: {}", raftmap::chain(&error))))
+    opened.map_err(|error| {
+        ScriptError::CheckFailed(format!("the map does not open: {}", raftmap::chain(&error)))
+    })
 }
 
 async fn close(node: Node) -> Result<()> {
-    node.shutdown().await.map_err(|fault| Stop::Red(format!("the map has stopped: {fault}")))
+    node.shutdown().await.map_err(|fault| ScriptError::CheckFailed(format!("the map has stopped: {fault}")))
 }
 
 struct Writer {
     id: usize,
-    done: Vec<Write>,
+    done: Vec<RecordedWrite>,
     random: Random,
     /// The percentage of changes that are deletes.
     deletes: u64,
@@ -117,14 +119,16 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run(mut self, writes: usize) -> Result<Vec<Write>> {
+    async fn run(mut self, writes: usize) -> Result<Vec<RecordedWrite>> {
         for _ in 0..writes {
             let keys = if self.random.below(3) == 0 { 2 + self.random.below(7) } else { 1 };
             let changes: Vec<_> = (0..keys).map(|_| self.draw_change()).collect();
             let sent = self.recorder.now()?;
-            let mut write = Write { changes: changes.into_iter().collect(), version: 0, sent, acked: 0 };
-            write.version = (self.send(&write).await)
-                .map_err(|error| Stop::Red(format!("a write failed: {}", raftmap::chain(&error))))?;
+            let mut write =
+                RecordedWrite { changes: changes.into_iter().collect(), version: 0, sent, acked: 0 };
+            write.version = (self.send(&write).await).map_err(|error| {
+                ScriptError::CheckFailed(format!("a write failed: {}", raftmap::chain(&error)))
+            })?;
             write.acked = self.recorder.now()?;
             self.done.push(write);
             self.recorder.list_tables()?;
@@ -142,7 +146,7 @@ impl Writer {
     }
 
     /// Returns the version of the stored keys.
-    async fn send(&self, write: &Write) -> raftmap::Result<u64> {
+    async fn send(&self, write: &RecordedWrite) -> raftmap::Result<u64> {
         let nth = self.done.len();
         let steps: Vec<_> = (write.changes.iter())
             .map(|(key, length)| (key_name(*key), length.map(|length| value(*key, nth, length))))

@@ -15,7 +15,7 @@ use support::{DEADLINE, Nodes, eventually};
 
 /// Only compiled: these nodes have the default election timeouts, which a busy machine exceeds.
 #[allow(dead_code, reason = "it is only compiled")]
-async fn starts(dir: &Path) -> Result<Vec<Node>, StartError> {
+async fn start_nodes_compile_only(dir: &Path) -> Result<Vec<Node>, StartError> {
     let addresses: BTreeMap<u64, SocketAddr> = raftmap::free_addresses(3).unwrap();
     let mut config = NodeConfig::new(1, dir, addresses[&1]);
     config.peers = addresses;
@@ -24,11 +24,11 @@ async fn starts(dir: &Path) -> Result<Vec<Node>, StartError> {
 }
 
 /// A task of its own may make each call.
-fn sent<F: Future + Send>(future: F) -> F {
+fn require_send<F: Future + Send>(future: F) -> F {
     future
 }
 
-fn shared<T: Clone + Send + Sync + std::fmt::Debug + 'static>(_: &T) {}
+fn require_shareable<T: Clone + Send + Sync + std::fmt::Debug + 'static>(_: &T) {}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_released_call_works_on_a_node_and_from_a_remote_client() {
@@ -36,27 +36,28 @@ async fn every_released_call_works_on_a_node_and_from_a_remote_client() {
     let mut nodes: Vec<Node> = started.running.into_values().map(|member| member.node).collect();
     // A node dereferences to its client.
     let own: &Clerk = &nodes[0];
-    changes(&own.with_deadline(DEADLINE)).await;
-    reads(&nodes[1]).await;
-    looks(&nodes[2]).await;
+    check_write_calls(&own.with_deadline(DEADLINE)).await;
+    check_read_calls(&nodes[1]).await;
+    check_status_calls(&nodes[2]).await;
 
     let clerk: Clerk = nodes[2].clerk();
-    shared(&clerk);
+    require_shareable(&clerk);
     let crashed = nodes.remove(0);
     crashed.crash();
     assert_eq!(clerk.with_deadline(DEADLINE).get("color").await.unwrap().unwrap().value, "blue");
     for node in nodes {
-        let ended: Result<(), Fault> = sent(node.shutdown()).await;
+        let ended: Result<(), Fault> = require_send(node.shutdown()).await;
         ended.unwrap();
     }
 }
 
-async fn changes(node: &Clerk) {
+async fn check_write_calls(node: &Clerk) {
     // Keys and values are whatever is bytes.
-    let version: u64 = sent(node.put("color", b"green")).await.unwrap();
-    let appended: u64 = sent(node.append(String::from("color"), vec![b'i', b's', b'h'])).await.unwrap();
+    let version: u64 = require_send(node.put("color", b"green")).await.unwrap();
+    let appended: u64 =
+        require_send(node.append(String::from("color"), vec![b'i', b's', b'h'])).await.unwrap();
     assert!(appended > version);
-    let compared: Compared = sent(node.compare_and_put("color", appended, "blue")).await.unwrap();
+    let compared: Compared = require_send(node.compare_and_put("color", appended, "blue")).await.unwrap();
     match compared {
         Compared::Swapped { version } => assert!(version > appended),
         Compared::Mismatch { current } => panic!("{current}"),
@@ -65,7 +66,7 @@ async fn changes(node: &Clerk) {
         matches!(node.compare_and_put("color", 1, "red").await, Ok(Compared::Mismatch { current }) if current > 1)
     );
     node.put("gone", "").await.unwrap();
-    let existed: bool = sent(node.delete("gone")).await.unwrap();
+    let existed: bool = require_send(node.delete("gone")).await.unwrap();
     assert!(existed && !node.delete("gone").await.unwrap());
 
     let (key, value) = (bytes::Bytes::from_static(b"general"), bytes::Bytes::from_static(b"form"));
@@ -82,7 +83,7 @@ async fn changes(node: &Clerk) {
             Command::Delete { .. } => 3,
         };
         assert_eq!((command.key(), command.value_len()), (&key, if kind == 3 { 0 } else { 4 }));
-        let Written { index, reply } = sent(node.write(command)).await.unwrap();
+        let Written { index, reply } = require_send(node.write(command)).await.unwrap();
         let written = Written { index, reply };
         let version = written.version();
         match reply {
@@ -100,27 +101,27 @@ async fn changes(node: &Clerk) {
         }
         assert_eq!(version, if kind < 2 { Some(index) } else { None });
     }
-    sent(node.close_session()).await.unwrap();
+    require_send(node.close_session()).await.unwrap();
 }
 
-async fn reads(member: &Node) {
+async fn check_read_calls(member: &Node) {
     let node = member.with_deadline(DEADLINE);
-    let Versioned { value, version } = sent(node.get("color")).await.unwrap().unwrap();
+    let Versioned { value, version } = require_send(node.get("color")).await.unwrap().unwrap();
     assert_eq!(Versioned { value: "blue".into(), version }, Versioned { value, version });
-    let (index, found): (u64, Option<Versioned>) = sent(node.get_with_index("color")).await.unwrap();
+    let (index, found): (u64, Option<Versioned>) = require_send(node.get_with_index("color")).await.unwrap();
     assert!(index >= found.unwrap().version);
     member.wait_ready(DEADLINE).await.unwrap();
-    let found: Option<Versioned> = sent(node.get_stale("color")).await.unwrap();
+    let found: Option<Versioned> = require_send(node.get_stale("color")).await.unwrap();
     assert_eq!(found.unwrap().version, version);
     for letter in "abcde".chars() {
         node.put(format!("letters/{letter}"), letter.to_string()).await.unwrap();
     }
-    let pairs: u64 = sent(node.len()).await.unwrap();
+    let pairs: u64 = require_send(node.len()).await.unwrap();
     assert_eq!(pairs, 6);
 
     let (mut keys, mut rest) = (Vec::new(), Some(Scan { limit: 2, ..Scan::prefix("letters/") }));
     while let Some(scan) = rest {
-        let page: Page = sent(node.scan(scan.clone())).await.unwrap();
+        let page: Page = require_send(node.scan(scan.clone())).await.unwrap();
         rest = scan.next(&page);
         let Page { pairs, more } = page;
         assert_eq!(more, rest.is_some());
@@ -138,13 +139,14 @@ async fn reads(member: &Node) {
     assert_eq!((page.pairs.len(), page.more, Page::default().pairs.len()), (2, false, 0));
 }
 
-async fn looks(node: &Node) {
+async fn check_status_calls(node: &Node) {
     let leader: u64 = eventually("a leader", async || node.leader()).await;
     assert!((1..=3).contains(&leader));
     // A follower may not have applied the last write yet.
     node.wait_ready(DEADLINE).await.unwrap();
-    let with_leader =
-        async || Some(sent(node.node_status()).await.unwrap()).filter(|status| status.leader.is_some());
+    let with_leader = async || {
+        Some(require_send(node.node_status()).await.unwrap()).filter(|status| status.leader.is_some())
+    };
     let status: NodeStatus = eventually("a status with a leader", with_leader).await;
     let NodeStatus {
         id: NodeId(3),
@@ -170,7 +172,7 @@ async fn looks(node: &Node) {
         panic!("{status:?}")
     };
     assert!(["leader", "follower"].contains(&role.as_str()));
-    let (applied, digest): (u64, [u8; 32]) = sent(node.digest()).await.unwrap();
+    let (applied, digest): (u64, [u8; 32]) = require_send(node.digest()).await.unwrap();
     assert!(applied > 0 && digest != [0; 32]);
 }
 
@@ -208,7 +210,7 @@ async fn a_write_without_a_response_can_be_resolved_later() {
     }
     nodes.spawn(2).await;
     for one in pending {
-        let written: Written = sent(one.resolve(DEADLINE)).await.unwrap();
+        let written: Written = require_send(one.resolve(DEADLINE)).await.unwrap();
         assert!(written.version().is_some());
         stored += 1;
     }

@@ -3,9 +3,9 @@
 use std::process::Output;
 
 use serde_json::Value;
-use support::{Program, TIMEOUT, raftmap};
+use support::{Program, TIMEOUT, raftmap_command};
 
-use super::super::fixtures::Kind;
+use super::super::fixtures::FixtureCluster;
 use super::super::fixtures::v0_1 as directories;
 use super::super::operate::{start_all, stop};
 
@@ -37,7 +37,7 @@ const FLAGS: &[(&str, &str)] = &[
 #[test]
 fn every_released_flag_is_still_accepted() {
     for (command, flags) in FLAGS {
-        let help = raftmap(&[]).args(command.split(' ')).arg("--help").output().unwrap();
+        let help = raftmap_command(&[]).args(command.split(' ')).arg("--help").output().unwrap();
         let help = String::from_utf8(help.stdout).unwrap();
         for flag in flags.split(' ') {
             assert!(
@@ -49,7 +49,7 @@ fn every_released_flag_is_still_accepted() {
 }
 
 /// One node, alone, with limits of its own.
-const ALONE: Kind = Kind {
+const ALONE: FixtureCluster = FixtureCluster {
     name: "command",
     ids: &[1],
     development: false,
@@ -102,10 +102,10 @@ const CALLS: &[(&str, i32, &str)] = &[
 ];
 
 /// 0 or 1.
-const EITHER: i32 = -1;
+const EXIT_0_OR_1: i32 = -1;
 
 /// Those on a directory whose node does not run, and on what `cert` makes; `DIR` is a folder, `LOG` the log's.
-const OFFLINE: &[(&str, i32, &str)] = &[
+const OFFLINE_CALLS: &[(&str, i32, &str)] = &[
     (
         "log verify --dir LOG",
         0,
@@ -120,7 +120,7 @@ const OFFLINE: &[(&str, i32, &str)] = &[
     // Whether so short a one proves anything depends on the machine.
     (
         "demo --nodes 3 --seconds 4 --clients 2 --kill-every 2s --seed 7 --history DIR/history.jsonl",
-        EITHER,
+        EXIT_0_OR_1,
         "acked clients digests_equal dir doubled examples failover_max_ms failover_p50_ms failovers kills leader_kills lost \
          never_sent nodes not_done ops_per_s passed problems reads reordered restarts seconds seed stale_reads torn_reads \
          unknown",
@@ -136,8 +136,8 @@ async fn every_released_command_keeps_its_exit_code_and_output() {
     start_all(&mut cluster, &Program::current(), &[]).await;
     let identity = cluster.options().identity.unwrap().display().to_string();
     let server = cluster.servers();
-    for (words, code, fields) in CALLS {
-        let args = words.split(' ').chain([
+    for (arguments, code, fields) in CALLS {
+        let args = arguments.split(' ').chain([
             "--json",
             "--timeout",
             TIMEOUT,
@@ -146,31 +146,41 @@ async fn every_released_command_keeps_its_exit_code_and_output() {
             "--identity",
             &identity,
         ]);
-        check(words, &raftmap(&[]).args(args).output().unwrap(), *code, fields);
-        let mut by_environment = raftmap(&[]);
+        assert_exit_code_and_fields(
+            arguments,
+            &raftmap_command(&[]).args(args).output().unwrap(),
+            *code,
+            fields,
+        );
+        let mut by_environment = raftmap_command(&[]);
         by_environment.env("RAFTMAP_SERVERS", &server).env("RAFTMAP_IDENTITY", &identity);
-        let told = by_environment.args(["get", "fresh", "--timeout", TIMEOUT]).output().unwrap();
-        assert!([Some(0), Some(1)].contains(&told.status.code()), "{told:?}");
+        let reported = by_environment.args(["get", "fresh", "--timeout", TIMEOUT]).output().unwrap();
+        assert!([Some(0), Some(1)].contains(&reported.status.code()), "{reported:?}");
     }
     let log = cluster.node_dir(1).display().to_string();
-    let in_use = raftmap(&["log", "verify", "--json", "--dir", &log]).output().unwrap();
-    check("in use", &in_use, 5, "error exit_code");
+    let in_use = raftmap_command(&["log", "verify", "--json", "--dir", &log]).output().unwrap();
+    assert_exit_code_and_fields("in use", &in_use, 5, "error exit_code");
     stop(&mut cluster, 1).await;
 
     let dir = folder.path().display().to_string();
-    for (words, code, fields) in OFFLINE {
-        let words = words.replace("DIR", &dir).replace("LOG", &log);
-        let mut command = raftmap(&[]);
+    for (arguments, code, fields) in OFFLINE_CALLS {
+        let arguments = arguments.replace("DIR", &dir).replace("LOG", &log);
+        let mut command = raftmap_command(&[]);
         command.env("RAFTMAP_DEV_DIR", folder.path().join("development"));
-        check(&words, &command.args(words.split(' ')).arg("--json").output().unwrap(), *code, fields);
+        assert_exit_code_and_fields(
+            &arguments,
+            &command.args(arguments.split(' ')).arg("--json").output().unwrap(),
+            *code,
+            fields,
+        );
     }
 }
 
 /// The exit code, and one object on the last line with at least these fields.
 #[track_caller]
-fn check(words: &str, ended: &Output, code: i32, fields: &str) {
+fn assert_exit_code_and_fields(args: &str, ended: &Output, code: i32, fields: &str) {
     let ended_so = |code| ended.status.code() == Some(code);
-    assert!(ended_so(code) || code == EITHER && (ended_so(0) || ended_so(1)), "{words}: {ended:?}");
+    assert!(ended_so(code) || code == EXIT_0_OR_1 && (ended_so(0) || ended_so(1)), "{args}: {ended:?}");
     let stdout = String::from_utf8(ended.stdout.clone()).unwrap();
     let last = stdout.lines().last().unwrap_or("null");
     let object: Value = serde_json::from_str(last).unwrap();
@@ -179,6 +189,6 @@ fn check(words: &str, ended: &Output, code: i32, fields: &str) {
             Value::Array(list) => list.first()?.get(name),
             found => found.get(name),
         });
-        assert!(found.is_some(), "{words}: no {field} in {last}");
+        assert!(found.is_some(), "{args}: no {field} in {last}");
     }
 }

@@ -8,7 +8,7 @@ use raftmap::net::IdentityError;
 use raftmap::storage::{OpenError, StoreError};
 use raftmap::{Clerk, ConfigError, ConnectError, ConnectOptions, Error, Fault, Node, StartError};
 
-fn an_error<E: AnyError + Send + Sync + 'static>(error: E) -> Box<dyn AnyError + Send + Sync> {
+fn box_error<E: AnyError + Send + Sync + 'static>(error: E) -> Box<dyn AnyError + Send + Sync> {
     error.into()
 }
 
@@ -22,8 +22,8 @@ fn may_have_happened(error: &Error) -> bool {
             let _: &'static str = why;
             false
         }
-        Error::TooLarge(words) | Error::Protocol(words) => {
-            let _: &String = words;
+        Error::TooLarge(args) | Error::Protocol(args) => {
+            let _: &String = args;
             false
         }
         Error::Connect(error) => {
@@ -52,7 +52,7 @@ fn released_call_errors_can_be_constructed_and_matched() {
         Error::Stopped,
     ] {
         assert!(!may_have_happened(&error), "{error}");
-        assert!(!an_error(error).to_string().is_empty());
+        assert!(!box_error(error).to_string().is_empty());
     }
     assert!(may_have_happened(&Error::SessionExpired));
 }
@@ -101,8 +101,8 @@ async fn a_failed_node_start_returns_the_released_error_variants() {
         StartError::Storage(_) | StartError::Store(_) => panic!("another reason"),
         StartError::Identity(_) | StartError::Config(_) | StartError::Network(_) => panic!("another reason"),
         StartError::WrongCertificate { id, role } => panic!("{id} {role}"),
-        StartError::Snapshot(words) | StartError::Bootstrap(words) => panic!("{words}"),
-        StartError::NotReady(words) | StartError::Core(words) => panic!("{words}"),
+        StartError::Snapshot(args) | StartError::Bootstrap(args) => panic!("{args}"),
+        StartError::NotReady(args) | StartError::Core(args) => panic!("{args}"),
         StartError::OtherTerms { ours, asked } => panic!("{ours} {asked}"),
         StartError::Io { path, source } => panic!("{path:?} {source}"),
         other => panic!("{other}"),
@@ -113,7 +113,7 @@ async fn a_failed_node_start_returns_the_released_error_variants() {
     let refused = Node::start(other).await.unwrap_err();
     assert!(matches!(refused, StartError::OtherTerms { .. }) && refused.is_storage(), "{refused}");
     let io = StartError::Io { path: "d".into(), source: io::ErrorKind::NotFound.into() };
-    assert!(io.is_storage() && !an_error(io).to_string().is_empty());
+    assert!(io.is_storage() && !box_error(io).to_string().is_empty());
 }
 
 /// Why a node stopped by itself: all of the reasons there are.
@@ -128,12 +128,12 @@ fn the_released_fault_enum_can_be_matched_exhaustively() {
         Fault::Network("gone".into()),
     ] {
         let restart_helps = match fault.clone() {
-            Fault::Log(words) | Fault::Network(words) => words == "gone",
+            Fault::Log(args) | Fault::Network(args) => args == "gone",
             Fault::Entry { index, term, what } => index.0 == term.0 && what.is_empty(),
             Fault::Thread(name) => &*name == "replica",
         };
         assert_eq!(restart_helps, matches!(fault, Fault::Thread(_) | Fault::Network(_)));
-        assert!(!an_error(fault).to_string().is_empty());
+        assert!(!box_error(fault).to_string().is_empty());
     }
     let failed = StoreError::Failed { first: "a sync".into() };
     assert!(StartError::from(failed).is_storage());

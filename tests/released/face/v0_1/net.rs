@@ -15,7 +15,7 @@ use raftmap::net::{
     PeerConfig, PeerHandler, Peers, Refusal, ReplyHandler, ReplySender, Role, SendError, SnapshotAccept,
     SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter, StartError, Stats, TlsError,
 };
-use support::{DEADLINE, eventually, finishes, free_addresses};
+use support::{DEADLINE, eventually, free_addresses, within_deadline};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -26,7 +26,7 @@ fn long_timeouts() -> Limits {
     Limits { handshake: DEADLINE, idle: 2 * DEADLINE, snapshot_stall: DEADLINE, ..Limits::default() }
 }
 
-fn words(error: &IdentityError) -> String {
+fn describe_identity_error(error: &IdentityError) -> String {
     match error {
         IdentityError::Io { action, path, source } => format!("{action} {path:?} {source}"),
         IdentityError::Exists { path } => format!("{path:?}"),
@@ -48,7 +48,10 @@ fn the_released_api_creates_and_loads_identities() {
     let cluster: ClusterId = raftmap::net::new_cluster(&path("ca")).unwrap();
     raftmap::net::issue_node(&path("ca"), 1, &path("node")).unwrap();
     raftmap::net::issue_client(&path("ca"), "app", &path("app")).unwrap();
-    assert!(words(&raftmap::net::issue_client(&path("ca"), "a b", &path("b")).unwrap_err()) == "a b");
+    assert!(
+        describe_identity_error(&raftmap::net::issue_client(&path("ca"), "a b", &path("b")).unwrap_err())
+            == "a b"
+    );
 
     let node = Identity::load(&path("node")).unwrap();
     assert_eq!((node.role(), node.cluster(), node.fingerprint().len()), (&Role::Node(1), cluster, 32));
@@ -59,7 +62,7 @@ fn the_released_api_creates_and_loads_identities() {
     let address: SocketAddr = "192.0.2.1:7001".parse().unwrap();
     assert!(!raftmap::net::is_loopback(address));
     let other = Identity::resolve(Some(&path("app")), address, &Role::Node(1)).unwrap_err();
-    assert!(matches!(other, IdentityError::WrongRole { .. }), "{}", words(&other));
+    assert!(matches!(other, IdentityError::WrongRole { .. }), "{}", describe_identity_error(&other));
     let development = raftmap::net::dev_identity(&Role::Client("me".into())).unwrap();
     assert!(matches!(development.role(), Role::Client(name) if name == "me"));
 
@@ -88,9 +91,9 @@ async fn the_released_relay_api_duplicates_and_drops_datagrams() {
     assert_eq!(relay.weather(), (doubled, Weather::CUT));
     let source = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     source.send_to(b"hello", relay.address()).await.unwrap();
-    let mut heard = [0; 16];
+    let mut received = [0; 16];
     for _ in 0..2 {
-        assert_eq!(finishes(target.recv_from(&mut heard)).await.unwrap().0, 5);
+        assert_eq!(within_deadline(target.recv_from(&mut received)).await.unwrap().0, 5);
     }
     eventually("both datagrams to be counted", async || relay.counts().0.went == 2).await;
     let (there, back): (Counts, Counts) = relay.counts();
@@ -123,9 +126,9 @@ fn the_released_api_encodes_and_decodes_frames() {
 }
 
 /// A node that tells what it hears, and gives clients back what they say.
-struct Echo(mpsc::UnboundedSender<String>);
+struct EchoHandler(mpsc::UnboundedSender<String>);
 
-impl PeerHandler for Echo {
+impl PeerHandler for EchoHandler {
     fn hello(&self, _peer: u64) -> Bytes {
         "hello".into()
     }
@@ -135,7 +138,7 @@ impl PeerHandler for Echo {
     }
 
     fn event(&self, event: Event) -> Result<(), String> {
-        let told = match event {
+        let reported = match event {
             Event::Connected { peer, hello } => format!("{peer} says {hello:?}"),
             Event::Disconnected { peer } => format!("{peer} is gone"),
             Event::Frame { peer, class, kind, payload, credit } => {
@@ -146,20 +149,20 @@ impl PeerHandler for Echo {
                 }
             }
         };
-        self.0.send(told).map_err(|error| error.to_string())
+        self.0.send(reported).map_err(|error| error.to_string())
     }
 
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String> {
         let SnapshotOffer { peer: 1, announcement: _, length: 8 } = offer else {
             return Err("not this one".into());
         };
-        Ok(SnapshotAccept { offset: 2, writer: Box::new(Taker(self.0.clone())) })
+        Ok(SnapshotAccept { offset: 2, writer: Box::new(RecordingSnapshotWriter(self.0.clone())) })
     }
 }
 
-struct Taker(mpsc::UnboundedSender<String>);
+struct RecordingSnapshotWriter(mpsc::UnboundedSender<String>);
 
-impl SnapshotWriter for Taker {
+impl SnapshotWriter for RecordingSnapshotWriter {
     fn chunk(&mut self, bytes: Bytes) -> Result<(), String> {
         self.0.send(format!("takes {bytes:?}")).map_err(|error| error.to_string())
     }
@@ -169,7 +172,7 @@ impl SnapshotWriter for Taker {
     }
 }
 
-impl ClientService for Echo {
+impl ClientService for EchoHandler {
     fn connected(
         &self,
         client: Certified,
@@ -178,13 +181,13 @@ impl ClientService for Echo {
     ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
         let Certified { name, fingerprint: _ } = client;
         assert!(matches!(name.role, Role::Client(_)) && replies.is_open());
-        Ok((hello, Box::new(Parrot(replies))))
+        Ok((hello, Box::new(EchoSession(replies))))
     }
 }
 
-struct Parrot(ReplySender);
+struct EchoSession(ReplySender);
 
-impl ClientSession for Parrot {
+impl ClientSession for EchoSession {
     fn request(&mut self, payload: Bytes, credit: Credit) {
         drop(credit);
         assert!(self.0.send(std::slice::from_ref(&payload)));
@@ -193,9 +196,9 @@ impl ClientSession for Parrot {
     }
 }
 
-struct Hearing(mpsc::UnboundedSender<String>);
+struct ReplyRecorder(mpsc::UnboundedSender<String>);
 
-impl ReplyHandler for Hearing {
+impl ReplyHandler for ReplyRecorder {
     fn reply(&mut self, payload: Bytes) {
         self.0.send(format!("{payload:?}")).unwrap();
     }
@@ -205,17 +208,17 @@ impl ReplyHandler for Hearing {
     }
 }
 
-struct Pair {
+struct PeerPair {
     peers: [Peers; 2],
     /// The events of the second peer.
-    heard: mpsc::UnboundedReceiver<String>,
+    events: mpsc::UnboundedReceiver<String>,
 }
 
-impl Pair {
+impl PeerPair {
     fn start(ca: &Path) -> Self {
         let addresses: BTreeMap<u64, SocketAddr> = free_addresses(2);
         let authority = Authority::load(ca).unwrap();
-        let (sender, heard) = mpsc::unbounded_channel();
+        let (sender, received) = mpsc::unbounded_channel();
         let ears = Mutex::new(vec![sender, mpsc::unbounded_channel().0]);
         let start = |id| {
             let identity = authority.issue(&Role::Node(id)).unwrap();
@@ -227,13 +230,13 @@ impl Pair {
             };
             let mut ears = ears.lock().unwrap();
             // The first one's ears are deaf, and its events are refused for it: it hears nothing but the hello.
-            let echo = Arc::new(Echo(ears.pop().unwrap()));
+            let echo = Arc::new(EchoHandler(ears.pop().unwrap()));
             let on_dead: OnDead = Box::new(|reason| panic!("{reason}"));
             let started: Result<Peers, StartError> =
                 Peers::start(config, echo.clone(), echo, on_dead, &Handle::current());
             started.unwrap()
         };
-        Self { peers: [start(1), start(2)], heard }
+        Self { peers: [start(1), start(2)], events: received }
     }
 }
 
@@ -242,8 +245,8 @@ async fn an_application_can_use_the_released_transport_api_directly() {
     let dir = tempfile::tempdir().unwrap();
     let ca = dir.path().join("ca");
     raftmap::net::new_cluster(&ca).unwrap();
-    let mut pair = Pair::start(&ca);
-    let mut hear = async || finishes(pair.heard.recv()).await.unwrap();
+    let mut pair = PeerPair::start(&ca);
+    let mut hear = async || within_deadline(pair.events.recv()).await.unwrap();
     assert_eq!(hear().await, "1 says b\"hello\"");
     let [one, two] = &pair.peers;
     eventually("a connection", async || one.is_connected(2)).await;
@@ -257,35 +260,38 @@ async fn an_application_can_use_the_released_transport_api_directly() {
     });
     one.send_snapshot(2, "map".into(), "snapshot".into(), report).unwrap();
     assert_eq!(hear().await, "takes b\"apshot\"");
-    assert_eq!(finishes(reports.recv()).await, Some(Ok(())));
+    assert_eq!(within_deadline(reports.recv()).await, Some(Ok(())));
     let unknown = one.send_snapshot(7, "map".into(), "snapshot".into(), Box::new(|_| {}));
     assert_eq!(unknown, Err(SnapshotError::NotConnected));
     eventually("the snapshot to be counted", async || two.stats().snapshots_received > 0).await;
     let stats: Stats = two.stats();
     assert!(stats.peer_connections > 0 && stats.snapshots_received == 1, "{stats:?}");
 
-    ask(two.local_addr().unwrap(), Authority::load(&ca).unwrap().issue(&Role::Client("app".into())).unwrap())
-        .await;
+    check_client_request(
+        two.local_addr().unwrap(),
+        Authority::load(&ca).unwrap().issue(&Role::Client("app".into())).unwrap(),
+    )
+    .await;
     one.shutdown().await;
     assert_eq!(hear().await, "1 is gone");
 }
 
-async fn ask(server: SocketAddr, identity: Identity) {
+async fn check_client_request(server: SocketAddr, identity: Identity) {
     let made: Result<ClientEndpoint, TlsError> =
         ClientEndpoint::new(identity, long_timeouts(), &Handle::current());
     let endpoint = made.unwrap();
-    let (sender, mut heard) = mpsc::unbounded_channel();
+    let (sender, mut received) = mpsc::unbounded_channel();
     let connected: Result<ClientConnection, ConnectError> =
-        endpoint.connect(server, "it is me".into(), Hearing(sender), DEADLINE).await;
+        endpoint.connect(server, "it is me".into(), ReplyRecorder(sender), DEADLINE).await;
     let connection = connected.unwrap();
     assert_eq!((connection.node(), connection.hello().as_ref()), (2, &b"it is me"[..]));
     connection.send(&["who".into(), " else?".into()]).unwrap();
     for _ in 0..2 {
-        assert_eq!(finishes(heard.recv()).await.unwrap(), "b\"who else?\"");
+        assert_eq!(within_deadline(received.recv()).await.unwrap(), "b\"who else?\"");
     }
     assert!(connection.is_open());
     connection.close();
-    finishes(heard.recv()).await.unwrap();
+    within_deadline(received.recv()).await.unwrap();
 }
 
 /// Those that can be matched in full.

@@ -65,7 +65,7 @@ fn an_invalid_node_config_is_refused_with_the_released_errors() {
             ConfigError::TooManyMembers { count } => format!("{count}"),
             ConfigError::SameAddress { address, ids: (one, two) } => format!("{address} {one} {two}"),
             ConfigError::LogTooSmall { bound, least } => format!("{bound} {least}"),
-            ConfigError::Limits(words) => words,
+            ConfigError::Limits(args) => args,
             ConfigError::HeartbeatTooShort { heartbeat, least } => format!("{heartbeat:?} {least:?}"),
             ConfigError::ElectionTooShort { election, least } => format!("{election:?} {least:?}"),
             ConfigError::ElectionRange { min, max } => format!("{min:?} {max:?}"),

@@ -21,17 +21,17 @@ use raftmap::storage::{
 
 /// An application's own file system, with only the required trait methods. It wraps the host's, and counts syncs.
 #[derive(Clone, Default)]
-struct Counting {
+struct SyncCountingFs {
     inner: OsFs,
     syncs: Arc<AtomicU64>,
 }
 
-struct Counted<F> {
+struct SyncCountingFile<F> {
     inner: F,
     syncs: Arc<AtomicU64>,
 }
 
-impl<F: File> File for Counted<F> {
+impl<F: File> File for SyncCountingFile<F> {
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }
@@ -54,9 +54,9 @@ impl<F: File> File for Counted<F> {
     }
 }
 
-impl Fs for Counting {
-    type File = Counted<OsFile>;
-    type Temp = Counted<OsTemp>;
+impl Fs for SyncCountingFs {
+    type File = SyncCountingFile<OsFile>;
+    type Temp = SyncCountingFile<OsTemp>;
     type Lock = OsLock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -68,15 +68,15 @@ impl Fs for Counting {
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
-        Ok(Counted { inner: self.inner.open(path, writable)?, syncs: self.syncs.clone() })
+        Ok(SyncCountingFile { inner: self.inner.open(path, writable)?, syncs: self.syncs.clone() })
     }
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
-        Ok(Counted { inner: self.inner.temp(dir)?, syncs: self.syncs.clone() })
+        Ok(SyncCountingFile { inner: self.inner.temp(dir)?, syncs: self.syncs.clone() })
     }
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
-        Ok(Counted { inner: self.inner.persist(temp.inner, to)?, syncs: temp.syncs })
+        Ok(SyncCountingFile { inner: self.inner.persist(temp.inner, to)?, syncs: temp.syncs })
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -114,14 +114,14 @@ fn entry(index: u64) -> Entry {
 #[test]
 fn an_application_can_use_the_released_wal_api_directly() {
     let dir = tempfile::tempdir().unwrap();
-    let fs = Counting::default();
+    let fs = SyncCountingFs::default();
     let usual = Options::new(Some(1 << 18), 32 << 10);
     assert_eq!(usual.segment_bytes, segment_bytes(Some(1 << 18), 32 << 10));
     let options = Options { segment_bytes: 64 << 10, payload_max: 32 << 10, spares: 1, batch_bytes: 4 << 20 };
-    let (mut wal, recovered): (Wal<Counting>, Recovered) =
+    let (mut wal, recovered): (Wal<SyncCountingFs>, Recovered) =
         raftmap::storage::open(fs.clone(), dir.path(), IDENTITY, options).unwrap();
     assert!(recovered.fresh && recovered.last == Position::ZERO);
-    let guard: DirGuard<Counting> = wal.guard();
+    let guard: DirGuard<SyncCountingFs> = wal.guard();
 
     let mut sealed: Vec<Arc<SealedSegment>> = Vec::new();
     let hard_state = Some(HardState { term: Term(1), vote: Some(NodeId(1)) });
@@ -132,8 +132,8 @@ fn an_application_can_use_the_released_wal_api_directly() {
             let Synced { through: _, sealed: full, answered: _, waiting_for_spare: _ } = wal.sync().unwrap();
             sealed.extend(full);
             while let Some(chore) = wal.next_chore() {
-                let chore: Chore<Counting> = chore;
-                let done: ChoreDone<Counting> = chore.run().unwrap();
+                let chore: Chore<SyncCountingFs> = chore;
+                let done: ChoreDone<SyncCountingFs> = chore.run().unwrap();
                 assert!(!done.no_space());
                 wal.chore_done(done).unwrap();
             }
@@ -156,11 +156,11 @@ fn an_application_can_use_the_released_wal_api_directly() {
         ReadError::Damaged(damage) => panic!("{damage}"),
     }
     drop((wal, guard));
-    opened_again(dir.path(), disk, options);
-    looked_at(dir.path());
+    check_reopened_log(dir.path(), disk, options);
+    check_verify_findings(dir.path());
 }
 
-fn opened_again(dir: &Path, disk: DiskId, options: Options) {
+fn check_reopened_log(dir: &Path, disk: DiskId, options: Options) {
     let (_wal, recovered) = raftmap::storage::open(OsFs, dir, IDENTITY, options).unwrap();
     let Recovered { disk_id, fresh, hard_state, snapshot, log, last, tail, sealed, dropped_tail_bytes } =
         recovered;
@@ -185,7 +185,7 @@ fn opened_again(dir: &Path, disk: DiskId, options: Options) {
     }
 }
 
-fn looked_at(dir: &Path) {
+fn check_verify_findings(dir: &Path) {
     let mut tails = 0;
     let summary = raftmap::storage::verify(OsFs, dir, |finding| match finding {
         Finding::Segment { path: _, part } => match part {
@@ -283,13 +283,13 @@ fn the_released_file_quota_directory_lock_and_boot_counter_still_work() {
 
 #[test]
 fn a_failed_wal_open_returns_the_released_error_variants() {
-    let words = |error: StoreError| match error {
+    let describe = |error: StoreError| match error {
         StoreError::Io { op, path, offset, source } => format!("{op} {path:?} {offset} {source}"),
         StoreError::Failed { first } => first,
         StoreError::TooLarge { index, len, max } => format!("{index} {len} {max}"),
         StoreError::OutOfOrder { number, what } => format!("{number} {what}"),
     };
-    assert_eq!(words(StoreError::TooLarge { index: Index(1), len: 2, max: 3 }), "1 2 3");
+    assert_eq!(describe(StoreError::TooLarge { index: Index(1), len: 2, max: 3 }), "1 2 3");
     let (term, index) = (Term(1).next(), Index(5).next().prev());
     assert_eq!((term, index, Position { index, term }.to_string()), (Term(2), Index(5), "5@2".to_owned()));
 }

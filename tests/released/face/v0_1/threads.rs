@@ -12,21 +12,21 @@ use raftmap::{
     NodeConfig, NodeStatus, Page, Pair, Pending, Reply, Scan, StartError, Timing, Versioned, Written,
 };
 
-fn sent<T: Send + 'static>() {}
-fn shared<T: Send + Sync + Debug + 'static>() {}
-fn cloned<T: Clone + Send + Sync + Debug + 'static>() {}
-fn compared<T: Clone + Eq + Send + Sync + Debug + 'static>() {}
-fn copied<T: Copy + Eq + Send + Sync + Debug + 'static>() {}
+fn require_send<T: Send + 'static>() {}
+fn require_sync<T: Send + Sync + Debug + 'static>() {}
+fn require_clone<T: Clone + Send + Sync + Debug + 'static>() {}
+fn require_eq<T: Clone + Eq + Send + Sync + Debug + 'static>() {}
+fn require_copy<T: Copy + Eq + Send + Sync + Debug + 'static>() {}
 
 #[test]
 fn released_types_keep_their_send_sync_clone_and_copy_impls() {
-    shared::<(Node, Pending, Error)>();
-    shared::<(StartError, OpenError, StoreError)>();
-    shared::<(Peers, Relay, Recovered, SealedSegment)>();
-    cloned::<(Clerk, ConnectOptions, NodeConfig, Fault)>();
-    cloned::<(ClientConnection, ClientEndpoint, Identity, ReplySender, Reader)>();
-    compared::<(ConfigError, NodeStatus, Command, Keys)>();
-    compared::<(Page, Pair, Scan, Versioned, Written)>();
-    copied::<(Compared, LimitError, Limits, Reply, Timing, Lsn)>();
-    sent::<(Wal<OsFs>, Chore<OsFs>, DirGuard<OsFs>, Writer<OsFs>, Receiver<OsFs>)>();
+    require_sync::<(Node, Pending, Error)>();
+    require_sync::<(StartError, OpenError, StoreError)>();
+    require_sync::<(Peers, Relay, Recovered, SealedSegment)>();
+    require_clone::<(Clerk, ConnectOptions, NodeConfig, Fault)>();
+    require_clone::<(ClientConnection, ClientEndpoint, Identity, ReplySender, Reader)>();
+    require_eq::<(ConfigError, NodeStatus, Command, Keys)>();
+    require_eq::<(Page, Pair, Scan, Versioned, Written)>();
+    require_copy::<(Compared, LimitError, Limits, Reply, Timing, Lsn)>();
+    require_send::<(Wal<OsFs>, Chore<OsFs>, DirGuard<OsFs>, Writer<OsFs>, Receiver<OsFs>)>();
 }

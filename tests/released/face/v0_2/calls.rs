@@ -12,7 +12,7 @@ use raftmap::{
     NodeConfig, NodeOptions, Obstacle, Reads, Repair, Scan, Transacted, Transaction, TypedError, Undone,
     admin, backup, storage,
 };
-use support::{DEADLINE, finishes, free_address, node_config};
+use support::{DEADLINE, free_address, node_config, within_deadline};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -31,15 +31,15 @@ async fn released_map_calls_behave_as_before() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _) = start(dir.path()).await;
     let clerk = node.with_deadline(DEADLINE);
-    transactions(&clerk.within("transactions/")).await;
-    ttls(&clerk.within("ttls/")).await;
-    locks(&clerk.within("locks/")).await;
-    watches(&clerk.within("watches/")).await;
-    typed(&clerk.within("typed/")).await;
+    check_transactions(&clerk.within("transactions/")).await;
+    check_ttls(&clerk.within("ttls/")).await;
+    check_locks(&clerk.within("locks/")).await;
+    check_watches(&clerk.within("watches/")).await;
+    check_typed_map(&clerk.within("typed/")).await;
     assert_eq!(clerk.get("transactions/sum").await.unwrap().unwrap().value, "10");
 }
 
-async fn transactions(clerk: &Clerk) {
+async fn check_transactions(clerk: &Clerk) {
     assert_eq!(clerk.add("sum", 2).await.unwrap(), 2);
     let order = Transaction::new().when(Condition::absent("order")).put("order", "tea").add("sum", 3);
     let Transacted::Done { version, number: 5 } = clerk.commit(order.clone()).await.unwrap() else {
@@ -62,7 +62,7 @@ async fn transactions(clerk: &Clerk) {
     assert!(index > version && clerk.seen() >= index && found[0].is_some() && found[1].is_none());
 }
 
-async fn ttls(clerk: &Clerk) {
+async fn check_ttls(clerk: &Clerk) {
     clerk.put_for("page", "cached", HOUR).await.unwrap();
     assert!(clerk.touch("page", 2 * HOUR).await.unwrap() && !clerk.touch("absent", HOUR).await.unwrap());
     assert_eq!(clerk.add_for("calls", 1, HOUR).await.unwrap(), 1);
@@ -72,7 +72,7 @@ async fn ttls(clerk: &Clerk) {
     assert!(page.left > Some(HOUR) && page.found.value == "cached" && calls.left.is_none(), "{found:?}");
 }
 
-async fn locks(clerk: &Clerk) {
+async fn check_locks(clerk: &Clerk) {
     let (one, two) = (clerk.lease(HOUR).await.unwrap(), clerk.lease(HOUR).await.unwrap());
     let first = one.campaign("leader", "one").await.unwrap();
     assert_eq!(clerk.holder("leader").await.unwrap().unwrap().value, "one");
@@ -89,25 +89,27 @@ async fn locks(clerk: &Clerk) {
     assert_eq!(clerk.holder("pool").await.unwrap(), None);
 }
 
-async fn watches(clerk: &Clerk) {
+async fn check_watches(clerk: &Clerk) {
     let mut watch = clerk.watch(Keys::prefix("service/"), None).await.unwrap();
     let mut mirror = clerk.follow(Keys::prefix("service/")).await.unwrap();
     assert!(mirror.view().is_empty());
     let registration = clerk.register("service/1", "here", HOUR).await.unwrap();
-    let update = finishes(mirror.changed()).await.unwrap();
+    let update = within_deadline(mirror.changed()).await.unwrap();
     assert_eq!(mirror.view().get("service/1").unwrap().value, "here");
     assert_eq!(
-        finishes(watch.next()).await.unwrap(),
+        within_deadline(watch.next()).await.unwrap(),
         Event::Changes { index: update.index, changes: update.changes }
     );
     registration.end().await.unwrap();
-    let Event::Changes { index, changes } = finishes(watch.next()).await.unwrap() else { panic!("a gap") };
+    let Event::Changes { index, changes } = within_deadline(watch.next()).await.unwrap() else {
+        panic!("a gap")
+    };
     assert!(changes[0].key == "service/1" && changes[0].now.is_none() && !changes[0].expired, "{changes:?}");
     mirror.reached(index).await.unwrap();
     assert!(mirror.view().is_empty());
 }
 
-async fn typed(clerk: &Clerk) {
+async fn check_typed_map(clerk: &Clerk) {
     let map = clerk.typed::<(String, i16, Vec<u8>), Vec<u32>>("map");
     let key = ("a\0".to_owned(), -2, b"z\0".to_vec());
     map.put(&key, &vec![1, 2]).await.unwrap();

@@ -4,11 +4,13 @@
 use std::fs;
 use std::process::Stdio;
 
-use support::{Program, free_address, raftmap};
+use support::{Program, free_address, raftmap_command};
 
-use super::commands::{Call, after, bench, operator, run};
+use super::commands::{
+    ExpectedCall, check_bench_report, run_as_operator, run_in_folder, start_node_and_run_calls,
+};
 use super::fixtures::v0_2;
-use super::json::{check, has};
+use super::json::{assert_exit_code_and_fields, assert_json_fields};
 
 /// Files that the calls read.
 const FILES: &[(&str, &str)] = &[
@@ -44,7 +46,7 @@ const MEMBER_FIELDS: &str = "leader=1 level# era=0 index# voters=1 tolerates=0 w
 const JOB_FIELDS: &str = "job=count state=done said=null out$ map.all=1 map.done=1 map.under_way=0 reduce.all=1 \
     reduce.done=1 reduce.under_way=0 given_again# failed=0 workers=[] before changed=false seconds#";
 
-const MAP_CALLS: &[Call] = &[
+const MAP_CALLS: &[ExpectedCall] = &[
     ("put --value - --for 1h color", 0, "version#"),
     ("append --value ! color", 0, "version#"),
     ("cas --value v fresh 0", 0, "swapped=true version#"),
@@ -76,7 +78,7 @@ const MAP_CALLS: &[Call] = &[
     ("backup --check words.txt", 1, "error$ exit_code=1"),
 ];
 
-const CLUSTER_CALLS: &[Call] = &[
+const CLUSTER_CALLS: &[ExpectedCall] = &[
     ("member list", 0, MEMBER_FIELDS),
     ("member remove 9", 0, MEMBER_FIELDS),
     ("member allow 8", 0, MEMBER_FIELDS),
@@ -126,7 +128,7 @@ const COUNTERS: &str = "log_batches log_bytes log_idle_syncs log_rotations log_s
     node_writes_us_propose node_writes_us_replicate node_writes_us_reply node_writes_us_sync raft_regressions";
 
 /// These need no running node.
-const OFFLINE_CALLS: &[Call] = &[
+const OFFLINE_CALLS: &[ExpectedCall] = &[
     (
         "restore --from map.backup --dir new --id 1 --listen 127.0.0.1:7001",
         2,
@@ -161,46 +163,60 @@ const OFFLINE_CALLS: &[Call] = &[
 #[tokio::test(flavor = "multi_thread")]
 async fn map_subcommands_keep_their_exit_codes_and_output() {
     let folder = v0_2::unpack();
-    let cluster = after(folder.path(), FILES, MAP_CALLS).await;
-    let call = |words: &str| operator(&cluster, folder.path(), words);
-    check("lines", &call("scan i/ --json-lines --timeout 60s"), 0, "key=i/2 value=\"2\" version#");
+    let cluster = start_node_and_run_calls(folder.path(), FILES, MAP_CALLS).await;
+    let call = |args: &str| run_as_operator(&cluster, folder.path(), args);
+    assert_exit_code_and_fields(
+        "lines",
+        &call("scan i/ --json-lines --timeout 60s"),
+        0,
+        "key=i/2 value=\"2\" version#",
+    );
     let lease = cluster.clerk().lease(std::time::Duration::from_secs(3_600)).await.unwrap();
     let _held = lease.lock("job").await.unwrap();
-    check("held", &call("lock --try job --timeout 60s -- true"), 1, "");
+    assert_exit_code_and_fields("held", &call("lock --try job --timeout 60s -- true"), 1, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_subcommands_keep_their_exit_codes_and_output() {
     let folder = v0_2::unpack();
-    let cluster = after(folder.path(), FILES, CLUSTER_CALLS).await;
-    bench(&cluster, folder.path(), "--op add --clients 1 --keys 2", BENCH_FIELDS);
+    let cluster = start_node_and_run_calls(folder.path(), FILES, CLUSTER_CALLS).await;
+    check_bench_report(&cluster, folder.path(), "--op add --clients 1 --keys 2", BENCH_FIELDS);
     let result = fs::read_to_string(folder.path().join("out/mr-out-0")).unwrap();
     assert_eq!(result, "a\nb\nwords.txt\n");
     let running = fs::read_to_string(folder.path().join("running/mr-out-0")).unwrap();
-    has("a running job", &running, "jobs.0.state=running jobs.0.workers.0.task$ jobs.0.workers.0.by$");
+    assert_json_fields(
+        "a running job",
+        &running,
+        "jobs.0.state=running jobs.0.workers.0.task$ jobs.0.workers.0.by$",
+    );
 
     let mut by_address = cluster.operator_command(&Program::current());
     by_address.env_remove("RAFTMAP_SERVERS").env("RAFTMAP_ADDRESS", cluster.servers());
     by_address.env("RAFTMAP_LOG", "trace");
-    let status = run(by_address, folder.path(), "status --json --timeout 60s");
+    let status = run_in_folder(by_address, folder.path(), "status --json --timeout 60s");
     let counters: String = COUNTERS.split(' ').map(|name| format!(" nodes.0.counters.{name}#")).collect();
-    check("RAFTMAP_ADDRESS", &status, 0, &counters);
+    assert_exit_code_and_fields("RAFTMAP_ADDRESS", &status, 0, &counters);
     assert!(String::from_utf8_lossy(&status.stderr).contains("TRACE"), "RAFTMAP_LOG: {status:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_lock_exits_with_code_3_and_a_stopped_node_is_reported_unreachable() {
     let folder = v0_2::unpack();
-    let mut cluster = after(folder.path(), FILES, &[]).await;
-    let call = |command, words| run(command, folder.path(), words);
+    let mut cluster = start_node_and_run_calls(folder.path(), FILES, &[]).await;
+    let call = |command, args| run_in_folder(command, folder.path(), args);
     let lost = call(
         cluster.operator_command(&Program::current()),
         "lock job --json --ttl 1h --timeout 60s -- sh lose.sh",
     );
-    check("lost", &lost, 3, "error$ exit_code=3");
+    assert_exit_code_and_fields("lost", &lost, 3, "error$ exit_code=3");
     cluster.kill(1);
     let status = call(cluster.operator_command(&Program::current()), "status --json --timeout 100ms");
-    check("stopped", &status, 4, "nodes.0.id nodes.0.address$ nodes.0.reachable=false nodes.0.error$");
+    assert_exit_code_and_fields(
+        "stopped",
+        &status,
+        4,
+        "nodes.0.id nodes.0.address$ nodes.0.reachable=false nodes.0.error$",
+    );
 }
 
 #[test]
@@ -209,7 +225,7 @@ fn serve_without_arguments_keeps_its_default_data_directory() {
         let folder = tempfile::tempdir().unwrap();
         let address = free_address().to_string();
         let command = || {
-            let mut command = raftmap(&[]);
+            let mut command = raftmap_command(&[]);
             command.env_remove("XDG_STATE_HOME").env_remove("RAFTMAP_DEV_DIR").env(variable, folder.path());
             command.env("RAFTMAP_ADDRESS", &address);
             command
@@ -217,12 +233,13 @@ fn serve_without_arguments_keeps_its_default_data_directory() {
         let mut serve = command();
         serve.args(["serve", "--exit-with-stdin", "--max-raft-state", "64KiB", "--limit-value", "1KiB"]);
         let mut node = serve.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let put = run(command(), folder.path(), &format!("put a b --timeout 60s --servers {address}"));
+        let put =
+            run_in_folder(command(), folder.path(), &format!("put a b --timeout 60s --servers {address}"));
         // Closes its standard input.
         assert!(node.wait().unwrap().success() && put.status.success(), "{put:?}");
-        check(
+        assert_exit_code_and_fields(
             variable,
-            &run(command(), folder.path(), &format!("log verify --json --dir {place}")),
+            &run_in_folder(command(), folder.path(), &format!("log verify --json --dir {place}")),
             0,
             "node=1",
         );
@@ -240,9 +257,14 @@ fn file_subcommands_keep_their_exit_codes_and_output() {
             fs::write(path, bytes).unwrap();
         }
     }
-    for (words, code, fields) in OFFLINE_CALLS {
-        let mut command = raftmap(&[]);
+    for (args, code, fields) in OFFLINE_CALLS {
+        let mut command = raftmap_command(&[]);
         command.env("RAFTMAP_IDENTITY", "secrets/node-1").env("RAFTMAP_DEV_DIR", "development");
-        check(words, &run(command, folder.path(), &format!("--json {words}")), *code, fields);
+        assert_exit_code_and_fields(
+            args,
+            &run_in_folder(command, folder.path(), &format!("--json {args}")),
+            *code,
+            fields,
+        );
     }
 }

@@ -3,7 +3,7 @@
 
 use super::commands::exit_code;
 
-/// These also take the flags of `CLIENT`.
+/// These also take the flags of `CLIENT_FLAGS`.
 const CLIENT_COMMANDS: &[&str] = &[
     "put --for 30m key value",
     "put --value value key",
@@ -31,7 +31,7 @@ const CLIENT_COMMANDS: &[&str] = &[
     "bench --clients 1 --seconds 1 --value-bytes 1 --keys 1 --read-ratio 50 --embedded --dir dir",
 ];
 
-const CLIENT: &str = "--servers 127.0.0.1:7001,localhost:7002 --identity dir --timeout 5s";
+const CLIENT_FLAGS: &str = "--servers 127.0.0.1:7001,localhost:7002 --identity dir --timeout 5s";
 
 const OTHER_COMMANDS: &[&str] = &[
     "serve --id 1 --dir dir --listen 127.0.0.1:7001 --peers 1=127.0.0.1:7001,2=localhost:7002 --identity dir",
@@ -68,22 +68,22 @@ const CHOICES: &[(&str, &str)] = &[
 
 #[test]
 fn every_subcommand_and_flag_is_accepted() {
-    let clients = CLIENT_COMMANDS.iter().map(|words| format!("{words} {CLIENT}"));
-    let others = OTHER_COMMANDS.iter().map(|words| (*words).to_owned());
+    let clients = CLIENT_COMMANDS.iter().map(|args| format!("{args} {CLIENT_FLAGS}"));
+    let others = OTHER_COMMANDS.iter().map(|args| (*args).to_owned());
     let choices =
-        CHOICES.iter().flat_map(|(words, values)| values.split(' ').map(move |one| format!("{words} {one}")));
-    for words in clients.chain(others).chain(choices) {
-        assert_eq!(exit_code(&format!("{words} --json --help")), Some(0), "{words}");
+        CHOICES.iter().flat_map(|(args, values)| values.split(' ').map(move |one| format!("{args} {one}")));
+    for args in clients.chain(others).chain(choices) {
+        assert_eq!(exit_code(&format!("{args} --json --help")), Some(0), "{args}");
     }
-    for words in ["-h", "-V", "--version", "help put", "--json status -h"] {
-        assert_eq!(exit_code(words), Some(0), "{words}");
+    for args in ["-h", "-V", "--version", "help put", "--json status -h"] {
+        assert_eq!(exit_code(args), Some(0), "{args}");
     }
 }
 
 #[test]
 fn the_help_flag_does_not_mask_a_wrong_subcommand_flag_or_value() {
-    for words in ["member nonsense", "serve --nonsense", "serve --roll-call nonsense", "completions nonsense"]
+    for args in ["member nonsense", "serve --nonsense", "serve --roll-call nonsense", "completions nonsense"]
     {
-        assert_eq!(exit_code(&format!("{words} --json --help")), Some(2), "{words}");
+        assert_eq!(exit_code(&format!("{args} --json --help")), Some(2), "{args}");
     }
 }

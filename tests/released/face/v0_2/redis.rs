@@ -3,9 +3,9 @@
 use std::fs;
 
 use super::fixtures::v0_2;
-use super::resp::play;
+use super::resp::play_redis_script;
 
-/// As `resp::play` reads it. Dates are in the year 2200, or long past.
+/// As `resp::play_redis_script` reads it. Dates are in the year 2200, or long past.
 const SCRIPT: &str = "
     GET a -> -NOAUTH…
     AUTH wrong -> -WRONGPASS…
@@ -130,5 +130,5 @@ async fn every_released_redis_command_replies_as_before() {
     let folder = v0_2::unpack();
     let password = folder.path().join("password");
     fs::write(&password, "secret\n").unwrap();
-    play(folder.path(), &["--redis-password-file", password.to_str().unwrap()], SCRIPT).await;
+    play_redis_script(folder.path(), &["--redis-password-file", password.to_str().unwrap()], SCRIPT).await;
 }

@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use support::raftmap;
+use support::raftmap_command;
 
-use super::json::{check, has};
+use super::json::{assert_exit_code_and_fields, assert_json_fields};
 
-const REPORT: &str = "passed complete=true says_nothing seed=7 nodes=3 clients=2 faults=[\"kill\"] seconds# cycles# \
+const REPORT_FIELDS: &str = "passed complete=true says_nothing seed=7 nodes=3 clients=2 faults=[\"kill\"] seconds# cycles# \
     idle_cycles# history$ dir tally.runs=1 faults_begun# never_fired kills processes_killed# restarts# pauses \
     pause_max_ms partitions disk_full wiped replaced refused_starts# datagrams.sent# datagrams.cut# datagrams.lost# \
     datagrams.doubled# datagrams.delayed# datagrams.held_back# datagrams.overflowed# operations# ops_per_s# \
@@ -18,23 +18,23 @@ const REPORT: &str = "passed complete=true says_nothing seed=7 nodes=3 clients=2
 /// The fields that 0.3.0 added.
 const REPORT_0_3: &str = "bootstrap=peers cluster_id$ slips write_batches_min";
 
-const TALLY: &str = "next_seed=8 runs=1 passed# seconds# cycles# processes_killed# faults operations# acknowledged# \
+const TALLY_FIELDS: &str = "next_seed=8 runs=1 passed# seconds# cycles# processes_killed# faults operations# acknowledged# \
     reads# unknown# unresolved# checks# checks_unknown# lost=0 doubled=0 stale=0 others# changed_later# problems# \
     not_passed";
 
-const HISTORY: &str = "client# operation$ key$ value invoked_ns# returned_ns result index";
+const HISTORY_FIELDS: &str = "client# operation$ key$ value invoked_ns# returned_ns result index";
 
 #[test]
 fn torture_keeps_its_released_report_format() {
     let folder = tempfile::tempdir().unwrap();
-    let words = "torture --json --minutes 0.2 --clients 2 --faults kill --seed 7 --history history --tally tally --dir run";
-    let mut command = raftmap(&[]);
+    let args = "torture --json --minutes 0.2 --clients 2 --faults kill --seed 7 --history history --tally tally --dir run";
+    let mut command = raftmap_command(&[]);
     command.current_dir(&folder).env("RAFTMAP_DEV_DIR", folder.path().join("development"));
-    let ended = command.args(words.split(' ')).output().unwrap();
+    let ended = command.args(args.split(' ')).output().unwrap();
     // On a busy machine so short a run may prove too little, and then ends with 1.
     let passed = String::from_utf8_lossy(&ended.stdout).contains("\"passed\":true");
-    check(words, &ended, i32::from(!passed), &format!("{REPORT} {REPORT_0_3}"));
+    assert_exit_code_and_fields(args, &ended, i32::from(!passed), &format!("{REPORT_FIELDS} {REPORT_0_3}"));
     let read = |name| fs::read_to_string(folder.path().join(name)).unwrap();
-    has("tally", &read("tally"), TALLY);
-    has("history", read("history").lines().next().unwrap(), HISTORY);
+    assert_json_fields("tally", &read("tally"), TALLY_FIELDS);
+    assert_json_fields("history", read("history").lines().next().unwrap(), HISTORY_FIELDS);
 }

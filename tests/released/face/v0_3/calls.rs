@@ -10,7 +10,7 @@ use raftmap::{
     Address, Clerk, Condition, ConnectOptions, Error, Keys, Node, NodeConfig, NodeOptions, Transaction,
     admin, http, net, storage,
 };
-use support::{DEADLINE, eventually, finishes, free_address, node_config};
+use support::{DEADLINE, eventually, free_address, node_config, within_deadline};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -19,9 +19,9 @@ fn the_released_blocking_api_of_a_private_map_behaves_as_before() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap().with_deadline(DEADLINE);
     assert!(map.is_empty().unwrap());
-    ranges(&map.within("ranges/"));
-    transactions(&map.within("transactions/"));
-    locks(&map.within("locks/"));
+    check_ranges(&map.within("ranges/"));
+    check_transactions(&map.within("transactions/"));
+    check_locks(&map.within("locks/"));
 
     let typed = map.typed::<u32, String>("typed");
     let version = typed.put(&7, &"seven".into()).unwrap();
@@ -33,7 +33,7 @@ fn the_released_blocking_api_of_a_private_map_behaves_as_before() {
     map.close().unwrap();
 }
 
-fn ranges(map: &Map) {
+fn check_ranges(map: &Map) {
     let versions = map.put_many([("a", "1"), ("b", "2"), ("c", "3")]).unwrap();
     let snapshot = map.snapshot().unwrap();
     assert!(versions.len() == 3 && versions.iter().all(|version| *version <= snapshot.index()));
@@ -46,7 +46,7 @@ fn ranges(map: &Map) {
     assert!(map.read_index().unwrap() > snapshot.index());
 }
 
-fn transactions(map: &Map) {
+fn check_transactions(map: &Map) {
     let first = map.insert("log/", "first").unwrap();
     let second = map.transact(|attempt| {
         attempt.when(Condition::present(&first));
@@ -61,7 +61,7 @@ fn transactions(map: &Map) {
     assert!(matches!(map.apply(once), Err(Error::Unmet { condition: 0, current, .. }) if current == version));
 }
 
-fn locks(map: &Map) {
+fn check_locks(map: &Map) {
     let lease = map.lease(HOUR).unwrap();
     let claim = lease.claim("name", "mine").unwrap().unwrap();
     assert!(claim.is_held() && claim.valid_for() > HOUR / 2);
@@ -95,7 +95,7 @@ async fn a_cluster_is_bootstrapped_monitored_and_restricted() {
     assert_eq!(done.cluster_id.to_string().parse(), Ok(done.cluster_id));
     assert!(admin::readiness(listen, &operator, DEADLINE).await.unwrap().is_ready());
     assert_eq!(admin::report(listen, &operator, DEADLINE).await.unwrap().status.id.0, 1);
-    assert_eq!(finishes(monitor.changes().next()).await.unwrap().leader, Some(1));
+    assert_eq!(within_deadline(monitor.changes().next()).await.unwrap().leader, Some(1));
     assert!(monitor.metrics_text().await.unwrap().contains("raftmap_has_leader 1"));
     http::listen(([127, 0, 0, 1], 0).into()).await.unwrap().show(Some(monitor.clone()));
 

@@ -4,11 +4,11 @@
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 
-use support::{DEADLINE, Program, TIMEOUT, eventually_blocking, raftmap};
+use support::{DEADLINE, Program, TIMEOUT, eventually_blocking, raftmap_command};
 
-use super::commands::{Call, after, make, operator, run};
+use super::commands::{ExpectedCall, check_calls, run_as_operator, run_in_folder, start_node_and_run_calls};
 use super::fixtures::v0_3::{self, ALONE};
-use super::json::{check, has};
+use super::json::{assert_exit_code_and_fields, assert_json_fields};
 
 /// Files that the calls read.
 const FILES: &[(&str, &str)] = &[
@@ -34,7 +34,7 @@ const GZIPPED: &[u8] =
 
 const OTHER_ID: &str = "0f0e0d0c0b0a09080706050403020100";
 
-const CALLS: &[Call] = &[
+const CALLS: &[ExpectedCall] = &[
     ("import table.csv", 0, "put=1 kept=0"),
     ("import settings.env", 0, "put=1"),
     ("import zipped.env.gz", 0, "put=1"),
@@ -83,7 +83,7 @@ const COUNTERS: &str = "log_segments_recycled map_quota_bytes_now map_read_snaps
     raft_cluster_version raft_leader_changes";
 
 /// These need no running node.
-const OFFLINE_CALLS: &[Call] = &[
+const OFFLINE_CALLS: &[ExpectedCall] = &[
     (
         "restore --from map.backup --dir new --id 1 --listen 127.0.0.1:7001 --accept-lost-writes",
         0,
@@ -101,28 +101,33 @@ async fn subcommands_keep_their_exit_codes_and_output() {
     let temp = v0_3::unpack();
     let folder = temp.path();
     fs::write(folder.join("zipped.env.gz"), GZIPPED).unwrap();
-    let cluster = after(folder, FILES, CALLS).await;
+    let cluster = start_node_and_run_calls(folder, FILES, CALLS).await;
     assert_eq!(fs::read_to_string(folder.join("out/mr-out-0")).unwrap(), "1/1\n");
-    let status = operator(&cluster, folder, &format!("status --json --timeout {TIMEOUT}"));
+    let status = run_as_operator(&cluster, folder, &format!("status --json --timeout {TIMEOUT}"));
     let counters: String = COUNTERS.split(' ').map(|name| format!(" nodes.0.counters.{name}#")).collect();
-    check("counters", &status, 0, &counters);
+    assert_exit_code_and_fields("counters", &status, 0, &counters);
 
     let clerk = cluster.clerk();
     let lease = clerk.lease(std::time::Duration::from_secs(3_600)).await.unwrap();
     let _held = lease.lock("job").await.unwrap();
-    make(&cluster, folder, &[("lock job --wait 100ms -- true", 1, "")]);
+    check_calls(&cluster, folder, &[("lock job --wait 100ms -- true", 1, "")]);
     for (id, code) in [(clerk.cluster_id().unwrap().to_string().as_str(), 0), (OTHER_ID, 4)] {
         let mut pinned = cluster.operator_command(&Program::current());
         pinned.env("RAFTMAP_CLUSTER_ID", id);
-        check(id, &run(pinned, folder, &format!("put pinned yes --timeout {TIMEOUT}")), code, "");
+        assert_exit_code_and_fields(
+            id,
+            &run_in_folder(pinned, folder, &format!("put pinned yes --timeout {TIMEOUT}")),
+            code,
+            "",
+        );
     }
 
-    let piped = operator(&cluster, folder, &format!("backup --out - --timeout {TIMEOUT}"));
+    let piped = run_as_operator(&cluster, folder, &format!("backup --out - --timeout {TIMEOUT}"));
     fs::write(folder.join("piped.backup"), piped.stdout).unwrap();
-    for words in ["backup --check -", "export --from -"] {
-        let mut reader = raftmap(&["--json"]);
+    for args in ["backup --check -", "export --from -"] {
+        let mut reader = raftmap_command(&["--json"]);
         reader.stdin(fs::File::open(folder.join("piped.backup")).unwrap());
-        check(words, &run(reader, folder, words), 0, "pairs# index#");
+        assert_exit_code_and_fields(args, &run_in_folder(reader, folder, args), 0, "pairs# index#");
     }
 }
 
@@ -135,8 +140,14 @@ async fn a_node_waits_for_init_and_notifies_its_service_manager() {
     let mut cluster = ALONE.cluster(folder);
     cluster.founders.clear();
     let init = |cluster: &support::Cluster, timeout: &str, code, fields| {
-        let command = raftmap(&["init", "--json", "--identity", "secrets/node-1", "--timeout", timeout]);
-        check("init", &run(command, folder, &format!("--peers 1={}", cluster.servers())), code, fields);
+        let command =
+            raftmap_command(&["init", "--json", "--identity", "secrets/node-1", "--timeout", timeout]);
+        assert_exit_code_and_fields(
+            "init",
+            &run_in_folder(command, folder, &format!("--peers 1={}", cluster.servers())),
+            code,
+            fields,
+        );
     };
     init(&cluster, "100ms", 4, "error$ exit_code=4");
 
@@ -145,7 +156,7 @@ async fn a_node_waits_for_init_and_notifies_its_service_manager() {
         let identity = folder.join("secrets/node-1");
         fs::rename(identity.join(name), identity.join(other)).unwrap();
     }
-    cluster.spawn_command(1, cluster.serve(1).env("NOTIFY_SOCKET", &socket));
+    cluster.spawn_command(1, cluster.serve_command(1).env("NOTIFY_SOCKET", &socket));
     let mut message = [0; 1_024];
     let mut receive = || {
         let length = manager.recv(&mut message).unwrap();
@@ -155,10 +166,10 @@ async fn a_node_waits_for_init_and_notifies_its_service_manager() {
     cluster.wait_state(1, raftmap::cluster::BootstrapState::AwaitsInit).await;
     let waits = "ready=false not_ready$ cluster_id=null nodes.0.bootstrap_state=awaits_init";
     // The command waits for readiness until its timeout, and ends with 4 if the node has not answered by then.
-    let status = || Some(operator(&cluster, folder, "status --ready --json --timeout 2s"));
+    let status = || Some(run_as_operator(&cluster, folder, "status --ready --json --timeout 2s"));
     let answered =
         eventually_blocking("an answer", || status().filter(|ended| ended.status.code() != Some(4)));
-    check("status --ready", &answered, 1, waits);
+    assert_exit_code_and_fields("status --ready", &answered, 1, waits);
     init(&cluster, TIMEOUT, 0, "cluster_id$ created=true");
     init(&cluster, TIMEOUT, 0, "cluster_id$ created=false");
 }
@@ -166,14 +177,20 @@ async fn a_node_waits_for_init_and_notifies_its_service_manager() {
 #[test]
 fn file_subcommands_keep_their_exit_codes_and_output() {
     let folder = v0_3::unpack();
-    for (words, code, fields) in OFFLINE_CALLS {
-        let mut command = raftmap(&["--json"]);
+    for (args, code, fields) in OFFLINE_CALLS {
+        let mut command = raftmap_command(&["--json"]);
         command.env("RAFTMAP_IDENTITY", "secrets/node-1");
-        check(words, &run(command, folder.path(), words), *code, fields);
+        assert_exit_code_and_fields(args, &run_in_folder(command, folder.path(), args), *code, fields);
     }
     assert!(folder.path().join("pages/raftmap-serve.1").exists());
-    let dump = run(raftmap(&[]), folder.path(), "log dump --json --dir members/node-1").stdout;
+    let dump =
+        run_in_folder(raftmap_command(&[]), folder.path(), "log dump --json --dir members/node-1").stdout;
     assert!(String::from_utf8(dump).unwrap().contains(r#""kind":"SPAN""#));
-    let export = run(raftmap(&[]), folder.path(), "export --from map.backup --prefix ttl/").stdout;
-    has("export", String::from_utf8(export).unwrap().lines().next().unwrap(), "key=ttl/snapshot for_ms#");
+    let export =
+        run_in_folder(raftmap_command(&[]), folder.path(), "export --from map.backup --prefix ttl/").stdout;
+    assert_json_fields(
+        "export",
+        String::from_utf8(export).unwrap().lines().next().unwrap(),
+        "key=ttl/snapshot for_ms#",
+    );
 }

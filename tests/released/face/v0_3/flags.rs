@@ -1,7 +1,7 @@
 //! Every subcommand, flag and variable that 0.3.0 added is still accepted. A final `--help` stops the command once it has
 //! parsed the rest, so a flag that became a hidden alias passes.
 
-use support::raftmap;
+use support::raftmap_command;
 
 use super::commands::exit_code;
 
@@ -61,12 +61,12 @@ const SERVE_VARIABLES: &str = "ID DIR LISTEN PEERS JOIN ADVERTISE REPLACE LEARNE
 
 #[test]
 fn every_subcommand_and_flag_is_accepted() {
-    let clients = CLIENT_COMMANDS.iter().map(|words| format!("{words} {CLUSTER_ID}"));
-    let others = OTHER_COMMANDS.iter().map(|words| (*words).to_owned());
+    let clients = CLIENT_COMMANDS.iter().map(|args| format!("{args} {CLUSTER_ID}"));
+    let others = OTHER_COMMANDS.iter().map(|args| (*args).to_owned());
     let formats =
         ["jsonl", "csv", "env", "json", "etcd", "consul"].map(|format| format!("import --format {format}"));
-    for words in clients.chain(others).chain(formats) {
-        assert_eq!(exit_code(&format!("{words} --json --help")), Some(0), "{words}");
+    for args in clients.chain(others).chain(formats) {
+        assert_eq!(exit_code(&format!("{args} --json --help")), Some(0), "{args}");
     }
 }
 
@@ -75,7 +75,7 @@ fn every_subcommand_and_flag_is_accepted() {
 fn serve_reads_every_released_environment_variable() {
     let variables =
         Vec::from_iter(SERVE_VARIABLES.split(' ').map(|name| (format!("RAFTMAP_{name}"), "mark")));
-    let help = raftmap(&["serve", "--help"]).envs(variables.clone()).output().unwrap().stdout;
+    let help = raftmap_command(&["serve", "--help"]).envs(variables.clone()).output().unwrap().stdout;
     let help = String::from_utf8(help).unwrap();
     for (name, value) in variables {
         assert!(help.contains(&format!("{name}={value}")), "{name}:\n{help}");

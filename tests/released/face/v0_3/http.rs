@@ -3,10 +3,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use support::{DEADLINE, eventually_blocking, raftmap};
+use support::{DEADLINE, eventually_blocking, raftmap_command};
 
 use super::fixtures::v0_3::{self, LEARNER, MEMBERS};
-use super::json::has;
+use super::json::assert_json_fields;
 use super::resp::logged_address;
 
 /// The start of a sample's line, after `raftmap_`. `fill_ratio` is left out: it exists only while a snapshot arrives.
@@ -27,7 +27,7 @@ const CLUSTER_FIELDS: &str = "node=1 ready not_ready cluster_id$ nodes.1.id=2 hi
 async fn every_released_http_path_and_metric_is_served() {
     let folder = v0_3::unpack();
     let mut cluster = v0_3::cluster(folder.path(), MEMBERS);
-    let mut serve = raftmap(&["serve", "--exit-with-stdin"]);
+    let mut serve = raftmap_command(&["serve", "--exit-with-stdin"]);
     serve.current_dir(&folder).stdin(std::process::Stdio::piped()).envs([
         ("RAFTMAP_ID", "1"),
         ("RAFTMAP_DIR", "members/node-1"),
@@ -45,7 +45,7 @@ async fn every_released_http_path_and_metric_is_served() {
     ]);
     cluster.spawn_command(1, &mut serve);
     let address = logged_address(&cluster, "http").await;
-    has("log", cluster.log(1).lines().next().unwrap(), "timestamp$ level$ message$ target$");
+    assert_json_fields("log", cluster.log(1).lines().next().unwrap(), "timestamp$ level$ message$ target$");
     let code = |method, path| request(&address, method, path).0;
     let codes =
         [("GET", "/livez"), ("HEAD", "/"), ("GET", "/readyz"), ("GET", "/absent"), ("POST", "/status")];
@@ -65,8 +65,12 @@ async fn every_released_http_path_and_metric_is_served() {
         eventually_blocking(&format!("{wanted:?} in {path}"), with_all)
     };
     get("/readyz", &[]);
-    has("/status", &get("/status", &[]), "id=1 ready not_ready seat=voter counters.node_release#");
-    has("/status/cluster", &get("/status/cluster", &["age_s"]), CLUSTER_FIELDS);
+    assert_json_fields(
+        "/status",
+        &get("/status", &[]),
+        "id=1 ready not_ready seat=voter counters.node_release#",
+    );
+    assert_json_fields("/status/cluster", &get("/status/cluster", &["age_s"]), CLUSTER_FIELDS);
     let metrics = get("/metrics", &["\nraftmap_is_leader 1", "\nraftmap_failures_tolerated "]);
     for sample in SAMPLES.split_whitespace() {
         let start = format!("\nraftmap_{sample}{}", if sample.ends_with('=') { "" } else { " " });

@@ -1,7 +1,7 @@
 //! Every Redis command and flag that 0.3.0 added, through `raftmap serve --redis`.
 
 use super::fixtures::v0_3;
-use super::resp::play;
+use super::resp::play_redis_script;
 
 const FLAGS: &[&str] = &["--redis-prefix", "zero/,one/", "--redis-advertise", "localhost:7005"];
 
@@ -57,7 +57,7 @@ const SCRIPT: &str = "
 #[tokio::test(flavor = "multi_thread")]
 async fn every_released_redis_command_replies_as_before() {
     let folder = v0_3::unpack();
-    let (cluster, _data) = play(folder.path(), FLAGS, SCRIPT).await;
+    let (cluster, _data) = play_redis_script(folder.path(), FLAGS, SCRIPT).await;
     let found = cluster.clerk().get_many(["zero/a", "one/a"]).await.unwrap().1;
     assert!(found.into_iter().map(|found| found.unwrap().value).eq(["1.75", "other"]));
 }
@@ -65,5 +65,10 @@ async fn every_released_redis_command_replies_as_before() {
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_scripts_can_be_turned_off() {
     let folder = v0_3::unpack();
-    play(folder.path(), &["--redis-no-scripts"], "\n    EVAL return(1) 0 -> -ERR…\n    QUIT -> +OK").await;
+    play_redis_script(
+        folder.path(),
+        &["--redis-no-scripts"],
+        "\n    EVAL return(1) 0 -> -ERR…\n    QUIT -> +OK",
+    )
+    .await;
 }

@@ -5,24 +5,24 @@ use std::fs;
 
 use support::Program;
 
-use super::checks::{sessions_are_known, verify, write_on};
-use super::fixtures::Kind;
-use super::fixtures::v0_1::{KINDS, contents_of, unpack, zeros};
-use super::operate::{pairs, start_all, stop_all};
+use super::checks::{assert_sessions_are_kept, verify_all_directories, write_more};
+use super::fixtures::FixtureCluster;
+use super::fixtures::v0_1::{KINDS, contents_of, unpack, zeros_per_large_value};
+use super::operate::{read_all_pairs, start_all, stop_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_log_of_several_segments_opens_with_all_its_data() {
-    opens_whole(KINDS[0]).await;
+    check_fixture_opens(KINDS[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_snapshot_and_its_later_entries_open_with_all_their_data() {
-    opens_whole(KINDS[1]).await;
+    check_fixture_opens(KINDS[1]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_three_members_open_with_all_their_data() {
-    opens_whole(KINDS[2]).await;
+    check_fixture_opens(KINDS[2]).await;
 }
 
 /// A node and its clients look where those of 0.1.0 did: those of the same authority are believed.
@@ -34,30 +34,30 @@ async fn the_development_identity_is_found_at_its_released_path() {
         fs::create_dir_all(place.parent().unwrap()).unwrap();
         fs::rename(folder.path().join("development"), place).unwrap();
         let mut cluster = KINDS[0].cluster(folder.path());
-        let mut serve = cluster.serve(1);
+        let mut serve = cluster.serve_command(1);
         serve.env("RAFTMAP_DEV_DIR", "").env("XDG_STATE_HOME", "").env(variable, folder.path());
         cluster.spawn_command(1, &mut serve);
-        assert_eq!(pairs(&cluster.clerk()).await, contents_of(KINDS[0]).pairs, "{variable}");
+        assert_eq!(read_all_pairs(&cluster.clerk()).await, contents_of(KINDS[0]).pairs, "{variable}");
     }
 }
 
-async fn opens_whole(kind: Kind) {
+async fn check_fixture_opens(kind: FixtureCluster) {
     let (folder, written) = (unpack(), contents_of(kind));
     let mut cluster = kind.cluster(folder.path());
-    verify(&cluster);
+    verify_all_directories(&cluster);
 
     start_all(&mut cluster, &Program::current(), &[]).await;
-    assert_eq!(pairs(&cluster.clerk()).await, written.pairs);
-    sessions_are_known(&cluster, &written).await;
-    assert_eq!(pairs(&cluster.clerk()).await, written.pairs, "nothing was done twice");
+    assert_eq!(read_all_pairs(&cluster.clerk()).await, written.pairs);
+    assert_sessions_are_kept(&cluster, &written).await;
+    assert_eq!(read_all_pairs(&cluster.clerk()).await, written.pairs, "nothing was done twice");
     let mut now = written.clone();
-    write_on(&cluster.clerk(), &mut now, zeros(kind)).await;
+    write_more(&cluster.clerk(), &mut now, zeros_per_large_value(kind)).await;
 
     cluster.kill_all();
     start_all(&mut cluster, &Program::current(), &[]).await;
-    assert_eq!(pairs(&cluster.clerk()).await, now.pairs, "after another start");
-    sessions_are_known(&cluster, &written).await;
-    cluster.wait_equal().await;
+    assert_eq!(read_all_pairs(&cluster.clerk()).await, now.pairs, "after another start");
+    assert_sessions_are_kept(&cluster, &written).await;
+    cluster.wait_equal_digests().await;
     stop_all(&mut cluster).await;
-    verify(&cluster);
+    verify_all_directories(&cluster);
 }

@@ -16,9 +16,12 @@ use raftmap::{Clerk, Condition, Keys, Transacted, Transaction};
 use support::{Cluster, Program, SHORT_WAITS, eventually, free_address};
 
 use super::super::fixtures::contents::{self, Contents};
-use super::super::fixtures::v0_2::{EXPIRING, ZEROS};
-use super::super::fixtures::{self, Kind, v0_2};
-use super::super::operate::{call, members, pairs, settle, start_all, ttls, wipe, with_membership};
+use super::super::fixtures::v0_2::{EXPIRING_PREFIX, FILLER_BYTES};
+use super::super::fixtures::{self, FixtureCluster, v0_2};
+use super::super::operate::{
+    call, read_all_pairs, read_ttls, start_all, wait_for_membership, wait_until_applied, wipe,
+    with_membership,
+};
 use super::super::steps;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -29,17 +32,17 @@ async fn make_the_stored_fixtures_of_release_0_2() {
     let released = std::env::var_os("RELEASED_0_2");
     let program = released.as_ref().map_or_else(Program::current, Program::at);
     steps::issue_identities(folder.path(), &program, 4);
-    let mut cluster = Kind { ids: &[1, 2, 3], ..v0_2::MEMBERS }.cluster(folder.path());
+    let mut cluster = FixtureCluster { ids: &[1, 2, 3], ..v0_2::MEMBERS }.cluster(folder.path());
     if released.is_some() {
         fixtures::use_stored_addresses(&mut cluster);
     }
     let mut contents = Contents::default();
-    before_the_snapshot(&mut cluster, &program, &mut contents).await;
-    after_the_snapshot(&mut cluster, &program, &mut contents, folder.path()).await;
-    record(&mut cluster, &program, &mut contents, folder.path()).await;
+    write_before_snapshot(&mut cluster, &program, &mut contents).await;
+    write_after_snapshot(&mut cluster, &program, &mut contents, folder.path()).await;
+    back_up_export_and_kill(&mut cluster, &program, &mut contents, folder.path()).await;
 
     let all = BTreeMap::from([(v0_2::MEMBERS.name.to_owned(), contents)]);
-    assert_eq!(contents::read(&contents::write(&all)), all);
+    assert_eq!(contents::parse_contents(&contents::format_contents(&all)), all);
     if released.is_some() {
         let identities = ["secrets/client", "secrets/node-1", "secrets/node-2", "secrets/node-4"];
         let names = [&identities[..], &[v0_2::MEMBERS.name, v0_2::BACKUP, v0_2::EXPORT]].concat();
@@ -48,7 +51,7 @@ async fn make_the_stored_fixtures_of_release_0_2() {
 }
 
 /// Node 2 loses its data directory and is replaced by an empty one. Ends when every node has a snapshot of all this.
-async fn before_the_snapshot(cluster: &mut Cluster, program: &Program, contents: &mut Contents) {
+async fn write_before_snapshot(cluster: &mut Cluster, program: &Program, contents: &mut Contents) {
     let waits: &[&str] = if *program == Program::current() { &SHORT_WAITS } else { &[] };
     start_all(cluster, program, waits).await;
     let clerk = cluster.clerk();
@@ -57,22 +60,23 @@ async fn before_the_snapshot(cluster: &mut Cluster, program: &Program, contents:
     clerk.append("journal", "after a restart").await.unwrap();
     // A transaction waits for cluster version 2, which a replacement needs.
     clerk.add("sum", 1).await.unwrap();
-    members(cluster).await;
+    wait_for_membership(cluster).await;
     wipe(cluster, 2);
     cluster.spawn_with(2, waits);
-    members(cluster).await;
+    wait_for_membership(cluster).await;
 
     steps::session_with_commits(cluster, contents).await;
     clerk.put_for("ttl/snapshot", "long", 1_000 * HOUR).await.unwrap();
     clerk.put_for("ttl/touched", "extended in the tail", HOUR).await.unwrap();
     clerk.put_for("ttl/kept", "made permanent in the tail", HOUR).await.unwrap();
-    let last = clerk.put_for(format!("{EXPIRING}snapshot"), "short", Duration::from_secs(3)).await.unwrap();
+    let last =
+        clerk.put_for(format!("{EXPIRING_PREFIX}snapshot"), "short", Duration::from_secs(3)).await.unwrap();
     for id in cluster.ids() {
         let has_snapshot = async || {
             let taken = cluster.status(id).await.snapshot.0 >= last;
             if !taken {
                 for _ in 0..3 {
-                    clerk.put("large/0", [0; ZEROS]).await.unwrap();
+                    clerk.put("large/0", [0; FILLER_BYTES]).await.unwrap();
                 }
             }
             taken
@@ -82,7 +86,7 @@ async fn before_the_snapshot(cluster: &mut Cluster, program: &Program, contents:
 }
 
 /// Membership changes and transactions, too small together for another snapshot.
-async fn after_the_snapshot(
+async fn write_after_snapshot(
     cluster: &mut Cluster,
     program: &Program,
     contents: &mut Contents,
@@ -97,13 +101,13 @@ async fn after_the_snapshot(
     wipe(cluster, 3);
     cluster.addresses.remove(&3);
     cluster.founders = vec![1, 2];
-    members(cluster).await;
+    wait_for_membership(cluster).await;
     call(cluster, program, &["member", "remove", "9"]);
     call(cluster, program, &["cert", "revoke", folder.join("secrets/node-3").to_str().unwrap()]);
 
     commit_every_step(&clerk).await;
     steps::session_with_commits(cluster, contents).await;
-    let last = clerk.put_for(format!("{EXPIRING}tail"), "short", Duration::from_millis(1_500)).await;
+    let last = clerk.put_for(format!("{EXPIRING_PREFIX}tail"), "short", Duration::from_millis(1_500)).await;
     contents.index = Some(last.unwrap());
 }
 
@@ -134,12 +138,17 @@ async fn commit_every_step(clerk: &Clerk) {
 }
 
 /// Takes the backup and the export, notes what the cluster holds, and kills it.
-async fn record(cluster: &mut Cluster, program: &Program, contents: &mut Contents, folder: &Path) {
+async fn back_up_export_and_kill(
+    cluster: &mut Cluster,
+    program: &Program,
+    contents: &mut Contents,
+    folder: &Path,
+) {
     call(cluster, program, &["backup", "--out", folder.join(v0_2::BACKUP).to_str().unwrap()]);
     fs::write(folder.join(v0_2::EXPORT), call(cluster, program, &["export"]).stdout).unwrap();
-    settle(cluster).await;
-    contents.pairs = pairs(&cluster.clerk()).await;
-    contents.ttls = ttls(&cluster.clerk()).await;
+    wait_until_applied(cluster).await;
+    contents.pairs = read_all_pairs(&cluster.clerk()).await;
+    contents.ttls = read_ttls(&cluster.clerk()).await;
     *contents = with_membership(cluster, contents.clone()).await;
     cluster.kill_all();
 }

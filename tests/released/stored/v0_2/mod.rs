@@ -6,53 +6,55 @@ mod shape;
 use std::path::{Path, PathBuf};
 
 use raftmap::{Event, Keys};
-use support::{Cluster, Program, finishes};
+use support::{Cluster, Program, within_deadline};
 
-use super::checks::{exports_alike, holds, imports, restore, verify, write_on};
-use super::fixtures::contents::{Contents, text};
-use super::fixtures::v0_2::{self, ALONE, BACKUP, EXPIRING, EXPORT, IDS, MEMBERS, ZEROS};
-use super::operate::{pairs, start_all, stop_all, with_membership};
+use super::checks::{
+    assert_has_contents, assert_same_export, import_and_check, restore, verify_all_directories, write_more,
+};
+use super::fixtures::contents::{Contents, escape_bytes};
+use super::fixtures::v0_2::{self, ALONE, BACKUP, EXPIRING_PREFIX, EXPORT, FILLER_BYTES, IDS, MEMBERS};
+use super::operate::{read_all_pairs, start_all, stop_all, with_membership};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_a_cluster_with_replaced_members_open_with_all_their_data() {
     let (folder, written) = (v0_2::unpack(), v0_2::contents());
     let mut cluster = MEMBERS.cluster(folder.path());
-    verify(&cluster);
+    verify_all_directories(&cluster);
 
     start_all(&mut cluster, &Program::current(), &[]).await;
-    let mut now = expire(&cluster, &written, written.index.unwrap()).await;
-    holds(&cluster, &now).await;
+    let mut now = wait_for_expiries(&cluster, &written, written.index.unwrap()).await;
+    assert_has_contents(&cluster, &now).await;
     assert_eq!(with_membership(&cluster, written.clone()).await, written);
-    write_on(&cluster.clerk(), &mut now, ZEROS).await;
+    write_more(&cluster.clerk(), &mut now, FILLER_BYTES).await;
     assert_eq!(cluster.clerk().add("sum", 1).await.unwrap(), 43);
-    now.pairs = pairs(&cluster.clerk()).await;
+    now.pairs = read_all_pairs(&cluster.clerk()).await;
 
     cluster.kill_all();
     start_all(&mut cluster, &Program::current(), &[]).await;
-    holds(&cluster, &now).await;
+    assert_has_contents(&cluster, &now).await;
     assert_eq!(with_membership(&cluster, written.clone()).await, written, "after a kill");
-    cluster.wait_equal().await;
+    cluster.wait_equal_digests().await;
     stop_all(&mut cluster).await;
-    verify(&cluster);
+    verify_all_directories(&cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_restored_from_the_released_backup() {
     let folder = v0_2::unpack();
-    restores(folder.path(), [folder.path().join(BACKUP)]).await;
+    check_restore(folder.path(), [folder.path().join(BACKUP)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_restored_from_the_released_directories() {
     let folder = v0_2::unpack();
     let old = MEMBERS.cluster(folder.path());
-    restores(folder.path(), IDS.map(|id| old.node_dir(id))).await;
+    check_restore(folder.path(), IDS.map(|id| old.node_dir(id))).await;
 }
 
 #[test]
 fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() {
     let folder = v0_2::unpack();
-    exports_alike(&folder.path().join(BACKUP), &folder.path().join(EXPORT), &v0_2::contents());
+    assert_same_export(&folder.path().join(BACKUP), &folder.path().join(EXPORT), &v0_2::contents());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,33 +62,33 @@ async fn the_released_export_file_is_imported() {
     let folder = v0_2::unpack();
     let mut cluster = ALONE.cluster(folder.path());
     start_all(&mut cluster, &Program::current(), &[]).await;
-    imports(&cluster, &folder.path().join(EXPORT), &v0_2::contents()).await;
+    import_and_check(&cluster, &folder.path().join(EXPORT), &v0_2::contents()).await;
 }
 
 /// `restore` makes a node with the whole map, which takes writes and keeps them over a kill.
-async fn restores(folder: &Path, sources: impl IntoIterator<Item = PathBuf>) {
+async fn check_restore(folder: &Path, sources: impl IntoIterator<Item = PathBuf>) {
     let mut cluster = ALONE.cluster(folder);
     let restored = restore(&cluster, sources);
     start_all(&mut cluster, &Program::current(), &[]).await;
-    let mut now = expire(&cluster, &v0_2::contents(), restored["index"].as_u64().unwrap()).await;
-    holds(&cluster, &now).await;
-    write_on(&cluster.clerk(), &mut now, ZEROS).await;
+    let mut now = wait_for_expiries(&cluster, &v0_2::contents(), restored["index"].as_u64().unwrap()).await;
+    assert_has_contents(&cluster, &now).await;
+    write_more(&cluster.clerk(), &mut now, FILLER_BYTES).await;
     cluster.kill(1);
     start_all(&mut cluster, &Program::current(), &[]).await;
-    holds(&cluster, &now).await;
+    assert_has_contents(&cluster, &now).await;
 }
 
 /// Waits until the short TTLs have run out, and returns what is left. A watch from `index` shows that each such key was there
 /// until then, however slow the start was.
-async fn expire(cluster: &Cluster, written: &Contents, index: u64) -> Contents {
+async fn wait_for_expiries(cluster: &Cluster, written: &Contents, index: u64) -> Contents {
     let mut left = written.clone();
-    let mut watch = cluster.clerk().watch(Keys::prefix(EXPIRING), Some(index)).await.unwrap();
-    while left.pairs.keys().any(|key| key.starts_with(EXPIRING)) {
-        let event = finishes(watch.next()).await;
+    let mut watch = cluster.clerk().watch(Keys::prefix(EXPIRING_PREFIX), Some(index)).await.unwrap();
+    while left.pairs.keys().any(|key| key.starts_with(EXPIRING_PREFIX)) {
+        let event = within_deadline(watch.next()).await;
         let Ok(Event::Changes { changes, .. }) = event else { panic!("{event:?}") };
         for change in changes {
-            assert!(change.expired && left.pairs.remove(&text(&change.key)).is_some(), "{change:?}");
-            left.ttls.remove(&text(&change.key));
+            assert!(change.expired && left.pairs.remove(&escape_bytes(&change.key)).is_some(), "{change:?}");
+            left.ttls.remove(&escape_bytes(&change.key));
         }
     }
     left

@@ -9,8 +9,8 @@ use raftmap::storage::types::{Entry, Index};
 use super::super::fixtures::v0_2::{self, IDS};
 
 /// The first byte of an entry.
-const COMMAND: u8 = 1;
-const CONFIGURATION: u8 = 3;
+const COMMAND_ENTRY_TAG: u8 = 1;
+const CONFIGURATION_ENTRY_TAG: u8 = 3;
 /// Where a snapshot's content of format 2 has its number of keys with a TTL.
 const TTL_COUNT_OFFSET: usize = 70;
 
@@ -42,15 +42,15 @@ fn each_member_has_ttls_and_replies_in_its_snapshot_and_in_its_log_tail() {
             assert!(replies.eq(["done", "unmet", "aborted"]), "node {id}: replies in the {place}");
         }
 
-        let mut log = raftmap::storage::salvage(OsFs, &directory, CONFIGURATION).unwrap();
+        let mut log = raftmap::storage::salvage(OsFs, &directory, CONFIGURATION_ENTRY_TAG).unwrap();
         let indices = (1..=summary.last.index.0).filter(|index| !in_snapshot(*index));
         let tail: Vec<Entry> = indices.map(|index| log.entry(Index(index)).unwrap()).collect();
-        assert!(tail.iter().any(|entry| entry.payload[0] == CONFIGURATION), "node {id}");
+        assert!(tail.iter().any(|entry| entry.payload[0] == CONFIGURATION_ENTRY_TAG), "node {id}");
         assert_eq!(tail.iter().filter(|entry| is_transaction(entry)).count(), 5, "node {id}");
     }
 }
 
 fn is_transaction(entry: &Entry) -> bool {
     let request = || Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap().request;
-    entry.payload[0] == COMMAND && matches!(request(), Request::Transact { .. })
+    entry.payload[0] == COMMAND_ENTRY_TAG && matches!(request(), Request::Transact { .. })
 }

@@ -19,9 +19,11 @@ use raftmap::Clerk;
 use support::{Cluster, Program, eventually};
 
 use super::super::fixtures::contents::{self, Contents};
-use super::super::fixtures::v0_3::{LEARNER, PRIVATE, VOTERS, ZEROS};
+use super::super::fixtures::v0_3::{FILLER_BYTES, LEARNER, PRIVATE_MAP_DIR, VOTERS};
 use super::super::fixtures::{self, v0_3};
-use super::super::operate::{call, members, pairs, settle, ttls, with_membership};
+use super::super::operate::{
+    call, read_all_pairs, read_ttls, wait_for_membership, wait_until_applied, with_membership,
+};
 use super::super::release::V0_3;
 use super::super::steps;
 
@@ -40,28 +42,34 @@ async fn make_the_stored_fixtures_of_release_0_3() {
         fixtures::use_stored_addresses(&mut cluster);
     }
     let mut contents = Contents::default();
-    before_the_snapshot(&mut cluster, &program, &mut contents, saves).await;
-    after_the_snapshot(&cluster, &program, &mut contents).await;
-    let contents = record(&mut cluster, &program, contents, folder.path()).await;
+    write_before_snapshot(&mut cluster, &program, &mut contents, saves).await;
+    write_after_snapshot(&cluster, &program, &mut contents).await;
+    let contents = back_up_export_and_kill(&mut cluster, &program, contents, folder.path()).await;
 
     let mut all = BTreeMap::from([(v0_3::MEMBERS.name.to_owned(), contents)]);
     all.extend(kill_a_private_map(folder.path()));
-    assert_eq!(contents::read(&contents::write(&all)), all);
+    assert_eq!(contents::parse_contents(&contents::format_contents(&all)), all);
     if saves {
         let identities =
             ["secrets/client", "secrets/node-1", "secrets/node-2", "secrets/node-3", "secrets/node-4"];
-        let names = [&identities[..], &[v0_3::MEMBERS.name, v0_3::BACKUP, v0_3::EXPORT, PRIVATE]].concat();
+        let names =
+            [&identities[..], &[v0_3::MEMBERS.name, v0_3::BACKUP, v0_3::EXPORT, PRIVATE_MAP_DIR]].concat();
         fixtures::save(v0_3::RELEASE, folder.path(), &names, &all);
     }
 }
 
 /// Ends when every node has a snapshot with the learner and a quota, and appends to a recycled segment.
-async fn before_the_snapshot(cluster: &mut Cluster, program: &Program, contents: &mut Contents, saves: bool) {
+async fn write_before_snapshot(
+    cluster: &mut Cluster,
+    program: &Program,
+    contents: &mut Contents,
+    saves: bool,
+) {
     VOTERS.into_iter().for_each(|id| cluster.spawn_as(id, program, &[]));
     let peers = VOTERS.map(|id| format!("{id}={}", cluster.addresses[&id])).join(",");
     call(cluster, program, &["init", "--peers", &peers]);
     cluster.spawn_as(LEARNER, program, &[]);
-    members(cluster).await;
+    wait_for_membership(cluster).await;
     call(cluster, program, &["quota", "32MiB"]);
 
     let clerk = cluster.clerk();
@@ -76,9 +84,9 @@ async fn before_the_snapshot(cluster: &mut Cluster, program: &Program, contents:
     let recycles = |id: &u64| !saves || appends_to_recycled_segment(&cluster.node_dir(*id));
     let is_filled = async || {
         for _ in 0..if cluster.ids().iter().all(recycles) { 1 } else { 15 } {
-            clerk.put("large/0", [0; ZEROS]).await.unwrap();
+            clerk.put("large/0", [0; FILLER_BYTES]).await.unwrap();
         }
-        settle(cluster).await;
+        wait_until_applied(cluster).await;
         let mut logs = Vec::new();
         for id in cluster.ids() {
             let status = cluster.status(id).await;
@@ -101,7 +109,7 @@ fn appends_to_recycled_segment(dir: &Path) -> bool {
 }
 
 /// A new quota, transactions and spans, too small together for another snapshot.
-async fn after_the_snapshot(cluster: &Cluster, program: &Program, contents: &mut Contents) {
+async fn write_after_snapshot(cluster: &Cluster, program: &Program, contents: &mut Contents) {
     call(cluster, program, &["quota", "64MiB"]);
     let clerk = cluster.clerk();
     clerk.put_many((0..5).map(|number| (format!("large/{number}"), "small"))).await.unwrap();
@@ -118,14 +126,19 @@ async fn put_spans(clerk: &Clerk, place: &str) -> u64 {
 }
 
 /// Takes the backup and the export, notes what the cluster holds, and kills it.
-async fn record(cluster: &mut Cluster, program: &Program, contents: Contents, folder: &Path) -> Contents {
-    settle(cluster).await;
+async fn back_up_export_and_kill(
+    cluster: &mut Cluster,
+    program: &Program,
+    contents: Contents,
+    folder: &Path,
+) -> Contents {
+    wait_until_applied(cluster).await;
     call(cluster, program, &["backup", "--out", folder.join(v0_3::BACKUP).to_str().unwrap()]);
     fs::write(folder.join(v0_3::EXPORT), call(cluster, program, &["export"]).stdout).unwrap();
     let clerk = cluster.clerk();
     let contents = Contents {
-        pairs: pairs(&clerk).await,
-        ttls: ttls(&clerk).await,
+        pairs: read_all_pairs(&clerk).await,
+        ttls: read_ttls(&clerk).await,
         quota: clerk.quota().await.unwrap().set,
         cluster_id: clerk.cluster_id().map(|id| id.to_string()),
         ..with_membership(cluster, contents).await
@@ -137,11 +150,11 @@ async fn record(cluster: &mut Cluster, program: &Program, contents: Contents, fo
 /// Runs `client/private_map.rs` until it has printed its map, and ends it with SIGKILL.
 fn kill_a_private_map(folder: &Path) -> BTreeMap<String, Contents> {
     let mut command = V0_3.program("private_map").command();
-    command.arg(folder.join(PRIVATE)).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command.arg(folder.join(PRIVATE_MAP_DIR)).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     let text = Vec::from_iter(lines.take_while(|line| line != "end")).join("\n");
     child.kill().unwrap();
     assert_eq!(child.wait().unwrap().signal(), Some(9));
-    contents::read(&format!("directory\t{PRIVATE}\n{text}"))
+    contents::parse_contents(&format!("directory\t{PRIVATE_MAP_DIR}\n{text}"))
 }

@@ -7,32 +7,35 @@ use std::path::{Path, PathBuf};
 
 use raftmap::blocking::Map;
 use raftmap::{Event, Keys, Reads};
-use support::{Cluster, DEADLINE, Program, finishes};
+use support::{Cluster, DEADLINE, Program, within_deadline};
 
-use super::checks::{exports_alike, has_pairs, holds, imports, restore, verify, verify_directory, write_on};
-use super::fixtures::contents::{Contents, text};
-use super::fixtures::v0_3::{self, ALONE, BACKUP, EXPORT, LEARNER, MEMBERS, PRIVATE, ZEROS};
-use super::operate::{pairs, start_all, stop_all, ttls, with_membership};
+use super::checks::{
+    assert_has_contents, assert_has_pairs, assert_same_export, import_and_check, restore,
+    verify_all_directories, verify_directory, write_more,
+};
+use super::fixtures::contents::{Contents, escape_bytes};
+use super::fixtures::v0_3::{self, ALONE, BACKUP, EXPORT, FILLER_BYTES, LEARNER, MEMBERS, PRIVATE_MAP_DIR};
+use super::operate::{read_all_pairs, read_ttls, start_all, stop_all, with_membership};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_with_spans_a_quota_and_a_learner_open_with_all_their_data() {
     let (folder, mut now) = (v0_3::unpack(), v0_3::contents());
     let mut cluster = v0_3::cluster(folder.path(), MEMBERS);
-    verify(&cluster);
+    verify_all_directories(&cluster);
 
-    starts_with(&mut cluster, &now).await;
+    start_and_check_contents(&mut cluster, &now).await;
     replays_each_write_of_a_span(&cluster, &now).await;
-    write_on(&cluster.clerk(), &mut now, ZEROS).await;
+    write_more(&cluster.clerk(), &mut now, FILLER_BYTES).await;
     cluster.kill_all();
-    starts_with(&mut cluster, &now).await;
+    start_and_check_contents(&mut cluster, &now).await;
     stop_all(&mut cluster).await;
-    verify(&cluster);
+    verify_all_directories(&cluster);
 }
 
 /// Starts the cluster. It has this map, these members, this quota and this id, and the learner has the same replica.
-async fn starts_with(cluster: &mut Cluster, wanted: &Contents) {
+async fn start_and_check_contents(cluster: &mut Cluster, wanted: &Contents) {
     start_all(cluster, &Program::current(), &[]).await;
-    holds(cluster, wanted).await;
+    assert_has_contents(cluster, wanted).await;
     let clerk = cluster.clerk();
     let (quota, cluster_id) = (clerk.quota().await.unwrap(), clerk.cluster_id().map(|id| id.to_string()));
     assert_eq!(quota.limit, wanted.quota);
@@ -40,8 +43,8 @@ async fn starts_with(cluster: &mut Cluster, wanted: &Contents) {
         with_membership(cluster, Contents { quota: quota.set, cluster_id, ..wanted.clone() }).await,
         *wanted
     );
-    cluster.wait_equal().await;
-    assert_eq!(pairs(&cluster.clerk_of(&[LEARNER]).with_reads(Reads::Any)).await, wanted.pairs);
+    cluster.wait_equal_digests().await;
+    assert_eq!(read_all_pairs(&cluster.clerk_of(&[LEARNER]).with_reads(Reads::Any)).await, wanted.pairs);
 }
 
 /// A watch from before the spans in the log's tail gets each of their writes at its own index.
@@ -51,20 +54,20 @@ async fn replays_each_write_of_a_span(cluster: &Cluster, written: &Contents) {
     wanted.sort();
     let mut watch = cluster.clerk().watch(Keys::prefix("span/"), Some(wanted[0].0 - 1)).await.unwrap();
     for (version, key) in wanted {
-        let event = finishes(watch.next()).await.unwrap();
+        let event = within_deadline(watch.next()).await.unwrap();
         let Event::Changes { index, changes } = event else { panic!("{event:?}") };
-        assert_eq!((index, changes.len(), text(&changes[0].key)), (version, 1, key));
+        assert_eq!((index, changes.len(), escape_bytes(&changes[0].key)), (version, 1, key));
     }
 }
 
 #[test]
 fn the_released_directory_of_a_killed_private_map_opens_with_all_its_data() {
     let (folder, mut now) = (v0_3::unpack(), v0_3::private_contents());
-    let dir = folder.path().join(PRIVATE);
+    let dir = folder.path().join(PRIVATE_MAP_DIR);
     let open = |wanted: &Contents| {
         verify_directory(&dir);
         let map = Map::open(&dir).unwrap().with_deadline(DEADLINE);
-        map.block_on(has_pairs(map.clerk(), wanted));
+        map.block_on(assert_has_pairs(map.clerk(), wanted));
         assert_eq!(
             map.typed::<(String, u32), Vec<u32>>("typed").get(&("a".into(), 7)).unwrap(),
             Some(vec![1, 2])
@@ -72,7 +75,7 @@ fn the_released_directory_of_a_killed_private_map_opens_with_all_its_data() {
         map
     };
     let map = open(&now);
-    map.block_on(write_on(map.clerk(), &mut now, 0));
+    map.block_on(write_more(map.clerk(), &mut now, 0));
     map.close().unwrap();
     assert_eq!(open(&now).add("sum", 1).unwrap(), 43);
 }
@@ -80,30 +83,30 @@ fn the_released_directory_of_a_killed_private_map_opens_with_all_its_data() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_restored_from_the_released_backup() {
     let folder = v0_3::unpack();
-    restores(folder.path(), [folder.path().join(BACKUP)]).await;
+    check_restore(folder.path(), [folder.path().join(BACKUP)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_restored_from_the_released_directories() {
     let folder = v0_3::unpack();
     let old = MEMBERS.cluster(folder.path());
-    restores(folder.path(), old.ids().into_iter().map(|id| old.node_dir(id))).await;
+    check_restore(folder.path(), old.ids().into_iter().map(|id| old.node_dir(id))).await;
 }
 
 /// `restore` makes a node with the whole map, which takes writes.
-async fn restores(folder: &Path, sources: impl IntoIterator<Item = PathBuf>) {
+async fn check_restore(folder: &Path, sources: impl IntoIterator<Item = PathBuf>) {
     let (mut cluster, mut now) = (ALONE.cluster(folder), v0_3::contents());
     let restored = restore(&cluster, sources);
     assert_eq!(restored["sources"][0]["cluster_id"].as_str(), now.cluster_id.as_deref(), "{restored}");
     start_all(&mut cluster, &Program::current(), &[]).await;
-    holds(&cluster, &now).await;
-    write_on(&cluster.clerk(), &mut now, 0).await;
+    assert_has_contents(&cluster, &now).await;
+    write_more(&cluster.clerk(), &mut now, 0).await;
 }
 
 #[test]
 fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() {
     let folder = v0_3::unpack();
-    exports_alike(&folder.path().join(BACKUP), &folder.path().join(EXPORT), &v0_3::contents());
+    assert_same_export(&folder.path().join(BACKUP), &folder.path().join(EXPORT), &v0_3::contents());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,10 +114,10 @@ async fn the_released_export_file_is_imported_with_its_ttls() {
     let (folder, written) = (v0_3::unpack(), v0_3::contents());
     let mut cluster = ALONE.cluster(folder.path());
     start_all(&mut cluster, &Program::current(), &[]).await;
-    imports(&cluster, &folder.path().join(EXPORT), &written).await;
+    import_and_check(&cluster, &folder.path().join(EXPORT), &written).await;
     let clerk = cluster.clerk();
-    assert!(ttls(&clerk).await.keys().eq(written.ttls.keys()));
+    assert!(read_ttls(&clerk).await.keys().eq(written.ttls.keys()));
     // The import has advanced the log past the index in the inserted key.
-    let inserted = text(&clerk.insert("inserted/", "second").await.unwrap());
+    let inserted = escape_bytes(&clerk.insert("inserted/", "second").await.unwrap());
     assert!(written.pairs.keys().filter(|key| key.starts_with("inserted/")).all(|key| *key < inserted));
 }

@@ -11,7 +11,7 @@ use raftmap::storage::types::NodeId;
 use raftmap::storage::{DumpLine, Finding, Part};
 
 use super::super::fixtures::contents::Contents;
-use super::super::fixtures::v0_3::{self, LEARNER, MEMBERS, PRIVATE, VOTERS};
+use super::super::fixtures::v0_3::{self, LEARNER, MEMBERS, PRIVATE_MAP_DIR, VOTERS};
 
 #[test]
 fn the_fixture_of_each_member_has_spans_in_a_recycled_segment_a_quota_and_a_learner() {
@@ -61,7 +61,7 @@ fn the_fixture_of_each_member_has_spans_in_a_recycled_segment_a_quota_and_a_lear
 #[test]
 fn the_fixture_of_the_private_map_has_spans_and_ttls() {
     let (folder, written) = (v0_3::unpack(), v0_3::private_contents());
-    let dir = folder.path().join(PRIVATE);
+    let dir = folder.path().join(PRIVATE_MAP_DIR);
     has_spans_of(&dir, &written, "span/");
     assert_eq!(written.ttls.len(), 2);
 }
@@ -70,7 +70,7 @@ fn the_fixture_of_the_private_map_has_spans_and_ttls() {
 #[track_caller]
 fn has_spans_of(dir: &Path, written: &Contents, prefix: &str) -> u64 {
     assert_eq!(fs::read(dir.join("NODE")).unwrap()[..12], *b"RAFTNODE\x03\0\0\0", "{dir:?}");
-    let span = v0_3::spans(dir).pop().expect("a span");
+    let span = v0_3::span_entries(dir).pop().expect("a span");
     let last = span.position.index.0;
     let indexes = last + 1 - entry::span(&span.payload)..=last;
     let keys = written

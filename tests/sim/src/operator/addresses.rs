@@ -18,46 +18,46 @@ use raftmap::storage::types::NodeId;
 use raftmap::wire::client::{Answer, Refusal, Response};
 use raftmap::wire::cluster::Init;
 
-use super::slips::Line;
-use super::{Layout, Slip};
-use crate::dice::Dice;
-use crate::setup::{Setup, address, place};
+use super::slips::PeerFlags;
+use super::{BootstrapLayout, Mistake};
+use crate::dice::Rng;
+use crate::setup::{Setup, node_address, node_index_of};
 use crate::world::World;
 
 /// A replica has processed a new connection within this time.
-const HEARS_WITHIN: Duration = Duration::from_millis(200);
+const CONNECTION_NOTICE_DELAY: Duration = Duration::from_millis(200);
 
 /// The world's record of wrong addresses.
 #[derive(Debug, Default)]
-pub(super) struct Addresses {
+pub(super) struct AddressFaults {
     /// A bit for each node that redirects as version 0.3.0 does: to the leader's advertised address, unchecked.
-    trusting: u64,
+    unchecked_redirect_bits: u64,
     /// `init` is of version 0.3.0, and does not look at `--advertise`.
-    is_init_trusting: bool,
+    init_skips_address_check: bool,
     /// Some `--peers` has wrong addresses, which the first configuration may take.
     has_wrong_peers: bool,
     /// Nodes that have recorded a wrong address as the sole member. While no node answers there or at the next wrong address,
     /// such a node is indistinguishable from one that has moved behind NAT.
     recorded_alone: BTreeSet<NodeId>,
     /// When each connection between members was first seen, by its number.
-    connections: BTreeMap<u64, Duration>,
+    connection_first_seen: BTreeMap<u64, Duration>,
     /// When the clients were restarted, after the last mistake.
-    restarted: Option<Duration>,
+    clients_restarted_at: Option<Duration>,
 }
 
 impl Setup {
     /// The world of a seed whose operator gets addresses wrong, and nothing else.
     pub fn with_wrong_addresses(seed: u64) -> Self {
         let mut setup = Self::with_operator(seed);
-        setup.operator.iter_mut().for_each(|operator| operator.slips = vec![Slip::Advertise]);
-        setup.safety /= 2;
+        setup.operator.iter_mut().for_each(|operator| operator.mistakes = vec![Mistake::Advertise]);
+        setup.fault_duration /= 2;
         setup
     }
 }
 
 impl World {
     pub fn has_wrong_addresses(&self) -> bool {
-        self.setup.operator.as_ref().is_some_and(|operator| operator.slips.contains(&Slip::Advertise))
+        self.setup.operator.as_ref().is_some_and(|operator| operator.mistakes.contains(&Mistake::Advertise))
     }
 
     /// The command lines of a new cluster have been written, and no node has started yet.
@@ -65,82 +65,87 @@ impl World {
         if !self.has_wrong_addresses() {
             return;
         }
-        self.ledger.addresses = Addresses::default();
+        self.ledger.addresses = AddressFaults::default();
         self.nodes.iter_mut().for_each(|node| node.advertise = None);
-        if self.calm.is_some() {
+        if self.faults_ended_at.is_some() {
             return;
         }
-        let (mut dice, homes) = (Dice::new(self.setup.seed, "addresses"), self.homes());
-        self.ledger.addresses.trusting = dice.pick(&[0, u64::MAX]);
-        self.ledger.addresses.is_init_trusting = dice.below(3) == 0;
-        let order = dice.shuffled(homes.len());
-        match dice.below(4) {
+        let (mut rng, homes) = (Rng::new(self.setup.seed, "addresses"), self.member_machines());
+        self.ledger.addresses.unchecked_redirect_bits = rng.pick(&[0, u64::MAX]);
+        self.ledger.addresses.init_skips_address_check = rng.below(3) == 0;
+        let order = rng.permutation(homes.len());
+        match rng.below(4) {
             0 => return,
-            1 if self.operator().layout == Layout::Peers && homes.len() > 2 => {
+            1 if self.operator().layout == BootstrapLayout::Peers && homes.len() > 2 => {
                 let [at, one, other] = [0, 1, 2].map(|rank| homes[order[rank]]);
                 let ids = [one, other].map(|at| self.nodes[at].config.id);
-                self.nodes[at].config.peers.extend([(ids[0], address(other)), (ids[1], address(one))]);
+                self.nodes[at]
+                    .config
+                    .peers
+                    .extend([(ids[0], node_address(other)), (ids[1], node_address(one))]);
                 self.ledger.addresses.has_wrong_peers = true;
             }
-            1 => self.nodes[homes[order[0]]].advertise = Some(address(homes[order[1]])),
-            _ => homes.iter().for_each(|at| self.nodes[*at].advertise = Some(address(homes[order[0]]))),
+            1 => self.nodes[homes[order[0]]].advertise = Some(node_address(homes[order[1]])),
+            _ => homes.iter().for_each(|at| self.nodes[*at].advertise = Some(node_address(homes[order[0]]))),
         }
-        self.ledger.ending.is_untouched = false;
+        self.ledger.liveness.is_untouched = false;
     }
 
     /// A member is restarted with another `--advertise`, and sometimes with a new volume.
-    pub(super) fn edit_advertise(&mut self, at: usize) {
-        let others: Vec<usize> = self.homes().into_iter().filter(|other| *other != at).collect();
-        let other = self.nemesis.pick(&others);
-        let mut edits = match self.nemesis.below(8) {
-            0 => vec![(at, Some(other)), (other, Some(at))],
-            1 => self.homes().into_iter().map(|at| (at, None)).collect(),
-            2 => vec![(at, self.machine_outside(at, false))],
-            3 => vec![(at, self.machine_outside(at, true))],
-            _ => vec![(at, Some(other))],
+    pub(super) fn edit_advertise(&mut self, node_index: usize) {
+        let others: Vec<usize> =
+            self.member_machines().into_iter().filter(|other| *other != node_index).collect();
+        let other = self.fault_rng.pick(&others);
+        let mut edits = match self.fault_rng.below(8) {
+            0 => vec![(node_index, Some(other)), (other, Some(node_index))],
+            1 => self.member_machines().into_iter().map(|node_index| (node_index, None)).collect(),
+            2 => vec![(node_index, self.create_unlisted_machine(node_index, false))],
+            3 => vec![(node_index, self.create_unlisted_machine(node_index, true))],
+            _ => vec![(node_index, Some(other))],
         };
         edits.sort_unstable();
-        let joins = edits.len() == 1 && others.len() > 1 && self.nemesis.below(6) == 0;
-        let changed: Vec<usize> = edits.iter().map(|(at, _)| *at).collect();
-        self.restart(&changed, |world, at| {
-            let edit = edits.iter().find(|(edited, _)| *edited == at);
-            world.nodes[at].advertise = edit.and_then(|(_, there)| there.map(address));
+        let joins = edits.len() == 1 && others.len() > 1 && self.fault_rng.below(6) == 0;
+        let changed: Vec<usize> = edits.iter().map(|(node_index, _)| *node_index).collect();
+        self.restart_with_change(&changed, |world, node_index| {
+            let edit = edits.iter().find(|(edited, _)| *edited == node_index);
+            world.nodes[node_index].advertise = edit.and_then(|(_, there)| there.map(node_address));
             if joins {
-                world.mount_empty(at);
-                world.set_line(at, Line::Join);
+                world.mount_empty(node_index);
+                world.set_peer_flags(node_index, PeerFlags::Join);
             }
         });
     }
 
     /// A machine that no member lists. If it runs, it has a cluster of its own under the id of the node at `like`.
-    fn machine_outside(&mut self, like: usize, runs: bool) -> Option<usize> {
-        let at = self.new_machine(like)?;
-        self.set_line(at, Line::Alone);
-        self.nodes[at].is_out = !runs;
-        self.start(at);
+    fn create_unlisted_machine(&mut self, like: usize, runs: bool) -> Option<usize> {
+        let at = self.create_machine_like(like)?;
+        self.set_peer_flags(at, PeerFlags::Alone);
+        self.nodes[at].is_retired = !runs;
+        self.start_node(at);
         Some(at)
     }
 
-    fn home_of(&self, id: NodeId) -> Option<usize> {
-        self.homes().into_iter().find(|home| self.nodes[*home].id() == id)
+    fn member_machine_of(&self, id: NodeId) -> Option<usize> {
+        self.member_machines().into_iter().find(|home| self.nodes[*home].id() == id)
     }
 
     /// The wrong address that the member with this id advertises, if it does.
     fn wrong_advertise(&self, id: NodeId) -> Option<SocketAddr> {
-        let home = self.home_of(id)?;
-        self.nodes[home].advertise.filter(|advertised| *advertised != address(home))
+        let home = self.member_machine_of(id)?;
+        self.nodes[home].advertise.filter(|advertised| *advertised != node_address(home))
     }
 
     /// Whether `init` sends its request. If it refuses, the operator corrects the command lines.
     pub(super) fn passes_address_check(&mut self, places: &[usize], request: &Init) -> bool {
-        if !self.has_wrong_addresses() || self.ledger.addresses.is_init_trusting {
+        if !self.has_wrong_addresses() || self.ledger.addresses.init_skips_address_check {
             return true;
         }
-        let replica = |at: usize| Some(&self.nodes[at].life.as_ref().filter(|_| self.answers(at))?.replica);
+        let replica =
+            |at: usize| Some(&self.nodes[at].process.as_ref().filter(|_| self.is_responsive(at))?.replica);
         let reported = |at: &usize| Some((self.nodes[*at].config.id, replica(*at)?.membership().addresses()));
         let reported = places.iter().filter_map(reported).collect();
         let found = init_addresses::addresses_to_dial(request, &reported).into_iter().filter_map(|address| {
-            let there = replica(place(address.socket()?))?;
+            let there = replica(node_index_of(address.socket()?))?;
             Some((address, there.membership().info(there.raft())))
         });
         match init_addresses::check_reported_addresses(request, &reported, &found.collect()) {
@@ -148,7 +153,7 @@ impl World {
             Ok(Some(_)) => return false,
             Err(_) => {
                 self.trace.sometimes("init refused an advertised address");
-                self.restart(places, |world, at| world.nodes[at].advertise = None);
+                self.restart_with_change(places, |world, at| world.nodes[at].advertise = None);
                 return false;
             }
         }
@@ -159,12 +164,15 @@ impl World {
         true
     }
 
-    /// The replica at `at` has taken its turn.
-    pub fn check_recorded_addresses(&mut self, at: usize) {
-        if !self.has_wrong_addresses() || !self.leads(at) || !self.homes().contains(&at) {
+    /// The replica at `node_index` has taken its turn.
+    pub fn check_recorded_addresses(&mut self, node_index: usize) {
+        if !self.has_wrong_addresses()
+            || !self.is_leader(node_index)
+            || !self.member_machines().contains(&node_index)
+        {
             return;
         }
-        let Some(configuration) = self.nodes[at].configuration.clone() else { return };
+        let Some(configuration) = self.nodes[node_index].configuration.clone() else { return };
         for (id, member) in &configuration.members {
             let recorded = member.address.as_ref().and_then(Address::socket);
             let Some(wrong) = recorded.filter(|recorded| Some(*recorded) == self.wrong_advertise(*id)) else {
@@ -181,15 +189,15 @@ impl World {
         }
     }
 
-    /// Checks the addresses in a response of the node at `at`, and returns the response that its client gets.
-    pub fn check_given_addresses(&mut self, at: usize, mut response: Response) -> Response {
-        if !self.has_wrong_addresses() || !self.homes().contains(&at) {
+    /// Checks the addresses in a response of the node at `node_index`, and returns the response that its client gets.
+    pub fn check_response_addresses(&mut self, node_index: usize, mut response: Response) -> Response {
+        if !self.has_wrong_addresses() || !self.member_machines().contains(&node_index) {
             return response;
         }
         match &mut response.body {
             Err(Refusal::NotLeader { leader: Some((id, given)) }) => {
-                self.check_given(at, *id, *given);
-                if self.ledger.addresses.trusting >> at & 1 == 1
+                self.check_response_address(node_index, *id, *given);
+                if self.ledger.addresses.unchecked_redirect_bits >> node_index & 1 == 1
                     && let Some(wrong) = self.wrong_advertise(*id)
                 {
                     self.trace.sometimes("a client was redirected to a wrong address");
@@ -199,7 +207,9 @@ impl World {
             Ok(Answer::Members(members)) => {
                 for member in &members.members {
                     let given = member.address.as_ref().and_then(Address::socket);
-                    given.into_iter().for_each(|given| self.check_given(at, NodeId(member.id), given));
+                    given
+                        .into_iter()
+                        .for_each(|given| self.check_response_address(node_index, NodeId(member.id), given));
                 }
             }
             _ => {}
@@ -208,37 +218,39 @@ impl World {
     }
 
     /// An address from the log or from `--peers` may be wrong until the node has met its owner. Any other must be right.
-    fn check_given(&mut self, at: usize, id: NodeId, given: SocketAddr) {
-        let (node, owner) = (&self.nodes[at], place(given));
-        if Some(owner) == self.home_of(id) {
+    fn check_response_address(&mut self, node_index: usize, id: NodeId, given: SocketAddr) {
+        let (node, owner) = (&self.nodes[node_index], node_index_of(given));
+        if Some(owner) == self.member_machine_of(id) {
             return;
         }
-        let Some(life) = &node.life else { return };
-        let configuration = life.replica.raft().configuration();
+        let Some(process) = &node.process else { return };
+        let configuration = process.replica.raft().configuration();
         let recorded = configuration.member(id).and_then(|member| member.address.as_ref()?.socket());
-        let is_listed = [recorded, life.line.0.get(&id.0).copied()].contains(&Some(given));
+        let is_listed = [recorded, process.peers_and_join.0.get(&id.0).copied()].contains(&Some(given));
         let now = self.now;
         let owner_id = self.nodes[owner].id();
-        let connection = self.connection_number(at, owner_id).filter(|_| self.homes().contains(&owner));
-        let met = connection.map(|number| *self.ledger.addresses.connections.entry(number).or_insert(now));
-        let has_met_owner = owner == at || met.is_some_and(|met| met + HEARS_WITHIN < now);
+        let connection =
+            self.connection_number(node_index, owner_id).filter(|_| self.member_machines().contains(&owner));
+        let met = connection
+            .map(|number| *self.ledger.addresses.connection_first_seen.entry(number).or_insert(now));
+        let has_met_owner = owner == node_index || met.is_some_and(|met| met + CONNECTION_NOTICE_DELAY < now);
         assert!(
             is_listed && !has_met_owner,
             "node {} tells a client that node {id} is at {given}, where it has never run",
-            self.nodes[at].id()
+            self.nodes[node_index].id()
         );
     }
 
     /// Restarts the clients once, and describes a client that still waits for its first response.
-    pub(super) fn unserved_client(&mut self, must_serve: bool) -> Option<String> {
+    pub(super) fn find_unserved_client(&mut self, must_serve: bool) -> Option<String> {
         if !self.has_wrong_addresses() || !must_serve {
             return None;
         }
-        if self.ledger.addresses.restarted.is_none() {
+        if self.ledger.addresses.clients_restarted_at.is_none() {
             (0..self.clients.len()).for_each(|client| self.restart_client_at(client));
         }
-        let restarted = *self.ledger.addresses.restarted.get_or_insert(self.now);
-        let client = self.last_done.iter().position(|invoked| *invoked < restarted)?;
+        let restarted = *self.ledger.addresses.clients_restarted_at.get_or_insert(self.now);
+        let client = self.last_answered_call_start.iter().position(|invoked| *invoked < restarted)?;
         Some(format!("client {client} lists all members, and is not served although a quorum is up"))
     }
 }

@@ -9,25 +9,25 @@ use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::wire::client::Ask;
 
-use super::{Command, Step};
-use crate::members::By;
-use crate::setup::address;
+use super::{OperatorCommand, OperatorStep};
+use crate::members::AdminRequester;
+use crate::setup::node_address;
 use crate::world::{Event, World};
 
 /// How often the clusters are checked.
-const LOOK: Duration = Duration::from_millis(500);
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Operations in flight when the mistakes end have taken effect within this time.
-const SETTLES: Duration = Duration::from_secs(3);
+const SETTLE_DELAY: Duration = Duration::from_secs(3);
 /// By then a cluster that must serve does. A copy that a voter refuses stands back for 20 s.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Answers that the clients get from the last cluster, at least.
-const ANSWERS: u64 = 50;
+const FINAL_RESPONSES_MIN: u64 = 50;
 
 /// See the module's description.
 #[derive(Debug, Default)]
-pub(super) struct Ending {
+pub(super) struct LivenessPhase {
     /// The machines that the operator takes for the members.
-    pub(super) homes: Vec<usize>,
+    pub(super) member_machines: Vec<usize>,
     /// Nothing was done to the volumes or command lines since all were empty: a cluster must come of them.
     pub(super) is_untouched: bool,
     /// Until then the script that replaces disks runs.
@@ -35,68 +35,77 @@ pub(super) struct Ending {
     /// When the present phase began.
     since: Duration,
     /// The answers that clients had when all machines were emptied for the last time.
-    wiped: Option<u64>,
+    responses_at_wipe: Option<u64>,
 }
 
 impl World {
     /// The mistakes are over.
-    pub fn operator_goes_home(&mut self) {
-        self.ledger.ending.since = self.now;
-        (0..self.nodes.len()).for_each(|at| self.mend(at));
-        self.after(SETTLES, Event::Operator(Step::Look));
+    pub fn end_operator_mistakes(&mut self) {
+        self.ledger.liveness.since = self.now;
+        (0..self.nodes.len()).for_each(|at| self.heal_and_restart_node(at));
+        self.schedule_after(SETTLE_DELAY, Event::Operator(OperatorStep::CheckLiveness));
     }
 
-    pub(super) fn note_served(&mut self, at: usize) {
+    pub(super) fn note_served(&mut self, node_index: usize) {
         let now = self.now;
-        self.nodes[at].volume.cluster.into_iter().for_each(|id| self.cluster(id).served = Some(now));
+        self.nodes[node_index]
+            .volume
+            .cluster
+            .into_iter()
+            .for_each(|id| self.cluster_record(id).last_served_at = Some(now));
     }
 
-    pub(super) fn look_at_clusters(&mut self) {
-        let since = self.ledger.ending.since;
-        let serves = |id: &ClusterUuid| self.ledger.clusters[id].served.is_some_and(|at| at > since);
+    pub(super) fn check_clusters_serve(&mut self) {
+        let since = self.ledger.liveness.since;
+        let serves = |id: &ClusterUuid| self.ledger.clusters[id].last_served_at.is_some_and(|at| at > since);
         let follows = |at: &usize| {
-            self.nodes[*at].life.as_ref().is_some_and(|life| life.replica.soft_state().leader.is_some())
+            self.nodes[*at]
+                .process
+                .as_ref()
+                .is_some_and(|process| process.replica.soft_state().leader.is_some())
         };
         let is_silent = |id: &&ClusterUuid| {
-            self.sound_quorum(**id).is_some_and(|members| !serves(id) || !members.iter().all(follows))
+            self.healthy_quorum(**id).is_some_and(|members| !serves(id) || !members.iter().all(follows))
         };
         let silent = self.ledger.clusters.keys().find(is_silent);
-        let is_deployed =
-            self.homes().iter().all(|at| self.nodes[*at].volume.cluster.as_ref().is_some_and(serves));
-        let waits_for = match (silent, self.ledger.ending.wiped) {
+        let is_deployed = self
+            .member_machines()
+            .iter()
+            .all(|at| self.nodes[*at].volume.cluster.as_ref().is_some_and(serves));
+        let waits_for = match (silent, self.ledger.liveness.responses_at_wipe) {
             (Some(id), _) => Some(format!(
                 "a connected quorum of sound members does not serve, or one of them has no leader: cluster {id}"
             )),
-            _ if self.ledger.ending.is_untouched && !is_deployed => {
+            _ if self.ledger.liveness.is_untouched && !is_deployed => {
                 Some("empty machines do not become a cluster".into())
             }
-            (None, Some(before)) if self.done < before + ANSWERS => {
+            (None, Some(before)) if self.answered_calls < before + FINAL_RESPONSES_MIN => {
                 Some("clients are not served by a new cluster".into())
             }
-            (None, Some(_)) => return self.over = true,
+            (None, Some(_)) => return self.is_finished = true,
             (None, None) => {
-                let cluster = self.homes().iter().find_map(|at| self.nodes[*at].volume.cluster);
-                self.unserved_client(cluster.is_some_and(|id| self.sound_quorum(id).is_some()))
+                let cluster = self.member_machines().iter().find_map(|at| self.nodes[*at].volume.cluster);
+                self.find_unserved_client(cluster.is_some_and(|id| self.healthy_quorum(id).is_some()))
             }
         };
         match waits_for {
-            Some(what) => assert!(self.now < since + TIMEOUT, "{what}"),
-            None => self.begin_for_the_last_time(),
+            Some(what) => assert!(self.now < since + LIVENESS_TIMEOUT, "{what}"),
+            None => self.wipe_and_deploy_final_cluster(),
         }
-        for at in (0..self.nodes.len()).filter(|at| self.leads(*at)).collect::<Vec<_>>() {
-            self.ask(By::Operator(Command::Probe(at)), at, Ask::Open);
+        for at in (0..self.nodes.len()).filter(|at| self.is_leader(*at)).collect::<Vec<_>>() {
+            self.submit_admin_request(AdminRequester::Operator(OperatorCommand::Probe(at)), at, Ask::Open);
         }
-        self.after(LOOK, Event::Operator(Step::Look));
+        self.schedule_after(LIVENESS_CHECK_INTERVAL, Event::Operator(OperatorStep::CheckLiveness));
     }
 
     /// All machines are emptied, at the addresses that the clients know.
-    fn begin_for_the_last_time(&mut self) {
-        if self.ledger.clusters.values().any(|cluster| cluster.served.is_some()) {
+    fn wipe_and_deploy_final_cluster(&mut self) {
+        if self.ledger.clusters.values().any(|cluster| cluster.last_served_at.is_some()) {
             self.trace.sometimes("a cluster served after the operator's mistakes");
         }
-        let ending = &mut self.ledger.ending;
-        (ending.since, ending.wiped, ending.homes) =
-            (self.now, Some(self.done), (0..self.setup.nodes).collect());
+        let ending = &mut self.ledger.liveness;
+        (ending.since, ending.responses_at_wipe, ending.member_machines) =
+            (self.now, Some(self.answered_calls), (0..self.setup.nodes).collect());
         self.wipe_all();
         // A client that has met a restored cluster refuses earlier eras.
         (0..self.clients.len()).for_each(|client| self.restart_client_at(client));
@@ -104,22 +113,24 @@ impl World {
 
     /// The sound voters of a cluster, if they can find each other and are a quorum, in the configuration that is committed and in
     /// the newest one of each.
-    fn sound_quorum(&self, id: ClusterUuid) -> Option<Vec<usize>> {
+    fn healthy_quorum(&self, id: ClusterUuid) -> Option<Vec<usize>> {
         let cluster = &self.ledger.clusters[&id];
         let is_only_copy =
             |at: usize| self.nodes.iter().filter(|node| node.disk_id == self.nodes[at].disk_id).count() == 1;
         let is_sound = |at: &usize| {
             let node = &self.nodes[*at];
-            let may_start = !node.is_out && !node.refuses_to_start && !node.volume.is_damaged;
+            let may_start = !node.is_retired && !node.refuses_to_start && !node.volume.is_damaged;
             node.volume.cluster == Some(id) && may_start && is_only_copy(*at) && !self.is_stale(*at)
         };
         let sound: Vec<usize> = (0..self.nodes.len()).filter(is_sound).collect();
         let are_connected = sound.iter().all(|one| {
-            sound.iter().all(|other| one == other || self.finds(*one, *other) || self.finds(*other, *one))
+            sound.iter().all(|other| {
+                one == other || self.knows_address_of(*one, *other) || self.knows_address_of(*other, *one)
+            })
         });
         let is_quorum = |configuration: &Configuration| {
             configuration.is_quorum(|incarnation: Incarnation| {
-                sound.iter().any(|at| self.nodes[*at].has_seat(incarnation))
+                sound.iter().any(|at| self.nodes[*at].is_incarnation(incarnation))
             })
         };
         let mut newest = sound.iter().map(|at| self.nodes[*at].configuration.as_deref());
@@ -131,7 +142,7 @@ impl World {
                     .is_none_or(|configuration| configuration.voters().count() == 1)
         };
         let (_, committed) = cluster.configuration.as_ref()?;
-        let must_serve = !cluster.is_excused
+        let must_serve = !cluster.may_diverge
             && are_connected
             && !sound.iter().any(awaits_init)
             && !sound.iter().any(|at| self.lists_restored_cluster(*at))
@@ -143,13 +154,13 @@ impl World {
     }
 
     /// Whether the one's log or command line has the address of the other.
-    fn finds(&self, one: usize, other: usize) -> bool {
-        let (node, id, there) = (&self.nodes[one], self.nodes[other].id(), address(other));
+    fn knows_address_of(&self, one: usize, other: usize) -> bool {
+        let (node, id, there) = (&self.nodes[one], self.nodes[other].id(), node_address(other));
         let member = node.configuration.as_ref().and_then(|configuration| configuration.member(id));
         let is_logged = member.and_then(|member| member.address.as_ref()?.socket()) == Some(there);
-        let told = node.life.as_ref().map(|life| &life.line);
+        let reported = node.process.as_ref().map(|process| &process.peers_and_join);
         is_logged
-            || told.is_some_and(|(peers, join)| {
+            || reported.is_some_and(|(peers, join)| {
                 member.is_some() && peers.get(&id.0) == Some(&there) || join.contains(&there)
             })
     }

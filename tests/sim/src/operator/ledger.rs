@@ -21,10 +21,10 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
 use raftmap::wire::client::{Answer, Response};
 
-use super::commands::Init;
-use super::ending::Ending;
-use crate::history::{self, Call, End};
-use crate::shadow::Mark;
+use super::commands::InitRun;
+use super::ending::LivenessPhase;
+use crate::history::{self, CallOutcome, RecordedCall};
+use crate::shadow::EntryFingerprint;
 use crate::world::World;
 
 /// The world's record of one data directory. It moves and is copied with the directory.
@@ -34,20 +34,20 @@ pub struct Volume {
     pub cluster: Option<ClusterUuid>,
     pub disk: Option<DiskId>,
     /// Its log is empty, and its node was connected to a member whose configuration names directories, or was repaired.
-    pub has_heard: bool,
+    pub knows_of_existing_log: bool,
     /// The cluster of the files that a repair has quarantined.
     pub quarantined: Option<ClusterUuid>,
     /// The cluster from which `restore` has made it.
     pub parent: Option<ClusterUuid>,
     /// The `init` that its node has accepted.
-    pub init: Option<Init>,
+    pub init: Option<InitRun>,
     /// How often its disk id had taken part when this directory last did.
-    pub progress: u64,
+    pub participation_count: u64,
     /// It lacks something that its disk id has promised, until it has caught up.
     pub is_stale: bool,
     /// Its node has bootstrapped at level 1, and an earlier directory of that node had a log.
-    pub is_second_founder: bool,
-    pub has_begun: bool,
+    pub has_bootstrapped_twice: bool,
+    pub has_log: bool,
     /// It was copied from a directory that may have gone on since.
     pub is_copy: bool,
     pub is_damaged: bool,
@@ -55,16 +55,16 @@ pub struct Volume {
     /// It was restored on a machine that no member lists.
     pub is_trial: bool,
     /// Its node has stopped to set it aside, for a sibling that lists it.
-    pub has_given_way: bool,
+    pub has_yielded_to_sibling: bool,
     /// The quarantined files are a restored copy without writes, with this parent.
-    pub gave_up: Option<Option<ClusterUuid>>,
-    pub mounted: Duration,
+    pub yielded_copy_parent: Option<Option<ClusterUuid>>,
+    pub mounted_at: Duration,
 }
 
 /// One cluster.
 #[derive(Debug, Default)]
-pub(super) struct Cluster {
-    entries: BTreeMap<Index, Mark>,
+pub(super) struct ClusterRecord {
+    entries: BTreeMap<Index, EntryFingerprint>,
     digests: BTreeMap<Index, [u8; 32]>,
     /// The entries that were acknowledged as writes.
     pub(super) acknowledged: BTreeSet<Index>,
@@ -72,28 +72,28 @@ pub(super) struct Cluster {
     pub(super) configuration: Option<(Index, std::sync::Arc<Configuration>)>,
     pub(super) parent: Option<ClusterUuid>,
     pub(super) is_restored: bool,
-    init: Option<Init>,
+    init: Option<InitRun>,
     /// The machines that have held its log.
-    places: BTreeSet<usize>,
-    pub(super) is_excused: bool,
+    machines: BTreeSet<usize>,
+    pub(super) may_diverge: bool,
     /// When it last committed something for the ending.
-    pub(super) served: Option<Duration>,
+    pub(super) last_served_at: Option<Duration>,
 }
 
 /// See the module's description.
 #[derive(Debug, Default)]
-pub struct Ledger {
-    pub(super) clusters: BTreeMap<ClusterUuid, Cluster>,
+pub struct ClusterLedger {
+    pub(super) clusters: BTreeMap<ClusterUuid, ClusterRecord>,
     /// How often each disk id has taken part, from any of its directories.
-    progress: BTreeMap<DiskId, u64>,
+    participation_count: BTreeMap<DiskId, u64>,
     /// Disk ids of which a copy was made and started.
-    pub(super) forked: BTreeSet<DiskId>,
+    pub(super) copied_disks: BTreeSet<DiskId>,
     /// The node ids that each disk id was connected to while they had a log.
     pub(super) has_met: BTreeSet<(DiskId, NodeId)>,
     /// Node ids that have had a log since all directories were last emptied.
     pub(super) had_log: BTreeSet<NodeId>,
     /// Volumes that are not mounted, with the id of their node; `None` once they are again.
-    pub(super) shelf: Vec<Option<(NodeId, ModelFs, Volume)>>,
+    pub(super) unmounted: Vec<Option<(NodeId, ModelFs, Volume)>>,
     /// Which cluster gave each response that is on its way, by connection and request.
     responses: BTreeMap<(u64, u64), Option<ClusterUuid>>,
     /// Which cluster answered each call of the history.
@@ -101,9 +101,9 @@ pub struct Ledger {
     /// The cluster that answered each client process, between two reported cluster changes.
     clients: BTreeMap<(usize, u64, u64), ClusterUuid>,
     /// The cluster of the response that a client is reading.
-    reading: Option<ClusterUuid>,
-    pub(super) ending: Ending,
-    pub(super) addresses: super::addresses::Addresses,
+    delivering_cluster: Option<ClusterUuid>,
+    pub(super) liveness: LivenessPhase,
+    pub(super) addresses: super::addresses::AddressFaults,
 }
 
 impl World {
@@ -111,69 +111,74 @@ impl World {
         self.setup.operator.is_some()
     }
 
-    pub(super) fn cluster(&mut self, id: ClusterUuid) -> &mut Cluster {
+    pub(super) fn cluster_record(&mut self, id: ClusterUuid) -> &mut ClusterRecord {
         self.ledger.clusters.entry(id).or_default()
     }
 
-    pub(super) fn is_excused(&self, id: Option<ClusterUuid>) -> bool {
-        id.and_then(|id| self.ledger.clusters.get(&id)).is_some_and(|cluster| cluster.is_excused)
+    pub(super) fn cluster_may_diverge(&self, id: Option<ClusterUuid>) -> bool {
+        id.and_then(|id| self.ledger.clusters.get(&id)).is_some_and(|cluster| cluster.may_diverge)
     }
 
     /// The cluster of the node's log, also while the node does not know that its id is committed.
-    pub(super) fn cluster_of(&self, at: usize) -> Option<ClusterUuid> {
-        let node = &self.nodes[at];
-        let logged = || node.life.as_ref()?.replica.raft().configuration().cluster_id();
+    pub(super) fn cluster_of(&self, node_index: usize) -> Option<ClusterUuid> {
+        let node = &self.nodes[node_index];
+        let logged = || node.process.as_ref()?.replica.raft().configuration().cluster_id();
         node.volume.cluster.or_else(logged)
     }
 
     /// A node has started.
-    pub fn note_start(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
+    pub fn record_node_start(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
         node.volume.disk = node.disk_id;
         // Its first snapshot was applied, and the power failed before the log had recorded it.
-        if node.life.as_ref().is_some_and(|life| !life.replica.raft().has_begun()) {
+        if node.process.as_ref().is_some_and(|process| !process.replica.raft().has_begun()) {
             node.volume.cluster = None;
         }
-        self.ledger.forked.extend(node.disk_id.filter(|_| node.volume.is_copy));
+        self.ledger.copied_disks.extend(node.disk_id.filter(|_| node.volume.is_copy));
         let marked = node.disk.peek(&node.dir().join("COMMIT")).and_then(|bytes| decode_commit(&bytes));
         let marked = marked.filter(|(disk, _)| Some(*disk) == node.disk_id).map(|(_, mark)| mark);
         let marked = marked.map(|mark| (mark.position.index, (mark.position.term, mark.checksum)));
         let log = &node.shadow.durable;
         let marked = marked.filter(|(index, mark)| *index > log.base.index && log.holds(*index, *mark));
-        node.life.iter_mut().for_each(|life| life.run.marked = marked);
-        self.note_turn(at);
+        node.process.iter_mut().for_each(|process| process.fencing.commit_mark = marked);
+        self.check_after_replica_step(node_index);
     }
 
     /// A replica has taken its turn.
-    pub fn note_turn(&mut self, at: usize) {
-        let Some(life) = &self.nodes[at].life else { return };
-        let (raft, id) = (life.replica.raft(), life.replica.membership().cluster_id());
-        let (has_begun, committed, from) = (raft.has_begun(), raft.status().committed, life.committed);
+    pub fn check_after_replica_step(&mut self, node_index: usize) {
+        let Some(process) = &self.nodes[node_index].process else { return };
+        let (raft, id) = (process.replica.raft(), process.replica.membership().cluster_id());
+        let (has_begun, committed, from) = (raft.has_begun(), raft.status().committed, process.committed);
         let configuration = raft.configuration_at(committed).cloned();
-        let map = life.replica.map();
-        let digest = (map.applied_index() > life.applied && map.applied_index().0.is_multiple_of(16))
-            .then(|| self.nodes[at].digest(map))
+        let map = process.replica.map();
+        let digest = (map.applied_index() > process.applied && map.applied_index().0.is_multiple_of(16))
+            .then(|| self.nodes[node_index].map_digest(map))
             .flatten();
         let applied = map.applied_index();
-        if has_begun && !self.nodes[at].volume.has_begun {
-            self.note_beginning(at);
+        if has_begun && !self.nodes[node_index].volume.has_log {
+            self.record_log_start(node_index);
         }
         // A copy that was taken between a write and its sync lacks what is committed now.
-        if committed > from && self.leads(at) {
-            self.takes_part(at);
+        if committed > from && self.is_leader(node_index) {
+            self.record_participation(node_index);
         }
-        self.note_run(at);
-        let node = &mut self.nodes[at];
-        node.configuration = node.life.as_ref().map(|life| life.replica.raft().configuration().clone());
+        self.check_fenced_in_time(node_index);
+        let node = &mut self.nodes[node_index];
+        node.configuration =
+            node.process.as_ref().map(|process| process.replica.raft().configuration().clone());
         let Some(id) = id else { return };
         let first = *node.volume.cluster.get_or_insert(id);
         assert!(first == id, "node {} was of cluster {first}, and is of cluster {id} now", node.id());
         let committed = committed.min(node.shadow.log.last());
-        let entries = node.shadow.log.entries.from(from.next()).take_while(|(index, _)| *index <= committed);
+        let entries =
+            node.shadow.log.entries.iter_from(from.next()).take_while(|(index, _)| *index <= committed);
         let (entries, volume, node) = (entries.collect::<Vec<_>>(), node.volume.clone(), node.id());
-        self.nodes[at].life.iter_mut().for_each(|life| (life.committed, life.applied) = (committed, applied));
-        let cluster = self.cluster(id);
-        cluster.places.insert(at);
+        self.nodes[node_index]
+            .process
+            .iter_mut()
+            .for_each(|process| (process.committed, process.applied) = (committed, applied));
+        let cluster = self.cluster_record(id);
+        cluster.machines.insert(node_index);
         (cluster.parent, cluster.is_restored) =
             (cluster.parent.or(volume.parent), cluster.is_restored || volume.is_restored);
         cluster.init = cluster.init.take().or(volume.init);
@@ -184,7 +189,7 @@ impl World {
             entries.into_iter().find(|(index, mark)| cluster.entries.entry(*index).or_insert(*mark) != mark);
         let is_other_map =
             digest.is_some_and(|digest| *cluster.digests.entry(applied).or_insert(digest) != digest);
-        if !cluster.is_excused {
+        if !cluster.may_diverge {
             assert!(
                 differs.is_none(),
                 "cluster {id} has two histories: node {node} has committed {differs:?}"
@@ -197,25 +202,29 @@ impl World {
     }
 
     /// The log of this directory has begun, by a snapshot or by its own first entry.
-    fn note_beginning(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        let Some(life) = &mut node.life else { return };
-        let configuration = life.replica.raft().configuration();
+    fn record_log_start(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        let Some(process) = &mut node.process else { return };
+        let configuration = process.replica.raft().configuration();
         let has_bootstrapped = configuration.cluster_version.has_static_membership();
-        life.run.has_bootstrapped_alone = has_bootstrapped && configuration.members.len() == 1;
+        process.fencing.has_bootstrapped_alone = has_bootstrapped && configuration.members.len() == 1;
         let had_log = !self.ledger.had_log.insert(NodeId(node.config.id));
-        node.volume.has_begun = true;
-        node.volume.is_second_founder = has_bootstrapped && had_log;
+        node.volume.has_log = true;
+        node.volume.has_bootstrapped_twice = has_bootstrapped && had_log;
         if has_bootstrapped {
-            assert!(!node.volume.has_heard, "node {} has heard of a log, and bootstraps", node.id());
+            assert!(
+                !node.volume.knows_of_existing_log,
+                "node {} has heard of a log, and bootstraps",
+                node.id()
+            );
             self.trace.sometimes("a node bootstrapped");
         }
     }
 
     /// A node writes this batch.
-    pub fn note_write(&mut self, at: usize, number: u64, batch: &Batch) {
-        self.takes_part(at);
-        let node = &self.nodes[at];
+    pub fn check_batch_keeps_acknowledged_writes(&mut self, node_index: usize, number: u64, batch: &Batch) {
+        self.record_participation(node_index);
+        let node = &self.nodes[node_index];
         let log = &node.shadow.log;
         let reset = batch.snapshot.filter(|mark| mark.reset).map(|mark| mark.snapshot.position.index);
         let kept = batch.truncate.map(|to| to.index).or(reset);
@@ -225,17 +234,17 @@ impl World {
             let is_here = |index: &&Index| log.entries.get(**index) == cluster.entries.get(*index).copied();
             let cut = cluster.acknowledged.range(kept.next()..).find(is_here);
             assert!(
-                cut.is_none() || cluster.is_excused,
+                cut.is_none() || cluster.may_diverge,
                 "node {} cuts entry {cut:?}, an acknowledged write",
                 node.id()
             );
         }
-        let checked = self.nodes[at].shadow.submit(number, batch);
-        self.must(checked);
+        let checked = self.nodes[node_index].shadow.submit(number, batch);
+        self.expect_check(checked);
     }
 
     /// A node sends this message to the node with index `to`.
-    pub fn note_message(&mut self, at: usize, to: usize, outbound: &Outbound) {
+    pub fn check_peer_message(&mut self, node_index: usize, to: usize, outbound: &Outbound) {
         let body = &outbound.message.body;
         let counts = match body {
             Body::AppendReply(outcome) => matches!(outcome, AppendOutcome::Accepted { .. }),
@@ -243,29 +252,32 @@ impl World {
             Body::HeartbeatReply { .. } | Body::Vote { .. } => true,
             _ => false,
         };
-        if !counts || self.connected_to(at, outbound.to) != Some(to) {
+        if !counts || self.connected_node(node_index, outbound.to) != Some(to) {
             return;
         }
-        self.takes_part(at);
-        self.check_second_process(at, body);
-        let (node, other) = (&self.nodes[at], &self.nodes[to]);
+        self.record_participation(node_index);
+        self.check_refused_copy_is_passive(node_index, body);
+        let (node, other) = (&self.nodes[node_index], &self.nodes[to]);
         let (id, ours, theirs) = (node.id(), node.volume.cluster, other.volume.cluster);
         if let Body::AppendReply(AppendOutcome::Accepted { matched, .. }) = body
-            && self.leads(to)
-            && other.life.as_ref().is_some_and(|life| life.replica.soft_state().term == outbound.message.term)
+            && self.is_leader(to)
+            && other
+                .process
+                .as_ref()
+                .is_some_and(|process| process.replica.soft_state().term == outbound.message.term)
         {
-            let marked = node.life.as_ref().and_then(|life| life.run.marked);
+            let marked = node.process.as_ref().and_then(|process| process.fencing.commit_mark);
             if let Some((index, mark)) =
                 marked.filter(|(index, mark)| index <= matched && mark.0 <= outbound.message.term)
             {
                 let has_it = other.shadow.log.holds(index, mark);
                 // A copy and its original may have elected two leaders for one term. No message tells their entries apart.
-                let is_excused = ours.is_some_and(|id| self.ledger.clusters[&id].is_excused);
-                let has_twin = |(index, ours): (Index, Mark)| {
+                let is_excused = ours.is_some_and(|id| self.ledger.clusters[&id].may_diverge);
+                let has_twin = |(index, ours): (Index, EntryFingerprint)| {
                     let theirs = other.shadow.log.entries.get(index);
                     theirs.is_some_and(|theirs| theirs.0 == ours.0 && theirs != ours)
                 };
-                let has_reused_term = || node.shadow.log.entries.from(index.next()).any(has_twin);
+                let has_reused_term = || node.shadow.log.entries.iter_from(index.next()).any(has_twin);
                 assert!(
                     has_it || is_excused && has_reused_term(),
                     "node {id} follows a leader that lacks entry {index}, which it knew to be committed"
@@ -287,36 +299,38 @@ impl World {
             );
         }
         // It votes, or is counted, in place of a directory that may have promised something else.
-        if node.volume.is_second_founder && ours.is_none_or(|ours| theirs == Some(ours)) {
-            let earlier = theirs.filter(|id| self.ledger.clusters[id].places.contains(&at));
-            earlier.into_iter().for_each(|id| self.excuse_cluster(id));
+        if node.volume.has_bootstrapped_twice && ours.is_none_or(|ours| theirs == Some(ours)) {
+            let earlier = theirs.filter(|id| self.ledger.clusters[id].machines.contains(&node_index));
+            earlier.into_iter().for_each(|id| self.allow_cluster_divergence(id));
         }
     }
 
-    fn excuse_cluster(&mut self, id: ClusterUuid) {
-        if !std::mem::replace(&mut self.cluster(id).is_excused, true) {
-            self.admin_requests.story.push(format!("{:.2?} cluster {id} is excused", self.now));
+    fn allow_cluster_divergence(&mut self, id: ClusterUuid) {
+        if !std::mem::replace(&mut self.cluster_record(id).may_diverge, true) {
+            self.admin_requests.log.push(format!("{:.2?} cluster {id} is excused", self.now));
             self.trace.sometimes("a stale directory took part unchecked, which excuses its cluster");
         }
     }
 
     /// Whether another directory of its disk id has taken part since this one did, or this one has not caught up since.
-    pub(super) fn is_stale(&self, at: usize) -> bool {
-        let volume = &self.nodes[at].volume;
+    pub(super) fn is_stale(&self, node_index: usize) -> bool {
+        let volume = &self.nodes[node_index].volume;
         volume.is_stale
             || volume
                 .disk
-                .and_then(|disk| self.ledger.progress.get(&disk))
-                .is_some_and(|all| *all > volume.progress)
+                .and_then(|disk| self.ledger.participation_count.get(&disk))
+                .is_some_and(|all| *all > volume.participation_count)
     }
 
     /// The node writes, votes or acknowledges.
-    fn takes_part(&mut self, at: usize) {
-        let (is_stale, Some(disk)) = (self.is_stale(at), self.nodes[at].disk_id) else { return };
-        let progress = self.ledger.progress.entry(disk).or_default();
+    fn record_participation(&mut self, node_index: usize) {
+        let (is_stale, Some(disk)) = (self.is_stale(node_index), self.nodes[node_index].disk_id) else {
+            return;
+        };
+        let progress = self.ledger.participation_count.entry(disk).or_default();
         *progress += 1;
-        let volume = &mut self.nodes[at].volume;
-        (volume.progress, volume.is_stale) = (*progress, is_stale);
+        let volume = &mut self.nodes[node_index].volume;
+        (volume.participation_count, volume.is_stale) = (*progress, is_stale);
         if !is_stale {
             return;
         }
@@ -324,48 +338,51 @@ impl World {
             .nodes
             .iter()
             .map(|node| &node.volume)
-            .chain(self.ledger.shelf.iter().flatten().map(|(.., volume)| volume));
+            .chain(self.ledger.unmounted.iter().flatten().map(|(.., volume)| volume));
         let cluster = self
-            .cluster_of(at)
+            .cluster_of(node_index)
             .or_else(|| twins.filter(|twin| twin.disk == Some(disk)).find_map(|twin| twin.cluster));
         // A copy from before the cluster had an id may be of any.
         let clusters: Vec<ClusterUuid> = match cluster {
             Some(id) => vec![id],
             None => self.ledger.clusters.keys().copied().collect(),
         };
-        if !self.was_checked_by_all(at) {
-            clusters.iter().for_each(|id| self.excuse_cluster(*id));
+        if !self.was_startup_checked_by_all_voters(node_index) {
+            clusters.iter().for_each(|id| self.allow_cluster_divergence(*id));
         }
-        if cluster.is_some_and(|id| self.has_caught_up(at, id)) {
-            self.nodes[at].volume.is_stale = false;
+        if cluster.is_some_and(|id| self.has_caught_up(node_index, id)) {
+            self.nodes[node_index].volume.is_stale = false;
             self.trace.sometimes("a stale directory caught up");
         }
     }
 
     /// Whether all other voters are connected and sound, and the startup check of this run cannot have timed out.
-    fn was_checked_by_all(&self, at: usize) -> bool {
-        let node = &self.nodes[at];
-        let latest = self.cluster_of(at).and_then(|id| self.ledger.clusters.get(&id)?.configuration.as_ref());
-        let (Some(life), Some((_, configuration))) = (&node.life, latest) else { return false };
+    fn was_startup_checked_by_all_voters(&self, node_index: usize) -> bool {
+        let node = &self.nodes[node_index];
+        let latest =
+            self.cluster_of(node_index).and_then(|id| self.ledger.clusters.get(&id)?.configuration.as_ref());
+        let (Some(process), Some((_, configuration))) = (&node.process, latest) else { return false };
         let others: Vec<_> = configuration
             .voters()
             .chain(configuration.outgoing())
             .filter(|voter| voter.id != node.id())
             .collect();
-        let is_sound = |other: usize| !self.is_stale(other) && self.nodes[other].volume.has_begun;
+        let is_sound = |other: usize| !self.is_stale(other) && self.nodes[other].volume.has_log;
         let is_there = |voter: &raftmap::raft::Incarnation| {
-            self.connected_to(at, voter.id)
-                .is_some_and(|other| self.nodes[other].has_seat(*voter) && is_sound(other))
+            self.connected_node(node_index, voter.id)
+                .is_some_and(|other| self.nodes[other].is_incarnation(*voter) && is_sound(other))
         };
-        let is_early = node.clock(self.now) - node.ahead < self.setup.timing.election_max * 2
-            && life.born > Duration::ZERO;
-        let knew_of_them = life.replica.raft().configuration().voters().count() > 1;
+        let is_early = node.monotonic_time(self.now) - node.clock_offset < self.setup.timing.election_max * 2
+            && process.started_at > Duration::ZERO;
+        let knew_of_them = process.replica.raft().configuration().voters().count() > 1;
         is_early && knew_of_them && !others.is_empty() && others.iter().all(is_there)
     }
 
-    fn has_caught_up(&self, at: usize, id: ClusterUuid) -> bool {
-        let node = &self.nodes[at];
-        let Some(status) = node.life.as_ref().map(|life| life.replica.raft().status()) else { return false };
+    fn has_caught_up(&self, node_index: usize, id: ClusterUuid) -> bool {
+        let node = &self.nodes[node_index];
+        let Some(status) = node.process.as_ref().map(|process| process.replica.raft().status()) else {
+            return false;
+        };
         let held = status.committed.min(node.shadow.durable.last());
         let latest = self.ledger.clusters.get(&id).and_then(|cluster| cluster.entries.keys().next_back());
         let terms = self
@@ -380,20 +397,20 @@ impl World {
     }
 
     /// A node answers a client.
-    pub fn note_response(&mut self, at: usize, connection: u64, response: &Response) {
-        let (node, id) = (self.nodes[at].id(), self.nodes[at].volume.cluster);
+    pub fn record_client_response(&mut self, node_index: usize, connection: u64, response: &Response) {
+        let (node, id) = (self.nodes[node_index].id(), self.nodes[node_index].volume.cluster);
         self.ledger.responses.insert((connection, response.id), id);
         if matches!(response.body, Ok(Answer::Got { .. })) {
-            self.takes_part(at);
+            self.record_participation(node_index);
         }
         let Ok(Answer::Written { index, .. }) = &response.body else { return };
         let Some(id) = id else { panic!("node {node} acknowledges a write before its cluster has an id") };
-        self.check_not_fenced(at);
-        self.check_siblings(at, id);
-        if self.cluster(id).acknowledged.is_empty() {
+        self.check_not_fenced(node_index);
+        self.check_restored_node_may_acknowledge(node_index, id);
+        if self.cluster_record(id).acknowledged.is_empty() {
             self.check_first_write(id);
         }
-        self.cluster(id).acknowledged.insert(*index);
+        self.cluster_record(id).acknowledged.insert(*index);
     }
 
     /// A cluster of `init` acknowledges only once each listed machine has held its log, and never beside an earlier cluster whose
@@ -404,19 +421,21 @@ impl World {
         }
         let cluster = &self.ledger.clusters[&id];
         // Each copy of a directory that has accepted `init` begins a cluster.
-        let Some(Init { places, begun }) = cluster.init.as_ref().filter(|_| !cluster.is_excused) else {
+        let Some(InitRun { machines: places, inspected_at: begun }) =
+            cluster.init.as_ref().filter(|_| !cluster.may_diverge)
+        else {
             return;
         };
         for (at, volume) in places.iter().map(|at| (at, &self.nodes[*at].volume)) {
             let earlier = volume
                 .cluster
-                .filter(|other| *other != id && volume.mounted < *begun && !cluster.places.contains(at));
+                .filter(|other| *other != id && volume.mounted_at < *begun && !cluster.machines.contains(at));
             assert!(
                 earlier.is_none(),
                 "init has begun cluster {id}, while machine {at} holds the log of cluster {earlier:?}"
             );
             assert!(
-                cluster.places.iter().any(|held| self.nodes[*held].id() == self.nodes[*at].id()),
+                cluster.machines.iter().any(|held| self.nodes[*held].id() == self.nodes[*at].id()),
                 "cluster {id} acknowledges a write before machine {at}, which init lists, has joined"
             );
         }
@@ -424,12 +443,14 @@ impl World {
     }
 
     /// A node deletes the files that a repair has quarantined.
-    pub fn note_deleted_quarantine(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
+    pub fn check_quarantine_deletion(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
         let (had, has) = (node.volume.quarantined.take(), node.volume.cluster);
         let parent = has.map(|id| self.ledger.clusters[&id].parent);
         assert!(
-            had.is_none() || had == has || node.volume.gave_up.take().is_some_and(|of| parent == Some(of)),
+            had.is_none()
+                || had == has
+                || node.volume.yielded_copy_parent.take().is_some_and(|of| parent == Some(of)),
             "node {} of cluster {has:?} deletes the files of cluster {had:?}",
             node.id()
         );
@@ -437,38 +458,39 @@ impl World {
     }
 
     /// A client reads this response next.
-    pub fn note_reading(&mut self, connection: u64, response: &Response) {
-        self.ledger.reading = self.ledger.responses.remove(&(connection, response.id)).flatten();
+    pub fn record_response_delivery(&mut self, connection: u64, response: &Response) {
+        self.ledger.delivering_cluster = self.ledger.responses.remove(&(connection, response.id)).flatten();
     }
 
     /// The call at this index of the history has ended.
-    pub fn note_ending(&mut self, at: usize, number: usize) {
-        let is_answered = !matches!(self.history[number].end, End::Unknown | End::NotDone);
-        let Some(id) = self.ledger.reading.filter(|_| is_answered) else { return };
+    pub fn check_client_stays_in_cluster(&mut self, client_index: usize, number: usize) {
+        let is_answered =
+            !matches!(self.history[number].outcome, CallOutcome::Unknown | CallOutcome::NotDone);
+        let Some(id) = self.ledger.delivering_cluster.filter(|_| is_answered) else { return };
         self.ledger.answered_by.insert(number, id);
-        let client = &self.clients[at];
-        let run = (at, client.lives, client.machine.cluster_changes());
+        let client = &self.clients[client_index];
+        let run = (client_index, client.process_number, client.machine.cluster_changes());
         let first = *self.ledger.clients.entry(run).or_insert(id);
-        assert!(first == id, "client {at} goes from cluster {first} to cluster {id} in silence");
+        assert!(first == id, "client {client_index} goes from cluster {first} to cluster {id} in silence");
         if run.2 > 0 {
             self.trace.sometimes("a client was told that its cluster has changed");
         }
     }
 
     /// Each cluster's history is linearizable. A restored cluster begins with its parent's state, and is skipped.
-    pub fn judge_clusters(&mut self) {
+    pub fn check_each_cluster_linearizable(&mut self) {
         let judged =
-            self.ledger.clusters.iter().filter(|(_, cluster)| !cluster.is_excused && !cluster.is_restored);
+            self.ledger.clusters.iter().filter(|(_, cluster)| !cluster.may_diverge && !cluster.is_restored);
         for id in judged.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let is_ours = |(number, call): &(usize, &Call)| {
-                matches!(call.end, End::Unknown | End::NotDone)
+            let is_ours = |(number, call): &(usize, &RecordedCall)| {
+                matches!(call.outcome, CallOutcome::Unknown | CallOutcome::NotDone)
                     || self.ledger.answered_by.get(number) == Some(&id)
             };
-            let calls: Vec<Call> =
+            let calls: Vec<RecordedCall> =
                 self.history.iter().enumerate().filter(is_ours).map(|(_, call)| call.clone()).collect();
-            let verdict = history::judge(&calls);
+            let verdict = history::check_history(&calls);
             assert!(verdict.is_clean(), "the history of a cluster is not linearizable: {id}: {verdict}");
-            *self.checked.entry(history::CALLS).or_default() += verdict.operations;
+            *self.checked.entry(history::CALLS_LABEL).or_default() += verdict.operations;
         }
     }
 }

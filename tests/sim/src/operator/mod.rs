@@ -25,17 +25,17 @@ use std::time::Duration;
 
 use raftmap::Timing;
 
-pub use self::commands::Command;
-pub use self::ledger::{Ledger, Volume};
-pub use self::restores::Source;
-pub use self::slips::Slip;
-pub use self::stops::Run;
-use crate::dice::Dice;
-use crate::setup::{Faults, Load, Setup, Speaks};
+pub use self::commands::OperatorCommand;
+pub use self::ledger::{ClusterLedger, Volume};
+pub use self::restores::RestoreSource;
+pub use self::slips::Mistake;
+pub use self::stops::FencingState;
+use crate::dice::Rng;
+use crate::setup::{EnabledFaults, Load, Protocols, Setup};
 
 /// How the members' command lines begin a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layout {
+pub enum BootstrapLayout {
     /// All have `--join` with all addresses, and the operator runs `init`.
     Init,
     /// All have `--peers`.
@@ -47,18 +47,18 @@ pub enum Layout {
 /// The operator's behaviour, as drawn from the seed.
 #[derive(Clone, Debug)]
 pub struct Operator {
-    pub layout: Layout,
+    pub layout: BootstrapLayout,
     /// Few kinds in one world, so that each meets clusters that still work.
-    pub slips: Vec<Slip>,
+    pub mistakes: Vec<Mistake>,
     /// Machines that are started together come up within this time of each other.
-    pub skew: Duration,
+    pub start_skew: Duration,
     /// Machines from this index on start late at the beginning.
     pub late_from: usize,
 }
 
 /// The operator's next action.
 #[derive(Clone, Debug)]
-pub enum Step {
+pub enum OperatorStep {
     /// The machine gets back a volume from the shelf.
     Remount { at: usize, shelved: usize },
     /// The machine's volume is rolled back, and it starts with those that were down.
@@ -66,37 +66,44 @@ pub enum Step {
     /// The script takes this machine's disk, and asks that leader again.
     Replace { at: usize, leader: usize },
     /// The next step of a command.
-    Command(Command),
+    Command(OperatorCommand),
     /// Checks that every cluster that must serve does.
-    Look,
+    CheckLiveness,
 }
 
 impl Setup {
     /// The world of a seed with an operator in it.
     pub fn with_operator(seed: u64) -> Self {
-        let (mut setup, mut dice) = (Self::fixed(seed), Dice::new(seed, "operator"));
+        let (mut setup, mut rng) = (Self::draw_with_static_members(seed), Rng::new(seed, "operator"));
         let millis = Duration::from_millis;
-        let layout = dice.pick(&[Layout::Init, Layout::Init, Layout::Peers, Layout::Peers, Layout::Grown]);
-        let nodes = dice.pick(&[2, 3, 3, 3, 3, 3, 5]);
-        let kinds = dice.shuffled(Slip::ALL.len()).into_iter().map(|at| Slip::ALL[at]);
-        let slips = kinds.take(dice.between(1, 4) as usize).collect();
+        let layout = rng.pick(&[
+            BootstrapLayout::Init,
+            BootstrapLayout::Init,
+            BootstrapLayout::Peers,
+            BootstrapLayout::Peers,
+            BootstrapLayout::Grown,
+        ]);
+        let nodes = rng.pick(&[2, 3, 3, 3, 3, 3, 5]);
+        let kinds = rng.permutation(Mistake::ALL.len()).into_iter().map(|at| Mistake::ALL[at]);
+        let mistakes = kinds.take(rng.between(1, 4) as usize).collect();
         let (skew, late_from) =
-            (millis(dice.pick(&[10, 500, 3_000, 8_000])), dice.between(1, nodes as u64 + 1) as usize);
+            (millis(rng.pick(&[10, 500, 3_000, 8_000])), rng.between(1, nodes as u64 + 1) as usize);
         // A lost disk stays in the configuration for 20 times the longest election timeout.
-        let election_min = dice.pick(&[100, 150, 250]);
+        let election_min = rng.pick(&[100, 150, 250]);
         setup.timing = Timing {
             heartbeat: millis(election_min / 4),
             election_min: millis(election_min),
             election_max: millis(election_min * 3 / 2),
         };
         setup.nodes = nodes;
-        setup.clocks = (0..nodes).map(|_| dice.between(900, 1_100)).collect();
-        setup.syncs = (0..nodes).map(|_| dice.time(millis(1) / 10, millis(10))).collect();
-        setup.offsets = vec![Duration::ZERO; nodes];
-        (setup.speaks, setup.watched, setup.dozes, setup.rebound) = (Speaks::Second, false, true, false);
+        setup.clock_rates = (0..nodes).map(|_| rng.between(900, 1_100)).collect();
+        setup.sync_durations = (0..nodes).map(|_| rng.duration_between(millis(1) / 10, millis(10))).collect();
+        setup.clock_offsets = vec![Duration::ZERO; nodes];
+        (setup.protocols, setup.checks_invariants, setup.coalesces_ticks, setup.varies_log_bound) =
+            (Protocols::AllV2, false, true, false);
         // An operator's new machine runs what the others do.
-        setup.third_from = if Self::draw_third_from(seed) == 0 { 0 } else { u64::MAX };
-        setup.fourth_from = 0;
+        setup.protocol_3_from_start = if Self::draw_protocol_3_start(seed) == 0 { 0 } else { u64::MAX };
+        setup.protocol_4_from_start = 0;
         (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
         // Other worlds test slow catch-up.
         setup.sizes = raftmap::node::start::open::Sizes {
@@ -106,31 +113,31 @@ impl Setup {
         setup.load = Load {
             clients: 3,
             pipeline: 1,
-            open: false,
-            filler: 0,
-            lazy: 1,
-            think: millis(200),
+            is_open_loop: false,
+            filler_bytes_max: 0,
+            slow_client_factor: 1,
+            think_time_max: millis(200),
             deadline: millis(1_000),
-            keeps_up: true,
+            refreshes_members: true,
             ..setup.load
         };
-        let (drawn, mut seldom) = (setup.faults, || dice.below(2) == 0);
-        setup.faults = Faults {
-            every: Some(millis(3_000)),
+        let (drawn, mut seldom) = (setup.faults, || rng.below(2) == 0);
+        setup.faults = EnabledFaults {
+            interval_max: Some(millis(3_000)),
             kill: drawn.kill,
-            power: drawn.power,
+            power_cut: drawn.power_cut,
             pause: drawn.pause && seldom(),
             partition: drawn.partition,
             slow_disk: drawn.slow_disk && seldom(),
-            bad_calls: drawn.bad_calls && seldom(),
+            failing_disk_calls: drawn.failing_disk_calls && seldom(),
             bad_link: drawn.bad_link && seldom(),
             crash_loop: drawn.crash_loop && seldom(),
-            leave: drawn.leave,
-            slips: true,
-            ..Faults::none()
+            graceful_stop: drawn.graceful_stop,
+            operator_mistakes: true,
+            ..EnabledFaults::none()
         };
-        setup.safety = millis(dice.between(10_000, 40_000));
-        setup.operator = Some(Operator { layout, slips, skew, late_from });
+        setup.fault_duration = millis(rng.between(10_000, 40_000));
+        setup.operator = Some(Operator { layout, mistakes, start_skew: skew, late_from });
         setup
     }
 }

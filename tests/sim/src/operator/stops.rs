@@ -10,22 +10,22 @@ use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, set_aside};
 
 use super::Volume;
-use super::restores::Met;
+use super::restores::HandshakeHistory;
 use crate::life::Crash;
-use crate::setup::address;
-use crate::shadow::{Mark, Shadow};
+use crate::setup::node_address;
+use crate::shadow::{EntryFingerprint, ShadowLog};
 use crate::world::{Event, World};
 
 /// A node that must be fenced has stopped by then, unless it is paused.
-const FENCED_WITHIN: Duration = Duration::from_secs(1);
+const FENCING_TIMEOUT: Duration = Duration::from_secs(1);
 /// For so long a process stands back after a voter has refused it, at least.
-const STANDS_BACK: Duration = Duration::from_secs(10);
+const REFUSED_COPY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The world's expectations of one process.
 #[derive(Debug, Default)]
-pub struct Run {
+pub struct FencingState {
     /// The entry that `COMMIT` named at its start.
-    pub(super) marked: Option<(Index, Mark)>,
+    pub(super) commit_mark: Option<(Index, EntryFingerprint)>,
     pub(super) has_bootstrapped_alone: bool,
     /// It has met a peer that proves that it must be fenced, at this time.
     must_be_fenced: Option<(&'static str, Duration)>,
@@ -34,9 +34,9 @@ pub struct Run {
     /// The term in which it first met its cluster's successor.
     met_successor_in: Option<Term>,
     /// It was connected to a member whose configuration names directories, and has not had its turn since.
-    hears_of_log: bool,
+    has_met_existing_log: bool,
     refused_by: Option<RefusedCopy>,
-    pub(super) met: Met,
+    pub(super) handshakes: HandshakeHistory,
 }
 
 /// A voter has refused a copy, because it is connected to the original.
@@ -48,32 +48,33 @@ struct RefusedCopy {
     connection: u64,
     when: Duration,
     /// The copy has had a turn since.
-    knows: bool,
+    has_processed_refusal: bool,
 }
 
 impl World {
-    /// The node at `at` has read the handshake of the node at `other`.
-    pub fn saw_handshake(&mut self, at: usize, other: usize, contact: &Contact) {
+    /// The node at `node_index` has read the handshake of the node at `other`.
+    pub fn update_fencing_expectation(&mut self, node_index: usize, other: usize, contact: &Contact) {
         if !self.has_operator() {
             return;
         }
         let has_dialled = contact.dialled.is_some();
-        self.note_met(at, other, has_dialled);
-        let (node, peer) = (&self.nodes[at], &self.nodes[other]);
-        let (Some(life), Some(theirs)) = (&node.life, &peer.life) else { return };
-        let (raft, their_raft) = (life.replica.raft(), theirs.replica.raft());
+        self.record_handshake(node_index, other, has_dialled);
+        let (node, peer) = (&self.nodes[node_index], &self.nodes[other]);
+        let (Some(process), Some(theirs)) = (&node.process, &peer.process) else { return };
+        let (raft, their_raft) = (process.replica.raft(), theirs.replica.raft());
         let (configuration, listed) = (raft.configuration(), their_raft.configuration().member(node.id()));
         let (ours, their_id) = (node.volume.cluster, peer.volume.cluster);
         let is_same = ours.is_some() && ours == their_id;
         let is_other = ours.is_some() && their_id.is_some() && !is_same;
         let is_alone = configuration.has_vote(node.incarnation())
             && configuration.voters().chain(configuration.outgoing()).all(|voter| voter.id == node.id());
-        let is_here = listed.and_then(|member| member.address.as_ref()?.socket()) == Some(address(at));
+        let is_here =
+            listed.and_then(|member| member.address.as_ref()?.socket()) == Some(node_address(node_index));
 
         let is_at_a_voters = has_dialled
             && configuration.incoming_voters().iter().any(|(id, voter)| {
                 let logged = voter.address.as_ref().and_then(|address| address.socket());
-                logged.or(life.line.0.get(&id.0).copied()) == Some(address(other))
+                logged.or(process.peers_and_join.0.get(&id.0).copied()) == Some(node_address(other))
             });
         let lacks_founder = is_at_a_voters
             && configuration.disk_of(peer.id()).is_some_and(|disk| {
@@ -82,7 +83,7 @@ impl World {
         let never_met = node.disk_id.is_some_and(|disk| !self.ledger.has_met.contains(&(disk, peer.id())));
         let their_writes = their_id.and_then(|id| self.ledger.clusters[&id].acknowledged.first());
         let has_writes = their_writes.is_some_and(|first| *first <= theirs.replica.map().applied_index());
-        let expects = listed.is_some() || theirs.line.0.contains_key(&node.config.id);
+        let expects = listed.is_some() || theirs.peers_and_join.0.contains_key(&node.config.id);
         let has_another_disk = listed.is_some_and(|member| Some(member.disk) != node.disk_id)
             && their_raft.configuration().cluster_version.has_dynamic_membership();
         let end = |position: raftmap::storage::types::Position| (position.term, position.index);
@@ -90,7 +91,7 @@ impl World {
             && end(their_raft.configuration_positions()[1]) > end(raft.configuration_positions()[0]);
         let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
         let is_child =
-            parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(at));
+            parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(node_index));
         let is_successor = is_at_a_voters && is_child;
         let is_other = is_other && !is_child;
 
@@ -100,7 +101,7 @@ impl World {
                 "a founder that its cluster never had",
             ),
             (
-                is_other && life.run.has_bootstrapped_alone && is_alone && has_another_disk,
+                is_other && process.fencing.has_bootstrapped_alone && is_alone && has_another_disk,
                 "a member of the cluster that it replaces",
             ),
             (
@@ -111,31 +112,41 @@ impl World {
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
-        let may = !is_same && !is_child && (lacks_founder || life.run.has_bootstrapped_alone && is_alone)
-            || is_successor && state.leader.is_none();
+        let may =
+            !is_same && !is_child && (lacks_founder || process.fencing.has_bootstrapped_alone && is_alone)
+                || is_successor && state.leader.is_none();
         let original = self
-            .connected_to(other, node.id())
-            .filter(|first| *first != at && self.nodes[*first].disk_id == node.disk_id);
+            .connected_node(other, node.id())
+            .filter(|first| *first != node_index && self.nodes[*first].disk_id == node.disk_id);
         let is_second = listed.is_some_and(|member| member.address.is_some())
             && !is_here
             && configuration.has_vote(peer.incarnation());
-        let is_heard = self.behind(at, peer.id()).is_none()
-            && (is_same || self.cluster_of(at) == self.cluster_of(other));
+        let is_heard = self.node_reached_as(node_index, peer.id()).is_none()
+            && (is_same || self.cluster_of(node_index) == self.cluster_of(other));
         let refused_by = original
             .and(self.connection_number(other, node.id()))
             .filter(|_| is_second && is_heard)
-            .map(|connection| RefusedCopy { voter: other, connection, when: self.now, knows: false });
+            .map(|connection| RefusedCopy {
+                voter: other,
+                connection,
+                when: self.now,
+                has_processed_refusal: false,
+            });
         let whom = must.map(|(whom, _)| whom).or(refused_by.map(|_| "a voter that has its original"));
         if let Some(whom) =
-            whom.filter(|_| life.run.must_be_fenced.is_none() && life.run.refused_by.is_none())
+            whom.filter(|_| process.fencing.must_be_fenced.is_none() && process.fencing.refused_by.is_none())
         {
             let verdict =
-                life.replica.membership().admission().judge(contact).map_err(|refusal| refusal.cause);
-            let (now, at, other) = (self.now, address(at), address(other));
-            self.admin_requests.story.push(format!("{now:.2?} {at} meets {other}, {whom}: {verdict:?}"));
+                process.replica.membership().admission().judge(contact).map_err(|refusal| refusal.cause);
+            let (now, node_index, other) = (self.now, node_address(node_index), node_address(other));
+            self.admin_requests
+                .log
+                .push(format!("{now:.2?} {node_index} meets {other}, {whom}: {verdict:?}"));
         }
 
-        let Some(run) = self.nodes[at].life.as_mut().map(|life| &mut life.run) else { return };
+        let Some(run) = self.nodes[node_index].process.as_mut().map(|process| &mut process.fencing) else {
+            return;
+        };
         run.must_be_fenced = run.must_be_fenced.or(must);
         run.may_be_fenced |= may;
         run.met_successor_in = run.met_successor_in.or(is_successor.then_some(state.term));
@@ -145,72 +156,78 @@ impl World {
         }
     }
 
-    /// The node at `at` is about to be connected to the one at `other`.
-    pub fn before_connection(&mut self, at: usize, other: usize) {
+    /// The node at `node_index` is about to be connected to the one at `other`.
+    pub fn check_new_peer_connection(&mut self, node_index: usize, other: usize) {
         if !self.has_operator() {
             return;
         }
-        self.check_trial(at, other);
-        let (node, peer) = (&self.nodes[at], &self.nodes[other]);
+        self.check_trial_is_not_joined(node_index, other);
+        let (node, peer) = (&self.nodes[node_index], &self.nodes[other]);
         let first = self
-            .connected_to(at, peer.id())
+            .connected_node(node_index, peer.id())
             .filter(|first| *first != other && self.nodes[*first].disk_id == peer.disk_id);
         assert!(
             first.is_none(),
             "a copy takes the connection of node {}, whose first process is still connected",
             peer.id()
         );
-        let names_directories = peer.life.as_ref().is_some_and(|life| {
-            life.replica.raft().settled_configuration().cluster_version.has_dynamic_membership()
+        let names_directories = peer.process.as_ref().is_some_and(|process| {
+            process.replica.raft().settled_configuration().cluster_version.has_dynamic_membership()
         });
-        if let Some(disk) = node.disk_id.filter(|_| peer.volume.has_begun) {
+        if let Some(disk) = node.disk_id.filter(|_| peer.volume.has_log) {
             self.ledger.has_met.insert((disk, peer.id()));
         }
         let id = peer.id();
         let refusing = node
-            .life
+            .process
             .as_ref()
-            .and_then(|life| life.run.refused_by)
+            .and_then(|process| process.fencing.refused_by)
             .map(|refused| self.nodes[refused.voter].id());
-        let Some(run) = self.nodes[at].life.as_mut().map(|life| &mut life.run) else { return };
-        run.hears_of_log |= names_directories;
+        let Some(run) = self.nodes[node_index].process.as_mut().map(|process| &mut process.fencing) else {
+            return;
+        };
+        run.has_met_existing_log |= names_directories;
         run.refused_by.take_if(|_| refusing == Some(id));
     }
 
     /// A replica has taken its turn.
-    pub(super) fn note_run(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        let Some(life) = &mut node.life else { return };
-        let has_failed = life.replica.membership().fault().is_some();
-        node.volume.has_heard |= std::mem::take(&mut life.run.hears_of_log)
-            && !node.volume.has_begun
+    pub(super) fn check_fenced_in_time(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        let Some(process) = &mut node.process else { return };
+        let has_failed = process.replica.membership().fault().is_some();
+        node.volume.knows_of_existing_log |= std::mem::take(&mut process.fencing.has_met_existing_log)
+            && !node.volume.has_log
             && !has_failed
-            && !node.excuse.is_given();
-        life.run.refused_by.iter_mut().for_each(|refused| refused.knows = true);
-        if let Some((whom, when)) = life.run.must_be_fenced.filter(|_| !has_failed) {
-            assert!(self.now < when + FENCED_WITHIN, "node {} has met {whom}, and is not fenced", node.id());
+            && !node.allowance.allows_failure();
+        process.fencing.refused_by.iter_mut().for_each(|refused| refused.has_processed_refusal = true);
+        if let Some((whom, when)) = process.fencing.must_be_fenced.filter(|_| !has_failed) {
+            assert!(
+                self.now < when + FENCING_TIMEOUT,
+                "node {} has met {whom}, and is not fenced",
+                node.id()
+            );
         }
     }
 
-    pub(super) fn check_not_fenced(&self, at: usize) {
-        let node = &self.nodes[at];
-        if let Some((whom, _)) = node.life.as_ref().and_then(|life| life.run.must_be_fenced) {
+    pub(super) fn check_not_fenced(&self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        if let Some((whom, _)) = node.process.as_ref().and_then(|process| process.fencing.must_be_fenced) {
             panic!("node {} has met {whom}, and acknowledges a write", node.id());
         }
     }
 
     /// A copy that a voter refuses takes no part, for as long as that voter is connected to the original.
-    pub(super) fn check_second_process(&self, at: usize, body: &Body) {
-        let node = &self.nodes[at];
-        let Some(RefusedCopy { voter, connection, when, knows: true }) =
-            node.life.as_ref().and_then(|life| life.run.refused_by)
+    pub(super) fn check_refused_copy_is_passive(&self, node_index: usize, body: &Body) {
+        let node = &self.nodes[node_index];
+        let Some(RefusedCopy { voter, connection, when, has_processed_refusal: true }) =
+            node.process.as_ref().and_then(|process| process.fencing.refused_by)
         else {
             return;
         };
         // Messages that waited for the disk may still be sent.
-        let stands =
-            self.connection_number(voter, node.id()) == Some(connection) && self.now < when + STANDS_BACK;
-        let is_new = matches!(body, Body::HeartbeatReply { .. }) && self.now > when + FENCED_WITHIN;
+        let stands = self.connection_number(voter, node.id()) == Some(connection)
+            && self.now < when + REFUSED_COPY_BACKOFF;
+        let is_new = matches!(body, Body::HeartbeatReply { .. }) && self.now > when + FENCING_TIMEOUT;
         assert!(
             !(stands && is_new),
             "a copy of node {} takes part, while a voter refuses it for its original",
@@ -219,70 +236,79 @@ impl World {
     }
 
     /// A node stops by itself. A supervisor starts it again, unless it is out.
-    pub fn operator_sees_stop(&mut self, at: usize, why: &str) {
-        let node = &self.nodes[at];
-        let Some(life) = &node.life else { return };
-        let (id, state) = (node.id(), life.replica.raft().soft_state());
+    pub fn check_stop_is_justified(&mut self, node_index: usize, why: &str) {
+        let node = &self.nodes[node_index];
+        let Some(process) = &node.process else { return };
+        let (id, state) = (node.id(), process.replica.raft().soft_state());
         let (has_leader, gives_way) = (state.leader.is_some(), why.contains("sets its copy aside"));
         let is_justified = if why.contains("This node is fenced") {
             let lacks_commit = why.contains("is committed, and node");
-            let is_excused = self.is_excused(self.cluster_of(at))
+            let is_excused = self.cluster_may_diverge(self.cluster_of(node_index))
                 || node.volume.cluster.is_none()
-                || self.has_stale_leader(at);
+                || self.has_stale_leader(node_index);
             self.trace.sometimes(if lacks_commit {
                 "a node was fenced for its commit mark"
             } else {
                 "a node was fenced by a handshake"
             });
             let is_rolled_back =
-                why.contains("is the only voter") && (node.volume.is_copy || self.is_stale(at));
-            life.run.may_be_fenced
+                why.contains("is the only voter") && (node.volume.is_copy || self.is_stale(node_index));
+            process.fencing.may_be_fenced
                 || is_rolled_back
-                || why.contains("was restored too") && self.has_met_sibling(at)
-                || life.run.met_successor_in.is_some_and(|term| !has_leader || term < state.term)
+                || why.contains("was restored too") && self.has_met_sibling(node_index)
+                || process.fencing.met_successor_in.is_some_and(|term| !has_leader || term < state.term)
                 || lacks_commit && is_excused
         } else if why.contains("a stale copy, or has lost synced data") {
             self.trace.sometimes("a node was told that its disk has forgotten something");
-            node.disk_id.is_some_and(|disk| self.ledger.forked.contains(&disk))
+            node.disk_id.is_some_and(|disk| self.ledger.copied_disks.contains(&disk))
         } else if gives_way {
-            self.has_met_sibling(at)
+            self.has_met_sibling(node_index)
         } else if why.contains("belongs to another cluster") {
-            !has_leader && life.run.met.has_dialled_another_cluster() || node.volume.cluster.is_none()
+            !has_leader && process.fencing.handshakes.has_dialled_another_cluster()
+                || node.volume.cluster.is_none()
         } else if why.contains("bootstrapped another cluster") {
             !has_leader || node.volume.cluster.is_none()
         } else {
-            life.is_dismissed || node.excuse.covers(why)
+            process.is_dismissed || node.allowance.allows_stop_reason(why)
         };
         assert!(is_justified, "a node stops without a reason: node {id}: {why}");
-        self.admin_requests.story.push(format!("{:.2?} {} stops: {why:.90}", self.now, address(at)));
-        let is_dismissed = life.is_dismissed;
-        self.nodes[at].volume.has_given_way |= gives_way;
-        self.hang_up_on_all(at);
-        self.crash(at, Crash::Kill);
+        self.admin_requests.log.push(format!(
+            "{:.2?} {} stops: {why:.90}",
+            self.now,
+            node_address(node_index)
+        ));
+        let is_dismissed = process.is_dismissed;
+        self.nodes[node_index].volume.has_yielded_to_sibling |= gives_way;
+        self.disconnect_all_peers(node_index);
+        self.crash(node_index, Crash::Kill);
         match is_dismissed {
-            true => self.does_not_start(at),
-            false => self.start_in(at, Duration::from_secs(1)),
+            true => self.mark_unstartable(node_index),
+            false => self.schedule_start_within(node_index, Duration::from_secs(1)),
         }
     }
 
     /// Whether a stale directory leads this node's cluster, and has not been counted yet.
-    fn has_stale_leader(&self, at: usize) -> bool {
+    fn has_stale_leader(&self, node_index: usize) -> bool {
         (0..self.nodes.len()).any(|other| {
-            self.leads(other) && self.is_stale(other) && self.cluster_of(other) == self.cluster_of(at)
+            self.is_leader(other)
+                && self.is_stale(other)
+                && self.cluster_of(other) == self.cluster_of(node_index)
         })
     }
 
     /// A node does not open. Returns whether the operator's world knows why.
-    pub fn operator_sees_refusal(&mut self, at: usize, why: &str) -> bool {
+    pub fn handle_refused_start(&mut self, node_index: usize, why: &str) -> bool {
         if why.contains("is fenced") {
             self.trace.sometimes("a fenced node refused to start");
-            self.does_not_start(at);
+            self.mark_unstartable(node_index);
         } else if why.contains("bootstrapped with different settings") {
-            self.does_not_start(at);
-        } else if why.contains("offset") && (self.nodes[at].volume.is_damaged || why.contains("FORGOT")) {
-            self.repair(at);
-        } else if self.nodes[at].volume.is_damaged {
-            self.does_not_start(at);
+            self.mark_unstartable(node_index);
+        } else if why.contains("offset")
+            && (self.nodes[node_index].volume.is_damaged || why.contains("FORGOT"))
+        {
+            self.quarantine_damaged_volume(node_index);
+        } else if self.nodes[node_index].volume.is_damaged {
+            self.mark_unstartable(node_index);
         } else {
             return false;
         }
@@ -290,51 +316,58 @@ impl World {
     }
 
     /// Half of the operators follow the message: the volume goes onto the shelf, and the node joins with a new one.
-    fn does_not_start(&mut self, at: usize) {
-        self.nodes[at].refuses_to_start = true;
-        if self.calm.is_none() && self.aftermath.below(2) == 0 && at < self.setup.nodes {
-            self.shelve(at);
-            self.set_line(at, super::slips::Line::Join);
-            self.start_in(at, Duration::from_secs(2));
+    fn mark_unstartable(&mut self, node_index: usize) {
+        self.nodes[node_index].refuses_to_start = true;
+        if self.faults_ended_at.is_none() && self.follow_up_rng.below(2) == 0 && node_index < self.setup.nodes
+        {
+            self.unmount_and_keep_volume(node_index);
+            self.set_peer_flags(node_index, super::slips::PeerFlags::Join);
+            self.schedule_start_within(node_index, Duration::from_secs(2));
         }
     }
 
     /// As the product's start does it: the files are quarantined once a leader confirms this very directory.
-    fn repair(&mut self, at: usize) {
-        self.heal_disk(at);
-        let node = &self.nodes[at];
+    fn quarantine_damaged_volume(&mut self, node_index: usize) {
+        self.heal_disk(node_index);
+        let node = &self.nodes[node_index];
         let (disk, own) = (node.disk.kill(), disk_of(&node.disk, node.dir()));
-        let here = address(at).into();
+        let here = node_address(node_index).into();
         let found = Whereabouts { disk: own, address: Some(&here), cluster_id: node.volume.quarantined };
         let confirms = |leader: &usize| {
-            let Some(life) = &self.nodes[*leader].life else { return false };
+            let Some(process) = &self.nodes[*leader].process else { return false };
             let (configuration, cluster_id) =
-                (life.replica.raft().configuration(), life.replica.membership().cluster_id());
+                (process.replica.raft().configuration(), process.replica.membership().cluster_id());
             let address = configuration.member(node.id()).and_then(|member| member.address.as_ref());
             let listed = Whereabouts { disk: configuration.disk_of(node.id()), address, cluster_id };
             let agrees =
                 configuration.cluster_version.has_dynamic_membership() && check_repair(found, listed).is_ok();
-            self.leads(*leader) && self.answers(*leader) && agrees && !self.nodes[*leader].volume.is_trial
+            self.is_leader(*leader)
+                && self.is_responsive(*leader)
+                && agrees
+                && !self.nodes[*leader].volume.is_trial
         };
         let Some(leader) = (0..self.nodes.len()).find(confirms) else {
-            return self.start_in(at, Duration::from_secs(1));
+            return self.schedule_start_within(node_index, Duration::from_secs(1));
         };
         set_aside(&disk, node.dir()).expect("the disk is well");
         let volume = Volume {
-            has_heard: true,
+            knows_of_existing_log: true,
             quarantined: node.volume.cluster,
-            mounted: self.now,
+            mounted_at: self.now,
             ..Volume::default()
         };
-        let node = &mut self.nodes[at];
-        (node.disk, node.disk_id, node.volume, node.shadow) = (disk, None, volume, Shadow::default());
-        (node.mishaps.since_life, node.repaired_by) = (node.lives + 1, vec![address(leader)]);
+        let node = &mut self.nodes[node_index];
+        (node.disk, node.disk_id, node.volume, node.shadow) = (disk, None, volume, ShadowLog::default());
+        (node.directory_faults.first_valid_process, node.repaired_by) =
+            (node.process_number + 1, vec![node_address(leader)]);
         self.trace.sometimes("a damaged directory was set aside, to be filled anew");
-        self.after(Duration::from_millis(10), Event::Start(at));
+        self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
     }
 
-    pub(super) fn start_in(&mut self, at: usize, longest: Duration) {
-        let time = self.aftermath.time(Duration::from_millis(10), longest.max(Duration::from_millis(10)));
-        self.after(time, Event::Start(at));
+    pub(super) fn schedule_start_within(&mut self, node_index: usize, longest: Duration) {
+        let time = self
+            .follow_up_rng
+            .duration_between(Duration::from_millis(10), longest.max(Duration::from_millis(10)));
+        self.schedule_after(time, Event::Start(node_index));
     }
 }
