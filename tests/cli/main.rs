@@ -11,7 +11,6 @@
     reason = "a test that cannot go on has failed"
 )]
 
-mod alone;
 mod check;
 mod cluster_id;
 mod crash;
@@ -19,4 +18,5 @@ mod examples;
 mod init;
 mod large;
 mod mapreduce;
+mod single_node;
 mod sources;

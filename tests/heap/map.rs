@@ -17,8 +17,8 @@ use raftmap::storage::Options;
 use raftmap::storage::types::Position;
 use raftmap::wire::client::{Answer, Ask, Query, Request as Asked};
 use raftmap_sim::client::SESSION_OWNER;
+use raftmap_sim::script_observer::{SCRIPT_CLIENT, ScriptObserver};
 use raftmap_sim::setup::{EnabledFaults, Setup};
-use raftmap_sim::tap::{SCRIPT_CLIENT, ScriptObserver};
 use raftmap_sim::world::World;
 
 use crate::counted::{HEAP, ran_in_own_process};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raftmap::Timing;
 use raftmap::kv::Command;
-use raftmap_sim::tap::Traffic;
+use raftmap_sim::script_observer::Traffic;
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::seeds::for_each_seed;

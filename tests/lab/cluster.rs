@@ -11,11 +11,11 @@ use raftmap::node::start::open::Sizes;
 use raftmap::raft::{RoleKind, Status};
 use raftmap::storage::Options;
 use raftmap::{Limits, Timing};
-use raftmap_sim::dice::Rng;
 use raftmap_sim::history;
 use raftmap_sim::net::{LinkEnd, PartitionShape};
+use raftmap_sim::rng::Rng;
+use raftmap_sim::script_observer::{ScriptObserver, Traffic};
 use raftmap_sim::setup::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX};
-use raftmap_sim::tap::{ScriptObserver, Traffic};
 use raftmap_sim::world::World;
 
 use crate::commands::CommittedCommands;

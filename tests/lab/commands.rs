@@ -9,7 +9,7 @@ use raftmap::node::replica::Input;
 use raftmap::storage::types::Index;
 use raftmap::wire::client::{Answer, Ask, Refusal, Request};
 use raftmap_sim::client::SESSION_OWNER;
-use raftmap_sim::tap::SCRIPT_CLIENT;
+use raftmap_sim::script_observer::SCRIPT_CLIENT;
 
 use crate::cluster::{Lab, millis};
 

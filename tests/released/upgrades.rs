@@ -29,7 +29,7 @@ mod rolling;
 
 /// The making of the fixtures, which is too slow for the suite `released`.
 mod stored {
-    mod asker;
+    mod raw_client;
     mod steps;
     mod v0_1 {
         mod make;

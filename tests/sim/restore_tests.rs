@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
-use raftmap_sim::life::Crash;
+use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::operator::{BootstrapLayout, RestoreSource};
 use raftmap_sim::setup::{EnabledFaults, Setup};
 use raftmap_sim::world::{Event, World};

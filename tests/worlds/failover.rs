@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap::Timing;
 
 use raftmap_sim::history::{CallKind, CallOutcome};
-use raftmap_sim::life::Crash;
+use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::{LinkDegradation, LinkEnd};
 use raftmap_sim::setup::Setup;
 use raftmap_sim::speed;

@@ -1,4 +1,4 @@
-//! The simulator in seconds: a few random worlds, its parts (`parts`), each check of its watcher (`watch`),
+//! The simulator in seconds: a few random worlds, its parts (`parts`), each of its invariant checks (`checker`),
 //! and the time of a failover (`failover`). `tests/sim.rs` has the long runs.
 
 #![allow(
@@ -9,9 +9,9 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod checker;
 mod failover;
 mod parts;
-mod watch;
 
 use raftmap_sim::seeds::{random_setup, run_seeds};
 

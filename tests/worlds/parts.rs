@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap_sim::clocks::{ClockJump, check_at_most_one_campaign};
-use raftmap_sim::dice::Rng;
-use raftmap_sim::less::{BACKGROUND_FAULTS, Reduction};
 use raftmap_sim::marks;
 use raftmap_sim::net::{LinkEnd, Links};
 use raftmap_sim::queue::EventQueue;
+use raftmap_sim::reduction::{BACKGROUND_FAULTS, Reduction};
+use raftmap_sim::rng::Rng;
 use raftmap_sim::setup::{NetworkConditions, Setup};
 use raftmap_sim::shrink::failure_signature;
 use raftmap_sim::tally::Tally;

@@ -1,7 +1,7 @@
 //! The cases of the course's `test-mr.sh`, by their names. There a coordinator and its workers are processes;
 //! here `run` and `work` are, and none is special.
 
-use super::place::{
+use super::job::{
     TestJob, assert_all_succeed, is_exhaustive_run, shared_server_address, sleep_command,
     wait_for_condition_command,
 };

@@ -6,5 +6,5 @@
 
 mod course;
 #[allow(dead_code, reason = "tests/slow uses the rest")]
-mod place;
+mod job;
 mod sequential;

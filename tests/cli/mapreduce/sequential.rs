@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::place::latin1_text;
+use super::job::latin1_text;
 
 /// Returns the output of each reduce command.
 pub(crate) fn run_sequentially(

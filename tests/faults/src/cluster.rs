@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use raftmap::{Clerk, ConnectOptions, Node, NodeConfig, StartError};
 
 use crate::error::{Result, ScriptError, SetupContext};
-use crate::liar::{SkippedSync, SyncSkippingFs};
+use crate::skipped_syncs::{SkippedSync, SyncSkippingFs};
 
 /// Members.
 pub(crate) const NODES: u64 = 3;

@@ -12,11 +12,11 @@ use raftmap::{Command, Error, Node};
 use tokio::sync::Mutex;
 
 use crate::cluster::{InProcessCluster, NODES};
+use crate::elections;
 use crate::error::{Result, SetupContext};
 use crate::ledger::{AckedWrite, DurabilityReport, Ledger, SharedLedger};
-use crate::liar::SkippedSync;
 use crate::random::Random;
-use crate::witness;
+use crate::skipped_syncs::SkippedSync;
 
 const CLIENTS: u64 = 5;
 /// Tokens that one key collects by appends, and then another does.
@@ -50,9 +50,9 @@ pub(crate) fn run(
 ) -> Result<Ledger> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().or_broken("starting a runtime")?;
-    witness::record_elections_in(Some(book.clone()));
+    elections::record_elections_in(Some(book.clone()));
     let ended = runtime.block_on(run_clients_and_crashes(dir, lie, seed, time, book));
-    witness::record_elections_in(None);
+    elections::record_elections_in(None);
     runtime.shutdown_timeout(Duration::from_secs(5));
     ended?;
     Ok(book.finish())

@@ -6,25 +6,25 @@ mod check;
 mod cluster;
 mod device;
 mod disk;
+mod elections;
 mod error;
+mod evicted_reads;
 mod evidence;
 mod host;
 mod image;
 mod ledger;
-mod liar;
 mod load;
+mod locations;
 mod net;
-mod older;
-mod place;
 mod power_cut;
 mod process;
 mod random;
 mod restart;
+mod skipped_syncs;
 mod strain;
 mod sweep;
 mod tables;
 mod tools;
-mod witness;
 mod work;
 
 use std::path::PathBuf;
@@ -67,12 +67,12 @@ enum Script {
     /// One member's directory lies where disks are not as usual
     Place {
         #[arg(value_enum)]
-        oddity: place::UnusualLocation,
+        oddity: locations::UnusualLocation,
     },
     /// A member needs entries that the leader's disk does not give back as it should
     Older {
         #[arg(value_enum)]
-        reading: older::ReadFault,
+        reading: evicted_reads::ReadFault,
     },
     /// One member's machine is unkind
     Host {
@@ -115,8 +115,8 @@ fn run(script: &Script) -> Result<()> {
         Script::Sweep(args) => sweep::run(args),
         Script::Disk { failure } => disk::run(*failure),
         Script::Net { only, seconds } => net::run(only.as_deref(), *seconds),
-        Script::Place { oddity } => place::run(*oddity),
-        Script::Older { reading } => older::run(*reading),
+        Script::Place { oddity } => locations::run(*oddity),
+        Script::Older { reading } => evicted_reads::run(*reading),
         Script::Host { fault } => host::run(*fault),
         Script::Strain { strain } => strain::run(*strain),
     }

@@ -16,9 +16,9 @@ use crate::device::{self, FileSystemKind, LoggedDevice, Mounted};
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::image::{DiskImage, PowerCut, UnflushedWrites};
 use crate::ledger::{BlockLogPosition, Ledger, SharedLedger};
-use crate::liar::SkippedSync;
 use crate::random::Random;
-use crate::{check, evidence, load, restart, witness};
+use crate::skipped_syncs::SkippedSync;
+use crate::{check, elections, evidence, load, restart};
 
 /// Cuts made of one recording.
 const CUTS_PER_RECORDING: u64 = 50;
@@ -144,7 +144,7 @@ impl Tally {
 /// Runs what is asked for.
 pub(crate) fn run(args: &PowerCutArgs) -> Result<()> {
     device::require_power_cut_tools(args.fs)?;
-    witness::install();
+    elections::install();
     let mut sum = Tally::default();
     let (mut seed, mut left) = (args.seed, None);
     while sum.cuts < args.cuts {

@@ -9,9 +9,9 @@ use raftmap::{Clerk, Compared, Reply};
 use serde_json::{Map, Value as Json};
 use support::{Cluster, CommandOutput, Program, eventually, raftmap_command, run};
 
-use super::asker::RawClient;
 use super::fixtures::contents::{Append, Contents, Value};
 use super::operate::{call, read_all_pairs, read_ttls};
+use super::raw_client::RawClient;
 
 /// Log time that a test may use up, in milliseconds.
 const TTL_SLACK_MS: u64 = 600_000;

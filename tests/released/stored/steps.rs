@@ -7,8 +7,8 @@ use raftmap::wire::client::Answer;
 use raftmap::{Clerk, Compared, Reply};
 use support::{Cluster, Program};
 
-use super::asker::RawClient;
 use super::fixtures::contents::{Append, Commit, Contents};
+use super::raw_client::RawClient;
 
 /// Makes an authority, the identities of nodes 1 to `nodes` and a client's, in `secrets`.
 pub(super) fn issue_identities(folder: &Path, program: &Program, nodes: u64) {

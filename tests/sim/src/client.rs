@@ -13,11 +13,11 @@ use raftmap::wire::client::{
 };
 use raftmap::wire::pack;
 
-use crate::dice::Rng;
 use crate::history::{CallKind, CallOutcome, RecordedCall};
 use crate::net::LinkEnd;
 use crate::node::SimConnection;
 use crate::recipes::RecipeState;
+use crate::rng::Rng;
 use crate::setup::{PlantedBug, Setup, node_address, node_index_of};
 use crate::world::{Event, World};
 

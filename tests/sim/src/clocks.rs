@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap::node::io::ticker::LATE_MAX;
 use raftmap::storage::types::Batch;
 
-use crate::process::TICK;
+use crate::replica_thread::TICK;
 use crate::world::{Event, World};
 
 /// A clock jump, and the campaigns that followed.

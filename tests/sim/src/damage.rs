@@ -13,9 +13,9 @@ use crate::atlas::{
     DiskDamage, RecoveryOutcome, check_one_copy_left, is_damage_survivable, majority_size, recovery_outcome,
     unopenable_nodes,
 };
-use crate::dice::Rng;
-use crate::life::Crash;
+use crate::lifecycle::Crash;
 use crate::node::CLUSTER;
+use crate::rng::Rng;
 use crate::setup::PlantedBug;
 use crate::world::{Event, World};
 

@@ -7,9 +7,9 @@ use raftmap::raft::RoleKind;
 use raftmap::storage::model::{Cut, Effect, Fault, Op};
 
 use crate::atlas::DiskDamage;
-use crate::dice::Rng;
-use crate::life::Crash;
+use crate::lifecycle::Crash;
 use crate::net::{LinkDegradation, LinkEnd, PARTITION_SHAPES};
+use crate::rng::Rng;
 use crate::setup::EnabledFaults;
 use crate::world::{Event, World};
 

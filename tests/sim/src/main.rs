@@ -12,7 +12,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use raftmap_sim::history::{RecordedCall, json_lines};
-use raftmap_sim::less::{Reduction, parse_comma_separated};
+use raftmap_sim::reduction::{Reduction, parse_comma_separated};
 use raftmap_sim::setup::{PlantedBug, Setup};
 use raftmap_sim::shrink::Shrinker;
 use raftmap_sim::world::World;

@@ -18,9 +18,9 @@ use raftmap::wire::client::{Answer, Ask, Refusal, Request, Response};
 
 use crate::atlas::DiskDamage;
 use crate::client::SESSION_OWNER;
+use crate::directory_faults::DirectoryFaults;
 use crate::incarnations;
-use crate::life::Crash;
-use crate::mishaps::DirectoryFaults;
+use crate::lifecycle::Crash;
 use crate::node::SimNode;
 use crate::operator::OperatorCommand;
 use crate::setup::{Protocols, node_address, node_index_of};

@@ -4,7 +4,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use crate::dice::Rng;
+use crate::rng::Rng;
 use crate::world::{Event, World};
 
 /// One fault of the schedule.

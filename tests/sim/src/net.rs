@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::dice::Rng;
+use crate::rng::Rng;
 use crate::setup::NetworkConditions;
 
 /// One end of a link.

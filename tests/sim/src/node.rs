@@ -32,12 +32,12 @@ use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig, NodeOptions, StartError};
 
 use crate::atlas::DiskDamage;
 use crate::clocks::ClockJump;
-use crate::dice::Rng;
+use crate::directory_faults::DirectoryFaults;
 use crate::disk_threads::DiskCallStarts;
-use crate::excuse::FailureAllowance;
-use crate::meetings::PeerConnections;
-use crate::mishaps::DirectoryFaults;
+use crate::failure_allowance::FailureAllowance;
 use crate::operator::{FencingState, Volume};
+use crate::peer_connections::PeerConnections;
+use crate::rng::Rng;
 use crate::setup::node_index_of;
 use crate::shadow::{ModelLog, ShadowLog};
 use crate::table_jobs::TableJobs;
@@ -284,8 +284,9 @@ impl Effects for EffectBuffer {
     }
 
     fn lend(&mut self, lent: Option<LentMap>) {
-        self.others
-            .push(Effect::LendLinearizable(lent.as_ref().and_then(crate::loans::linearizable_read_index)));
+        self.others.push(Effect::LendLinearizable(
+            lent.as_ref().and_then(crate::lent_maps::linearizable_read_index),
+        ));
         self.lent = lent;
     }
 

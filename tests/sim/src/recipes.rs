@@ -12,9 +12,9 @@ use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey, WatchRequest};
 use raftmap::wire::client::{Answer, Query};
 use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
-use crate::dice::Rng;
 use crate::hot_key::{HotKeyTasks, TASKS_PER_CLIENT};
 use crate::model::Model;
+use crate::rng::Rng;
 use crate::snapshot_reader::SnapshotReader;
 use crate::world::{Event, World};
 

@@ -11,10 +11,10 @@ use raftmap::node::start::open::Sizes;
 use raftmap::storage::Options;
 use raftmap::{Limits, NodeConfig, Timing};
 
-use crate::dice::Rng;
 use crate::faults::enabled_fault_names;
-use crate::less::Reduction;
 use crate::operator::Operator;
+use crate::reduction::Reduction;
+use crate::rng::Rng;
 use crate::tables::TableFaultRates;
 
 const fn millis(millis: u64) -> Duration {

@@ -2,7 +2,7 @@
 //! remains goes wrong for the same reason.
 
 use crate::faults;
-use crate::less::{BACKGROUND_FAULTS, Reduction};
+use crate::reduction::{BACKGROUND_FAULTS, Reduction};
 use crate::setup::Setup;
 use crate::world::{World, WorldFailure};
 

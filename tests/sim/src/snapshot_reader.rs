@@ -4,8 +4,8 @@ use raftmap::kv::{ReadSnapshotId, SnapshotRead, SnapshotRequest, SnapshotRespons
 use raftmap::storage::types::Index;
 use raftmap::{Keys, Page, Pair, Scan};
 
-use crate::dice::Rng;
 use crate::model::Model;
+use crate::rng::Rng;
 
 const KEYS: [&str; 6] = ["r", "r/bank/a", "r/bank/c", "r/cache/2", "reg-0", "s"];
 

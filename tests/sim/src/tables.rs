@@ -12,8 +12,8 @@ use raftmap::storage::model::{Cut, ModelFs};
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, cover};
 
-use crate::dice::Rng;
 use crate::node::SimNode;
+use crate::rng::Rng;
 use crate::setup::Setup;
 use crate::world::World;
 

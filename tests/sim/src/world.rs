@@ -14,29 +14,29 @@ use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap::storage::types::{DiskId, NodeId};
 use raftmap::wire::client::Response;
 
+use crate::checker::InvariantChecker;
 use crate::client::Client;
 use crate::damage::DirectorySwap;
-use crate::dice::Rng;
-use crate::end::CatchUpProgress;
-use crate::end::RECOVERY_TIMEOUT;
 use crate::faults;
+use crate::final_checks::CatchUpProgress;
+use crate::final_checks::RECOVERY_TIMEOUT;
 use crate::history::RecordedCall;
-use crate::meetings::Dial;
 use crate::members::AdminRequests;
 use crate::model::Model;
 use crate::nemesis::{FaultSchedule, InjectedFault};
 use crate::net::{LinkEnd, Links};
 use crate::node::{ClientConnections, EffectBuffer, SimNode};
 use crate::operator::{ClusterLedger, OperatorStep};
-use crate::promises::UnansweredRequests;
+use crate::peer_connections::Dial;
 use crate::queue::EventQueue;
 use crate::recipes::Recipe;
+use crate::rng::Rng;
+use crate::script_observer::ScriptObserver;
 use crate::setup::{PlantedBug, Setup};
 use crate::shrink;
-use crate::tap::ScriptObserver;
 use crate::trace::{MarkCounts, Trace};
 use crate::transfer::SimTransfer;
-use crate::watch::InvariantChecker;
+use crate::unanswered::UnansweredRequests;
 
 /// Answers of a world that shows anything.
 const ANSWERED_CALLS_MIN: u64 = 50;
@@ -238,7 +238,7 @@ pub struct World {
     /// How the jobs on tables fare.
     pub table_rng: Rng,
     /// The tables that were damaged.
-    pub damaged_tables: Vec<crate::rot::DamagedTable>,
+    pub damaged_tables: Vec<crate::table_damage::DamagedTable>,
     /// The quota has followed the disks: the voters all may have tables.
     pub has_quota_by_disk: bool,
     /// Belongs to the fault that strikes.

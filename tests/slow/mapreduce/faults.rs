@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::place::{TestJob, assert_all_succeed, run_to_end, shared_server_address, wait_for_file_command};
+use super::job::{TestJob, assert_all_succeed, run_to_end, shared_server_address, wait_for_file_command};
 use crate::process::{after_shell_command, wrapped};
 use support::{CommandOutput, RunningProcess};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::place::{
+use super::job::{
     Server, TestJob, assert_all_succeed, is_exhaustive_run, run_to_end, shared_server_address,
     wait_for_file_command,
 };

@@ -6,9 +6,9 @@
 //! | `faults` | full disks, files that cannot be read, folders that are taken                |
 
 mod faults;
-mod kills;
-#[path = "../../cli/mapreduce/place.rs"]
+#[path = "../../cli/mapreduce/job.rs"]
 #[allow(dead_code, reason = "tests/cli uses the rest")]
-mod place;
+mod job;
+mod kills;
 #[path = "../../cli/mapreduce/sequential.rs"]
 mod sequential;

@@ -1,12 +1,12 @@
 //! The task timeout of `raftmap mapreduce`.
 
-#[path = "../../cli/mapreduce/place.rs"]
+#[path = "../../cli/mapreduce/job.rs"]
 #[allow(dead_code, reason = "tests/cli and tests/slow use the rest")]
-mod place;
+mod job;
 #[path = "../../cli/mapreduce/sequential.rs"]
 mod sequential;
 
-use self::place::{TestJob, assert_all_succeed, shared_server_address, wait_for_file_command};
+use self::job::{TestJob, assert_all_succeed, shared_server_address, wait_for_file_command};
 
 /// One command takes three task timeouts, and the first attempt at another one hangs.
 #[test]

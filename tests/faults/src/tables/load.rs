@@ -11,8 +11,8 @@ use super::history::{KEYS, RecordedWrite, WRITERS, WriteHistory, key_name, value
 use crate::block_log;
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::ledger::BlockLogPosition;
-use crate::liar::{SkippedSync, SyncSkippingFs};
 use crate::random::Random;
+use crate::skipped_syncs::{SkippedSync, SyncSkippingFs};
 
 /// For each run of the map: the writes of each writer, and the percentage of their changes that are deletes.
 const RUNS: [(usize, u64); 4] = [(250, 15), (150, 30), (100, 85), (200, 15)];

@@ -22,9 +22,9 @@ use crate::device::{self, FileSystemKind, LoggedDevice};
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::image::{DiskImage, PowerCut, UnflushedWrites};
 use crate::ledger::BlockLogPosition;
-use crate::liar::SkippedSync;
 use crate::power_cut::{create_scratch_dir, mount_cut};
 use crate::random::Random;
+use crate::skipped_syncs::SkippedSync;
 use crate::{evidence, process};
 
 const CUTS_PER_RECORDING: u64 = 50;

@@ -13,10 +13,10 @@ use std::path::Path;
 
 use support::{Program, eventually};
 
-use super::super::asker::RawClient;
 use super::super::fixtures::contents::{self, Contents};
 use super::super::fixtures::{self, FixtureCluster, v0_1::KINDS};
 use super::super::operate::{read_all_pairs, start_all, stop, wait_until_applied};
+use super::super::raw_client::RawClient;
 use super::super::steps;
 
 /// Beyond three quarters of the bound of `snapshot` and `members`.

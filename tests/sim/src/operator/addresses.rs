@@ -18,9 +18,9 @@ use raftmap::storage::types::NodeId;
 use raftmap::wire::client::{Answer, Refusal, Response};
 use raftmap::wire::cluster::Init;
 
-use super::slips::PeerFlags;
+use super::mistakes::PeerFlags;
 use super::{BootstrapLayout, Mistake};
-use crate::dice::Rng;
+use crate::rng::Rng;
 use crate::setup::{Setup, node_address, node_index_of};
 use crate::world::World;
 

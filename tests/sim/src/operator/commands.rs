@@ -9,7 +9,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{Answer, Ask, Response};
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
 
-use super::slips::PeerFlags;
+use super::mistakes::PeerFlags;
 use super::{OperatorStep, Volume};
 use crate::damage::{copy_disk, damage_random_file};
 use crate::members::AdminRequester;

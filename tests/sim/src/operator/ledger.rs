@@ -22,7 +22,7 @@ use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
 use raftmap::wire::client::{Answer, Response};
 
 use super::commands::InitRun;
-use super::ending::LivenessPhase;
+use super::liveness::LivenessPhase;
 use crate::history::{self, CallOutcome, RecordedCall};
 use crate::shadow::EntryFingerprint;
 use crate::world::World;

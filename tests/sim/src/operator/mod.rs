@@ -3,22 +3,22 @@
 //!
 //! Several clusters may exist in such a world, so the invariant checker, which assumes one log, is off. The ledger replaces it.
 //!
-//! | file       | its job                                                          |
-//! |------------|------------------------------------------------------------------|
-//! | `slips`    | what the operator does to machines and volumes                   |
-//! | `commands` | `init`, `restore`, and the script that replaces disks in turn    |
-//! | `addresses` | wrong addresses, and where clients may be sent                  |
-//! | `restores` | a restore on every machine, trials, and what must hold of them   |
-//! | `ledger`   | what each cluster has committed and acknowledged: safety         |
-//! | `stops`    | which node must stop, and which must not                         |
-//! | `ending`   | who must serve once the operator has gone home: liveness         |
+//! | file        | its job                                                       |
+//! |-------------|---------------------------------------------------------------|
+//! | `mistakes`  | the operator's mistakes with machines and volumes             |
+//! | `commands`  | `init`, `restore`, and the script that replaces disks in turn |
+//! | `addresses` | wrong addresses, and where clients may be sent                |
+//! | `restores`  | a restore on every machine, trials, and their invariants      |
+//! | `ledger`    | each cluster's committed and acknowledged entries: safety     |
+//! | `stops`     | which node must stop, and which must not                      |
+//! | `liveness`  | which clusters must serve once the mistakes have ended        |
 
 mod addresses;
 mod commands;
-mod ending;
 mod ledger;
+mod liveness;
+mod mistakes;
 mod restores;
-mod slips;
 mod stops;
 
 use std::time::Duration;
@@ -27,10 +27,10 @@ use raftmap::Timing;
 
 pub use self::commands::OperatorCommand;
 pub use self::ledger::{ClusterLedger, Volume};
+pub use self::mistakes::Mistake;
 pub use self::restores::RestoreSource;
-pub use self::slips::Mistake;
 pub use self::stops::FencingState;
-use crate::dice::Rng;
+use crate::rng::Rng;
 use crate::setup::{EnabledFaults, Load, Protocols, Setup};
 
 /// How the members' command lines begin a cluster.

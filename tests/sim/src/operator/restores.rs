@@ -17,11 +17,11 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
 use raftmap::{ClusterUuid, MAX_RAFT_STATE_MIN, NodeConfig};
 
-use super::slips::PeerFlags;
+use super::mistakes::PeerFlags;
 use super::{Mistake, Volume};
 use crate::damage::copy_disk;
-use crate::dice::Rng;
 use crate::node::CLUSTER;
+use crate::rng::Rng;
 use crate::setup::{Setup, node_address, node_index_of};
 use crate::shadow::ShadowLog;
 use crate::tables::{files_and_tables, table_names};
@@ -260,7 +260,7 @@ impl World {
             .machines_listed_by(node_index)
             .into_iter()
             .find(|other| !process.fencing.handshakes.machines.contains(other));
-        let has_waited = node.monotonic_time(now) - node.clock_offset + 2 * crate::process::TICK
+        let has_waited = node.monotonic_time(now) - node.clock_offset + 2 * crate::replica_thread::TICK
             >= self.setup.timing.election_max * 2;
         assert!(
             silent.is_none() || has_waited,

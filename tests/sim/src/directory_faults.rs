@@ -16,8 +16,8 @@ use raftmap::storage::{clear_aside, forgot, set_aside};
 
 use crate::atlas::{DiskDamage, RecoveryOutcome, recovery_outcome};
 use crate::damage::{copy_disk, damage_random_file};
-use crate::life::Crash;
-use crate::process::TICK;
+use crate::lifecycle::Crash;
+use crate::replica_thread::TICK;
 use crate::setup::node_address;
 use crate::world::{Event, World};
 

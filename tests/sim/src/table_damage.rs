@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap::storage::types::Index;
 
-use crate::life::Crash;
+use crate::lifecycle::Crash;
 use crate::node::SimNode;
 use crate::world::{Event, World};
 

@@ -13,12 +13,12 @@ use raftmap::storage::types::{Batch, Entry, HardState, Index, NodeId, Position, 
 use raftmap::wire::client::{Answer, Response};
 
 use raftmap_sim::atlas::{DiskDamage, RecoveryOutcome, check_one_copy_left, is_damage_survivable};
+use raftmap_sim::checker::InvariantChecker;
 use raftmap_sim::entries::{WrittenEntries, check_leader_completeness};
 use raftmap_sim::node::SimNode;
 use raftmap_sim::reads::{ReadChecker, ReadEvidence};
 use raftmap_sim::setup::Setup;
 use raftmap_sim::shadow::{EntryFingerprint, ModelLog};
-use raftmap_sim::watch::InvariantChecker;
 
 fn three_nodes() -> Vec<SimNode> {
     let setup = Setup { nodes: 3, ..Setup::draw_with_static_members(0) };

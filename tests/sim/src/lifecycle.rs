@@ -10,7 +10,7 @@ use raftmap::storage::snapshot::file_name;
 
 use crate::atlas::DiskDamage;
 use crate::damage::log_and_snapshot_files;
-use crate::meetings::SECOND_BOOTSTRAP_MESSAGE;
+use crate::peer_connections::SECOND_BOOTSTRAP_MESSAGE;
 use crate::tables;
 use crate::world::{Event, World};
 

@@ -10,7 +10,7 @@ use raftmap::raft::{AppendOutcome, Body, Message};
 use raftmap::storage::types::{Batch, Index, Term};
 use raftmap::wire::client::Response;
 
-use crate::dice::Rng;
+use crate::rng::Rng;
 use crate::shadow::{fingerprints, proposals};
 
 /// The client that a script proposes as. No connection has this number.

@@ -9,7 +9,7 @@ use raftmap::storage::types::{Index, Position};
 
 use crate::atlas::{DiskDamage, RecoveryOutcome, recovery_outcome};
 use crate::damage::{is_segment, log_and_snapshot_files};
-use crate::life::Crash;
+use crate::lifecycle::Crash;
 use crate::world::{Event, World};
 
 /// How many records are tried. Damage to a record of the last sync looks like a torn tail, and does not qualify.

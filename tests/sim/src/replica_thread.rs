@@ -20,8 +20,8 @@ use crate::client::SESSION_OWNER;
 use crate::net::{LinkEnd, ObservedLinkFaults};
 use crate::node::{Effect, EffectBuffer, Process};
 use crate::reads::ReadEvidence;
+use crate::script_observer::SCRIPT_CLIENT;
 use crate::setup::PlantedBug;
-use crate::tap::SCRIPT_CLIENT;
 use crate::world::{Event, NodeEvent, World};
 
 /// The replica's clock.
