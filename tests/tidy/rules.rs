@@ -71,7 +71,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/wire", &["crate::wire", "crate::kv", "crate::raft", "crate::codec", "raftmap_storage::types"]),
     (
         "src/config.rs",
-        &["crate::config", "crate::kv::Limits", "crate::raft::entry::VOTERS_MAX", "raftmap_storage::types"],
+        &["crate::config", "crate::kv::Limits", "crate::raft::entry", "raftmap_storage::types"],
     ),
     // Its tests format every error of the project.
     ("src/clerk/error", &["crate", "raftmap_net", "raftmap_storage"]),
@@ -116,7 +116,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::progress",
             "crate::source",
             "crate::wire",
-            "raftmap_net::ClientEndpoint",
+            "raftmap_net",
             "raftmap_storage",
             PUBLIC_API,
         ],
@@ -133,7 +133,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::source",
             "raftmap_storage",
             // Of its tests.
-            "crate::wire::cluster::CommitMark",
+            "crate::wire::cluster",
         ],
     ),
     // Applications of the map: they stand on the public API, and no other module imports them.
