@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmap_sim::history::{CallKind, CallOutcome};
+use raftmap_sim::history::{CallKind, RecordedOutcome};
 use raftmap_sim::net::LinkEnd;
 
 use crate::cluster::{Lab, millis};
@@ -18,20 +18,20 @@ fn both_directions(a: LinkEnd, b: LinkEnd) -> [(LinkEnd, LinkEnd); 2] {
 
 impl Lab {
     /// How the call in this place of the history ended; `Unknown` before that.
-    pub(crate) fn call_outcome(&self, call: usize) -> CallOutcome {
+    pub(crate) fn call_outcome(&self, call: usize) -> RecordedOutcome {
         self.world.history[call].outcome.clone()
     }
 
     /// One call to its end.
     #[track_caller]
-    pub(crate) fn run_client_call(&mut self, clerk: usize, key: &str, kind: CallKind) -> CallOutcome {
+    pub(crate) fn run_client_call(&mut self, clerk: usize, key: &str, kind: CallKind) -> RecordedOutcome {
         let until = self.world.now + CALL_MAX;
         let mut call = self.world.issue_scripted_call(clerk, key, kind.clone());
         while self.world.step_until(until) {
             match self.call_outcome(call) {
-                CallOutcome::Unknown => {}
+                RecordedOutcome::Unknown => {}
                 // No server was reachable.
-                CallOutcome::NotDone => call = self.world.issue_scripted_call(clerk, key, kind.clone()),
+                RecordedOutcome::NotDone => call = self.world.issue_scripted_call(clerk, key, kind.clone()),
                 end => return end,
             }
         }
@@ -40,13 +40,13 @@ impl Lab {
 
     pub(crate) fn put_as_client(&mut self, clerk: usize, key: &str, value: &str) {
         let end = self.run_client_call(clerk, key, CallKind::Put { value: value.into() });
-        assert!(matches!(end, CallOutcome::Written { .. }), "{end:?}");
+        assert!(matches!(end, RecordedOutcome::Written { .. }), "{end:?}");
     }
 
     /// It reads this value.
     #[track_caller]
     pub(crate) fn assert_client_reads(&mut self, clerk: usize, key: &str, value: &str) {
-        let CallOutcome::Read { found, .. } = self.run_client_call(clerk, key, CallKind::Read) else {
+        let RecordedOutcome::Read { found, .. } = self.run_client_call(clerk, key, CallKind::Read) else {
             panic!("{key} was not read")
         };
         assert_eq!(found.map(|(_, value)| value).as_deref(), Some(value), "{key}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap::kv::{Command, Reply};
 use raftmap::wire::client::{Answer, Refusal};
-use raftmap_sim::history::{CallKind, CallOutcome};
+use raftmap_sim::history::{CallKind, RecordedOutcome};
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::commands::SubmittedCommand;
@@ -236,15 +236,15 @@ fn leader_partition_clerk_4a_client_calls_complete_only_after_the_partition_heal
             (1..=COUNT).map(|at| lab.world.issue_scripted_call(0, &key(at), append(at))).collect();
         lab.run_for(ELECTION_TIMEOUT);
         assert!(
-            calls.iter().all(|call| lab.call_outcome(*call) == CallOutcome::Unknown),
+            calls.iter().all(|call| lab.call_outcome(*call) == RecordedOutcome::Unknown),
             "a call ended without a majority"
         );
         lab.connect_all();
         let ended = lab.becomes_true_within(ELECTION_TIMEOUT, |lab| {
-            calls.iter().all(|call| lab.call_outcome(*call) != CallOutcome::Unknown)
+            calls.iter().all(|call| lab.call_outcome(*call) != RecordedOutcome::Unknown)
         });
         assert!(ended, "a call has not ended");
-        assert!(calls.iter().all(|call| matches!(lab.call_outcome(*call), CallOutcome::Written { .. })));
+        assert!(calls.iter().all(|call| matches!(lab.call_outcome(*call), RecordedOutcome::Written { .. })));
         lab.converge_and_check();
     });
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap_sim::history::{CallKind, CallOutcome};
+use raftmap_sim::history::{CallKind, RecordedOutcome};
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::seeds::for_each_seed;
@@ -34,7 +34,7 @@ fn check_write_latency(plan: LabBuilder) {
         let token = format!("{at};");
         value.push_str(&token);
         let end = lab.run_client_call(0, key, CallKind::Append { token });
-        assert!(matches!(end, CallOutcome::Written { .. }), "{end:?}");
+        assert!(matches!(end, RecordedOutcome::Written { .. }), "{end:?}");
     }
     let each = (lab.world.now - begun) / COUNT;
     lab.assert_client_reads(0, key, &value);
@@ -68,17 +68,19 @@ fn unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss() {
         // All at once, each clerk one after the other.
         let done = lab.becomes_true_within(millis(60_000), |lab| {
             for (clerk, calls) in calls.iter_mut().enumerate() {
-                let idle = calls.last().is_none_or(|call| lab.call_outcome(*call) != CallOutcome::Unknown);
+                let idle =
+                    calls.last().is_none_or(|call| lab.call_outcome(*call) != RecordedOutcome::Unknown);
                 if idle && calls.len() < APPENDS {
                     let token = format!("{clerk}.{};", calls.len());
                     calls.push(lab.world.issue_scripted_call(clerk, "key", CallKind::Append { token }));
                 }
             }
-            let ended = |call: &usize| matches!(lab.call_outcome(*call), CallOutcome::Written { .. });
+            let ended = |call: &usize| matches!(lab.call_outcome(*call), RecordedOutcome::Written { .. });
             calls.iter().all(|calls| calls.len() == APPENDS && calls.iter().all(ended))
         });
         assert!(done, "appends are missing");
-        let CallOutcome::Read { found: Some((_, value)), .. } = lab.run_client_call(0, "key", CallKind::Read)
+        let RecordedOutcome::Read { found: Some((_, value)), .. } =
+            lab.run_client_call(0, "key", CallKind::Read)
         else {
             panic!("nothing is there");
         };
@@ -115,7 +117,7 @@ fn one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing()
         lab.run_for(millis(1_000));
         assert_eq!(
             (lab.call_outcome(put), lab.call_outcome(get)),
-            (CallOutcome::Unknown, CallOutcome::Unknown),
+            (RecordedOutcome::Unknown, RecordedOutcome::Unknown),
             "answered without a majority"
         );
 
@@ -124,18 +126,22 @@ fn one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing()
         lab.assert_client_reads(1, "1", "16");
         assert_eq!(
             (lab.call_outcome(put), lab.call_outcome(get)),
-            (CallOutcome::Unknown, CallOutcome::Unknown),
+            (RecordedOutcome::Unknown, RecordedOutcome::Unknown),
             "answered without a majority"
         );
 
         lab.connect_all();
         lab.run_for(ELECTION_TIMEOUT);
         let both = lab.becomes_true_within(millis(3_000), |lab| {
-            [put, get].iter().all(|call| lab.call_outcome(*call) != CallOutcome::Unknown)
+            [put, get].iter().all(|call| lab.call_outcome(*call) != RecordedOutcome::Unknown)
         });
         assert!(both, "the put ended as {:?}, the get as {:?}", lab.call_outcome(put), lab.call_outcome(get));
-        assert!(matches!(lab.call_outcome(put), CallOutcome::Written { .. }), "{:?}", lab.call_outcome(put));
-        let CallOutcome::Read { found: Some((_, value)), .. } = lab.call_outcome(get) else {
+        assert!(
+            matches!(lab.call_outcome(put), RecordedOutcome::Written { .. }),
+            "{:?}",
+            lab.call_outcome(put)
+        );
+        let RecordedOutcome::Read { found: Some((_, value)), .. } = lab.call_outcome(get) else {
             panic!("{:?}", lab.call_outcome(get))
         };
         assert!(["15", "16"].contains(&value.as_str()), "read {value} when 16 had been written");

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmap_sim::history::{CallKind, CallOutcome};
+use raftmap_sim::history::{CallKind, RecordedOutcome};
 use raftmap_sim::net::{PARTITION_SHAPES, PartitionShape};
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
@@ -294,10 +294,10 @@ impl WorkloadRun {
             let call = self.lab.world.history[number].clone();
             assert_ne!(
                 call.outcome,
-                CallOutcome::Unknown,
+                RecordedOutcome::Unknown,
                 "a clerk that asks again and again knows in the end: {call:?}"
             );
-            if call.outcome == CallOutcome::NotDone {
+            if call.outcome == RecordedOutcome::NotDone {
                 // No server was reached before the deadline and nothing was done, so retry.
                 self.users[at].call = Some(self.lab.world.issue_scripted_call(at, &call.key, call.kind));
                 continue;
@@ -353,14 +353,14 @@ impl WorkloadRun {
 impl WorkloadClient {
     /// A call on its own key has ended.
     #[track_caller]
-    fn update_expected_value(&mut self, kind: &CallKind, end: &CallOutcome) {
+    fn update_expected_value(&mut self, kind: &CallKind, end: &RecordedOutcome) {
         match (kind, end) {
-            (CallKind::Put { value }, CallOutcome::Written { .. }) => {
+            (CallKind::Put { value }, RecordedOutcome::Written { .. }) => {
                 self.value.clone_from(value);
                 self.begun = true;
             }
-            (CallKind::Append { token }, CallOutcome::Written { .. }) => self.value.push_str(token),
-            (CallKind::Read, CallOutcome::Read { found, .. }) => {
+            (CallKind::Append { token }, RecordedOutcome::Written { .. }) => self.value.push_str(token),
+            (CallKind::Read, RecordedOutcome::Read { found, .. }) => {
                 let found = found.as_ref().map_or("", |(_, value)| value.as_str());
                 assert_eq!(found, self.value, "it reads something else than it wrote");
             }

@@ -13,7 +13,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::peer;
 use raftmap_sim::final_checks::RECOVERY_TIMEOUT;
-use raftmap_sim::history::{CallKind, CallOutcome};
+use raftmap_sim::history::{CallKind, RecordedOutcome};
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::{LinkDegradation, LinkEnd};
 use raftmap_sim::seeds::run_seeds;
@@ -174,7 +174,7 @@ fn a_rolling_restart_fails_no_call() {
             );
             run_for(&mut world, millis(1_000));
         }
-        let failed = world.history.iter().filter(|call| call.outcome == CallOutcome::NotDone).count();
+        let failed = world.history.iter().filter(|call| call.outcome == RecordedOutcome::NotDone).count();
         assert_eq!(failed, 0, "seed {seed}: calls that failed for good");
         assert_eq!(world.trace.marks.get("a call ended as unknown"), None, "seed {seed}");
         assert_eq!(world.trace.marks["a node was killed"], 12);

@@ -192,7 +192,9 @@ fn text_files_are_within_the_line_limit_and_have_no_leftover_markers() {
 
 #[test]
 fn no_folder_of_src_has_more_than_twenty_files() {
-    none(rules::crowded_folders(&Vec::from_iter(files().into_iter().map(|(path, _)| path))));
+    assert_no_violations(rules::crowded_folders(&Vec::from_iter(
+        repository_files().into_iter().map(|(path, _)| path),
+    )));
 }
 
 /// `tests/reintroduced` puts known bugs into a copy of the sources. Who changes a line that one of them needs

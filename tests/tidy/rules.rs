@@ -568,7 +568,7 @@ pub(crate) fn crowded_folders(paths: &[String]) -> Vec<String> {
     }
     counts
         .into_iter()
-        .filter(|(folder, count)| within(folder, "src") && *count > FOLDER_FILES_MAX)
+        .filter(|(folder, count)| is_within(folder, "src") && *count > FOLDER_FILES_MAX)
         .map(|(folder, count)| format!("{folder}/: {count} files, {FOLDER_FILES_MAX} allowed"))
         .collect()
 }

@@ -13,7 +13,7 @@ use raftmap::wire::client::{
 };
 use raftmap::wire::pack;
 
-use crate::history::{CallKind, CallOutcome, RecordedCall};
+use crate::history::{CallKind, RecordedCall, RecordedOutcome};
 use crate::net::LinkEnd;
 use crate::node::SimConnection;
 use crate::recipes::RecipeState;
@@ -111,7 +111,10 @@ impl World {
         let name = Bytes::from(key.clone());
         let deadline = now + load.deadline;
         let (what, call) = if client.rng.chance_per_mille(load.reads_per_mille) {
-            (CallKind::Read, client.machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest))
+            (
+                CallKind::Read,
+                client.machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest),
+            )
         } else {
             let version = self.versions.get(&key).copied().unwrap_or(0);
             let (what, command) = draw_write(client, is_log, name, token, version, load.filler_bytes_max);
@@ -144,7 +147,7 @@ impl World {
             kind,
             invoked,
             returned: None,
-            outcome: CallOutcome::Unknown,
+            outcome: RecordedOutcome::Unknown,
         });
         self.run_client_outputs(client_index);
     }
@@ -176,8 +179,11 @@ impl World {
         }
         self.check_lent_map_staleness(client_index);
         let client = &mut self.clients[client_index];
-        let flush =
-            self.setup.pack_delay.filter(|_| client.machine.unflushed_writes() > 0).map(|wait| self.now + wait);
+        let flush = self
+            .setup
+            .pack_delay
+            .filter(|_| client.machine.unflushed_writes() > 0)
+            .map(|wait| self.now + wait);
         if let Some(wake) = client.machine.next_tick_at().into_iter().chain(flush).min()
             && client.wake_at.is_none_or(|earlier| wake < earlier || earlier < self.now)
         {
@@ -222,7 +228,9 @@ impl World {
         let info = self.server_info(node);
         self.clients[client].server_infos.insert(server, info);
         // Every other client is of an earlier release.
-        self.clients[client].machine.set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
+        self.clients[client]
+            .machine
+            .set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
         let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
         let timing = Some(timing).filter(|_| self.setup.servers_announce_timing() && info.is_since_0_4);
         self.clients[client].machine.on_welcome(server, self.nodes[node].id(), timing);
@@ -350,7 +358,7 @@ impl World {
             self.connections.open.remove(&connection);
             self.checker.reads.forget_connection(connection);
         }
-        calls.into_iter().for_each(|call| self.record_call_end(client_index, call, CallOutcome::Unknown));
+        calls.into_iter().for_each(|call| self.record_call_end(client_index, call, RecordedOutcome::Unknown));
         self.start_recipes(client_index);
     }
 
@@ -384,32 +392,32 @@ impl World {
             | CallOutcome::LeaderUnreached { .. }
             | CallOutcome::ClusterChanged
             | CallOutcome::ReadOnly
-            | CallOutcome::Full(_) => CallOutcome::NotDone,
+            | CallOutcome::Full(_) => RecordedOutcome::NotDone,
             CallOutcome::Expired => {
                 self.trace.sometimes("a session expired under a doubtful write");
-                CallOutcome::Unknown
+                RecordedOutcome::Unknown
             }
             CallOutcome::Unknown => return self.retry_or_abandon_unknown_call(client_index, call),
         };
         self.record_call_end(client_index, call, end);
     }
 
-    fn record_call_end(&mut self, client_index: usize, call: CallId, end: CallOutcome) {
+    fn record_call_end(&mut self, client_index: usize, call: CallId, end: RecordedOutcome) {
         let Some(number) = self.clients[client_index].calls.remove(&call) else { return };
         self.trace.record_event(
             self.now,
             client_index,
             "end",
             call.0,
-            matches!(end, CallOutcome::Unknown).into(),
+            matches!(end, RecordedOutcome::Unknown).into(),
         );
         let done = &mut self.history[number];
-        done.returned = (end != CallOutcome::Unknown).then_some(self.now);
-        if !matches!(end, CallOutcome::Unknown | CallOutcome::NotDone) {
+        done.returned = (end != RecordedOutcome::Unknown).then_some(self.now);
+        if !matches!(end, RecordedOutcome::Unknown | RecordedOutcome::NotDone) {
             self.answered_calls += 1;
             self.last_answered_call_start[client_index] = done.invoked;
         }
-        if matches!(end, CallOutcome::Written { .. } | CallOutcome::Removed { .. }) {
+        if matches!(end, RecordedOutcome::Written { .. } | RecordedOutcome::Removed { .. }) {
             self.last_write = self.last_write.max(done.invoked);
         }
         done.outcome = end;
@@ -435,35 +443,35 @@ impl World {
         let client = &mut self.clients[client_index];
         if client.rng.chance_per_mille(self.setup.load.abandon_per_mille) {
             client.machine.forget_call(self.now, call);
-            return self.record_call_end(client_index, call, CallOutcome::Unknown);
+            return self.record_call_end(client_index, call, RecordedOutcome::Unknown);
         }
         client.machine.resume_unknown_call(self.now, call, self.now + self.setup.load.deadline);
     }
 
-    fn outcome_of_answer(&mut self, number: usize, answer: Answer) -> CallOutcome {
+    fn outcome_of_answer(&mut self, number: usize, answer: Answer) -> RecordedOutcome {
         let key = &self.history[number].key;
         match answer {
             Answer::Written { index, reply: Reply::Mismatch { current } } => {
                 self.versions.insert(key.clone(), current);
-                CallOutcome::Mismatch { index: index.0, current }
+                RecordedOutcome::Mismatch { index: index.0, current }
             }
             Answer::Written { index, reply: Reply::OutsideLimits(_) } => {
                 panic!("the calls of this world are within its limits, entry {index} is not")
             }
             Answer::Written { index, reply: Reply::Delete { existed } } => {
                 self.versions.insert(key.clone(), index.0);
-                CallOutcome::Removed { index: index.0, existed }
+                RecordedOutcome::Removed { index: index.0, existed }
             }
             Answer::Written { index, reply: _ } => {
                 self.versions.insert(key.clone(), index.0);
-                CallOutcome::Written { index: index.0 }
+                RecordedOutcome::Written { index: index.0 }
             }
             Answer::Got { index, found } => {
                 let found = found.map(|found| {
                     (found.version, String::from_utf8(found.value.to_vec()).expect("clients write text"))
                 });
                 self.versions.insert(key.clone(), found.as_ref().map_or(0, |(version, _)| *version));
-                CallOutcome::Read { index: index.0, found }
+                RecordedOutcome::Read { index: index.0, found }
             }
             other => panic!("an answer to another question: {other:?}"),
         }

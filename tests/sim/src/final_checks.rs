@@ -305,7 +305,9 @@ impl World {
             let (applied, digest) =
                 (process.replica.map().applied_index(), node.map_digest(process.replica.map()));
             let digest = digest.expect("all damage is repaired");
-            self.model.iter().for_each(|model| model.assert_equals_map(&process.replica.map().blocking_clone()));
+            self.model
+                .iter()
+                .for_each(|model| model.assert_equals_map(&process.replica.map().blocking_clone()));
             self.expect_check(self.check_disk_usage_bound(at));
             let checked = self.checker.check_map_digest(node.id(), applied, digest);
             self.expect_check(checked);

@@ -36,7 +36,7 @@ pub struct RecordedCall {
     pub invoked: Duration,
     /// When the call returned; `None`: never.
     pub returned: Option<Duration>,
-    pub outcome: CallOutcome,
+    pub outcome: RecordedOutcome,
 }
 
 /// The operation of a call. Tokens are unique.
@@ -51,7 +51,7 @@ pub enum CallKind {
 
 /// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CallOutcome {
+pub enum RecordedOutcome {
     /// It may or may not have taken effect.
     Unknown,
     /// Definitely nothing, ever.
@@ -84,7 +84,7 @@ pub fn final_reads(
         kind: CallKind::Read,
         invoked: now,
         returned: Some(now),
-        outcome: CallOutcome::Read { index: applied, found: last.get(key).cloned() },
+        outcome: RecordedOutcome::Read { index: applied, found: last.get(key).cloned() },
     };
     keys.into_iter().map(read).collect()
 }
@@ -125,7 +125,7 @@ pub fn json_lines(calls: &[RecordedCall]) -> impl Iterator<Item = String> {
 /// The value that a read returned.
 fn value_read(call: &RecordedCall) -> Option<&str> {
     match &call.outcome {
-        CallOutcome::Read { found, .. } => found.as_ref().map(|(_, text)| text.as_str()),
+        RecordedOutcome::Read { found, .. } => found.as_ref().map(|(_, text)| text.as_str()),
         _ => None,
     }
 }
@@ -142,13 +142,13 @@ fn to_checker_operation(number: u32, call: &RecordedCall, key: KeyId) -> Operati
     let returned_ns = call.returned.unwrap_or(Duration::MAX).as_nanos() as u64;
     let done = |index: &u64, reply| Outcome::Done { returned_ns, index: *index, reply };
     let outcome = match &call.outcome {
-        CallOutcome::Unknown => Outcome::Unknown,
-        CallOutcome::NotDone => Outcome::Refused { returned_ns },
-        CallOutcome::Written { index } => done(index, Reply::Stored { version: *index }),
-        CallOutcome::Removed { index, existed } => done(index, Reply::Deleted { existed: *existed }),
-        CallOutcome::Mismatch { index, current } => done(index, Reply::Mismatch { current: *current }),
-        CallOutcome::Read { index, found: None } => done(index, Reply::Absent),
-        CallOutcome::Read { index, found: Some((version, text)) } => {
+        RecordedOutcome::Unknown => Outcome::Unknown,
+        RecordedOutcome::NotDone => Outcome::Refused { returned_ns },
+        RecordedOutcome::Written { index } => done(index, Reply::Stored { version: *index }),
+        RecordedOutcome::Removed { index, existed } => done(index, Reply::Deleted { existed: *existed }),
+        RecordedOutcome::Mismatch { index, current } => done(index, Reply::Mismatch { current: *current }),
+        RecordedOutcome::Read { index, found: None } => done(index, Reply::Absent),
+        RecordedOutcome::Read { index, found: Some((version, text)) } => {
             done(index, Reply::Found { version: *version, value: value(text) })
         }
     };

@@ -120,7 +120,12 @@ impl World {
     }
 
     /// Returns whether the call was one of a task's.
-    pub fn on_increment_step_finished(&mut self, client_index: usize, call: CallId, ending: &CallOutcome) -> bool {
+    pub fn on_increment_step_finished(
+        &mut self,
+        client_index: usize,
+        call: CallId,
+        ending: &CallOutcome,
+    ) -> bool {
         let is_calm = self.faults_ended_at.is_some() || self.setup.hot_key == Some(FaultFreePeriod::Always);
         let (now, client) = (self.now, &mut self.clients[client_index]);
         let (Some(number), Some(model)) = (client.recipes.hot_key.calls_in_flight.remove(&call), &self.model)

@@ -290,7 +290,9 @@ impl World {
         };
         let call = match asked.clone() {
             RecipeRequest::Read(query, reads) => client.machine.start_read(sent, deadline, query, reads),
-            RecipeRequest::Commit(transaction) => client.machine.start_transaction(sent, deadline, transaction),
+            RecipeRequest::Commit(transaction) => {
+                client.machine.start_transaction(sent, deadline, transaction)
+            }
         };
         client.recipes.calls_in_flight.insert(
             call,
@@ -374,7 +376,9 @@ impl World {
                 );
                 match result {
                     _ if open.recipe != Recipe::Lock => {}
-                    Ok(Transacted::Done { version, .. }) if asked == lock_queue().join_transaction(b"", TTL) => {
+                    Ok(Transacted::Done { version, .. })
+                        if asked == lock_queue().join_transaction(b"", TTL) =>
+                    {
                         own.candidacy = Some(LockCandidacy {
                             place: lock_queue().entry_at_version(version),
                             valid_until: sure,
@@ -402,8 +406,11 @@ impl World {
     /// token is reliable.
     fn lease_valid_until(&self, sent: Duration) -> Duration {
         let fastest = self.setup.clock_rates.iter().max().copied().unwrap_or(1_000) as u32;
-        let own =
-            if self.setup.faults.clock_jump { Duration::ZERO } else { lease_valid_until(Duration::ZERO, TTL) };
+        let own = if self.setup.faults.clock_jump {
+            Duration::ZERO
+        } else {
+            lease_valid_until(Duration::ZERO, TTL)
+        };
         sent + own * 1_000 / (fastest * 95 / 100)
     }
 

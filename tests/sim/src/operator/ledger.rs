@@ -23,7 +23,7 @@ use raftmap::wire::client::{Answer, Response};
 
 use super::commands::InitRun;
 use super::liveness::LivenessPhase;
-use crate::history::{self, CallOutcome, RecordedCall};
+use crate::history::{self, RecordedCall, RecordedOutcome};
 use crate::shadow::EntryFingerprint;
 use crate::world::World;
 
@@ -465,7 +465,7 @@ impl World {
     /// The call at this index of the history has ended.
     pub fn check_client_stays_in_cluster(&mut self, client_index: usize, number: usize) {
         let is_answered =
-            !matches!(self.history[number].outcome, CallOutcome::Unknown | CallOutcome::NotDone);
+            !matches!(self.history[number].outcome, RecordedOutcome::Unknown | RecordedOutcome::NotDone);
         let Some(id) = self.ledger.delivering_cluster.filter(|_| is_answered) else { return };
         self.ledger.answered_by.insert(number, id);
         let client = &self.clients[client_index];
@@ -483,7 +483,7 @@ impl World {
             self.ledger.clusters.iter().filter(|(_, cluster)| !cluster.may_diverge && !cluster.is_restored);
         for id in judged.map(|(id, _)| *id).collect::<Vec<_>>() {
             let is_ours = |(number, call): &(usize, &RecordedCall)| {
-                matches!(call.outcome, CallOutcome::Unknown | CallOutcome::NotDone)
+                matches!(call.outcome, RecordedOutcome::Unknown | RecordedOutcome::NotDone)
                     || self.ledger.answered_by.get(number) == Some(&id)
             };
             let calls: Vec<RecordedCall> =
