@@ -22,7 +22,7 @@ use std::time::Duration;
 use raftmap::check::check;
 use raftmap::lines;
 use raftmap_sim::damage::DirectorySwap;
-use raftmap_sim::history::{self, CallKind, RecordedCall, RecordedOutcome, json_lines};
+use raftmap_sim::history::{self, RecordedCall, RecordedCallKind, RecordedOutcome, json_lines};
 use raftmap_sim::hot_key::FaultFreePeriod;
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::marks;
@@ -350,7 +350,10 @@ fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
     assert!(looked.iter().all(|(name, count)| report.checked[name] == *count), "{looked:?}, {report:?}");
     // A write that no client sent.
     let is_written = |call: &RecordedCall| {
-        matches!((&call.kind, &call.outcome), (CallKind::Append { .. }, RecordedOutcome::Written { .. }))
+        matches!(
+            (&call.kind, &call.outcome),
+            (RecordedCallKind::Append { .. }, RecordedOutcome::Written { .. })
+        )
     };
     let place = world.history.iter().position(is_written).expect("an append");
     world.history.remove(place);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmap_sim::history::{CallKind, RecordedOutcome};
+use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 use raftmap_sim::net::LinkEnd;
 
 use crate::cluster::{Lab, millis};
@@ -24,7 +24,12 @@ impl Lab {
 
     /// One call to its end.
     #[track_caller]
-    pub(crate) fn run_client_call(&mut self, clerk: usize, key: &str, kind: CallKind) -> RecordedOutcome {
+    pub(crate) fn run_client_call(
+        &mut self,
+        clerk: usize,
+        key: &str,
+        kind: RecordedCallKind,
+    ) -> RecordedOutcome {
         let until = self.world.now + CALL_MAX;
         let mut call = self.world.issue_scripted_call(clerk, key, kind.clone());
         while self.world.step_until(until) {
@@ -39,14 +44,15 @@ impl Lab {
     }
 
     pub(crate) fn put_as_client(&mut self, clerk: usize, key: &str, value: &str) {
-        let end = self.run_client_call(clerk, key, CallKind::Put { value: value.into() });
+        let end = self.run_client_call(clerk, key, RecordedCallKind::Put { value: value.into() });
         assert!(matches!(end, RecordedOutcome::Written { .. }), "{end:?}");
     }
 
     /// It reads this value.
     #[track_caller]
     pub(crate) fn assert_client_reads(&mut self, clerk: usize, key: &str, value: &str) {
-        let RecordedOutcome::Read { found, .. } = self.run_client_call(clerk, key, CallKind::Read) else {
+        let RecordedOutcome::Read { found, .. } = self.run_client_call(clerk, key, RecordedCallKind::Read)
+        else {
             panic!("{key} was not read")
         };
         assert_eq!(found.map(|(_, value)| value).as_deref(), Some(value), "{key}");

@@ -13,7 +13,7 @@ use raftmap::storage::Options;
 use raftmap::{Limits, Timing};
 use raftmap_sim::history;
 use raftmap_sim::net::{LinkEnd, PartitionShape};
-use raftmap_sim::rng::Rng;
+use raftmap_sim::rng::SimRng;
 use raftmap_sim::script_observer::{ScriptObserver, Traffic};
 use raftmap_sim::setup::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX};
 use raftmap_sim::world::World;
@@ -35,7 +35,7 @@ const TEST_MAX: Duration = Duration::from_secs(120);
 pub(crate) struct Lab {
     pub(crate) world: World,
     connected: Vec<bool>,
-    pub(crate) rng: Rng,
+    pub(crate) rng: SimRng,
     /// The session that the script writes in, once it is open.
     pub(crate) session: Option<SessionId>,
     pub(crate) sequence: u64,
@@ -56,7 +56,7 @@ impl LabBuilder {
     /// `nodes` with production's times and sizes, but small segments, on a network and disks that the seed
     /// draws.
     pub(crate) fn new(seed: u64, nodes: usize) -> Self {
-        let mut rng = Rng::new(seed, "lab");
+        let mut rng = SimRng::new(seed, "lab");
         let mut setup = Setup::draw_with_static_members(seed);
         // A value holds the tokens of the longest story: three commands in 10 ms for 14 seconds, six bytes
         // each.
@@ -132,7 +132,7 @@ impl LabBuilder {
         world.observer = Some(ScriptObserver::new(limits));
         world.clients.iter_mut().for_each(|client| client.stopped = true);
         let connected = vec![true; nodes];
-        let rng = Rng::new(seed, "script");
+        let rng = SimRng::new(seed, "script");
         Lab {
             world,
             connected,
@@ -302,7 +302,7 @@ impl Lab {
 
     /// Two replies of three come 200 ms late and more.
     pub(crate) fn reorder_replies(&mut self) {
-        let rng = Rng::new(self.world.setup.seed, "late replies");
+        let rng = SimRng::new(self.world.setup.seed, "late replies");
         self.observer().reply_delay_rng = Some(rng);
     }
 

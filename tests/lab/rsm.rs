@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap::kv::{Command, Reply};
 use raftmap::wire::client::{Answer, Refusal};
-use raftmap_sim::history::{CallKind, RecordedOutcome};
+use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::commands::SubmittedCommand;
@@ -226,7 +226,7 @@ fn leader_partition_clerk_4a_client_calls_complete_only_after_the_partition_heal
     const COUNT: usize = 100;
     for_each_seed("leader_partition_clerk_4a_client_calls_complete_only_after_the_partition_heals", |seed| {
         let mut lab = LabBuilder::new(seed, 3).with_clients(1).start();
-        let append = |at: usize| CallKind::Append { token: format!("{at};") };
+        let append = |at: usize| RecordedCallKind::Append { token: format!("{at};") };
         lab.run_client_call(0, "log", append(0));
         let leader = lab.expect_one_leader();
         lab.partition_with_clients(&[leader], &[&[leader]]);

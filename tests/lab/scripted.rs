@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap_sim::history::{CallKind, RecordedOutcome};
+use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::seeds::for_each_seed;
@@ -27,13 +27,13 @@ fn check_write_latency(plan: LabBuilder) {
     const COUNT: u32 = 1_000;
     let mut lab = plan.with_clients(1).start();
     let key = "key";
-    lab.run_client_call(0, key, CallKind::Read);
+    lab.run_client_call(0, key, RecordedCallKind::Read);
     let begun = lab.world.now;
     let mut value = String::new();
     for at in 0..COUNT {
         let token = format!("{at};");
         value.push_str(&token);
-        let end = lab.run_client_call(0, key, CallKind::Append { token });
+        let end = lab.run_client_call(0, key, RecordedCallKind::Append { token });
         assert!(matches!(end, RecordedOutcome::Written { .. }), "{end:?}");
     }
     let each = (lab.world.now - begun) / COUNT;
@@ -72,7 +72,11 @@ fn unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss() {
                     calls.last().is_none_or(|call| lab.call_outcome(*call) != RecordedOutcome::Unknown);
                 if idle && calls.len() < APPENDS {
                     let token = format!("{clerk}.{};", calls.len());
-                    calls.push(lab.world.issue_scripted_call(clerk, "key", CallKind::Append { token }));
+                    calls.push(lab.world.issue_scripted_call(
+                        clerk,
+                        "key",
+                        RecordedCallKind::Append { token },
+                    ));
                 }
             }
             let ended = |call: &usize| matches!(lab.call_outcome(*call), RecordedOutcome::Written { .. });
@@ -80,7 +84,7 @@ fn unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss() {
         });
         assert!(done, "appends are missing");
         let RecordedOutcome::Read { found: Some((_, value)), .. } =
-            lab.run_client_call(0, "key", CallKind::Read)
+            lab.run_client_call(0, "key", RecordedCallKind::Read)
         else {
             panic!("nothing is there");
         };
@@ -112,8 +116,8 @@ fn one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing()
         lab.put_as_client(1, "1", "14");
         lab.assert_client_reads(1, "1", "14");
 
-        let put = lab.world.issue_scripted_call(2, "1", CallKind::Put { value: "15".into() });
-        let get = lab.world.issue_scripted_call(3, "1", CallKind::Read);
+        let put = lab.world.issue_scripted_call(2, "1", RecordedCallKind::Put { value: "15".into() });
+        let get = lab.world.issue_scripted_call(3, "1", RecordedCallKind::Read);
         lab.run_for(millis(1_000));
         assert_eq!(
             (lab.call_outcome(put), lab.call_outcome(get)),

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmap_sim::history::{CallKind, RecordedOutcome};
+use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 use raftmap_sim::net::{PARTITION_SHAPES, PartitionShape};
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
@@ -269,18 +269,21 @@ impl WorkloadRun {
         let key = if workload.random_keys { lab.rng.index_below(workload.clients) } else { client_index };
         let mut name = format!("key-{key}");
         let what = if !workload.random_keys && !user.begun {
-            CallKind::Put { value: String::new() }
+            RecordedCallKind::Put { value: String::new() }
         } else if lab.rng.chance_per_mille(500) {
             user.tokens += 1;
-            CallKind::Append { token: format!("{client_index}.{};", user.tokens) }
+            RecordedCallKind::Append { token: format!("{client_index}.{};", user.tokens) }
         } else if workload.random_keys && lab.rng.chance_per_mille(100) {
             user.tokens += 1;
-            CallKind::Put { value: format!("{client_index}.{};", user.tokens) }
+            RecordedCallKind::Put { value: format!("{client_index}.{};", user.tokens) }
         } else {
-            CallKind::Read
+            RecordedCallKind::Read
         };
         // Without puts in between, a value shows the order of its appends.
-        if workload.random_keys && !matches!(what, CallKind::Put { .. }) && lab.rng.chance_per_mille(200) {
+        if workload.random_keys
+            && !matches!(what, RecordedCallKind::Put { .. })
+            && lab.rng.chance_per_mille(200)
+        {
             name = JOURNAL_KEY.into();
         }
         user.call = Some(lab.world.issue_scripted_call(client_index, &name, what));
@@ -331,8 +334,11 @@ impl WorkloadRun {
         assert!(self.done >= least, "{} calls, at least {least} were expected", self.done);
         if !self.workload.random_keys {
             for at in 0..self.users.len() {
-                self.users[at].call =
-                    Some(self.lab.world.issue_scripted_call(at, &format!("key-{at}"), CallKind::Read));
+                self.users[at].call = Some(self.lab.world.issue_scripted_call(
+                    at,
+                    &format!("key-{at}"),
+                    RecordedCallKind::Read,
+                ));
             }
             // Each client compares its reads with its writes.
             self.wait_for_open_calls();
@@ -353,14 +359,16 @@ impl WorkloadRun {
 impl WorkloadClient {
     /// A call on its own key has ended.
     #[track_caller]
-    fn update_expected_value(&mut self, kind: &CallKind, end: &RecordedOutcome) {
+    fn update_expected_value(&mut self, kind: &RecordedCallKind, end: &RecordedOutcome) {
         match (kind, end) {
-            (CallKind::Put { value }, RecordedOutcome::Written { .. }) => {
+            (RecordedCallKind::Put { value }, RecordedOutcome::Written { .. }) => {
                 self.value.clone_from(value);
                 self.begun = true;
             }
-            (CallKind::Append { token }, RecordedOutcome::Written { .. }) => self.value.push_str(token),
-            (CallKind::Read, RecordedOutcome::Read { found, .. }) => {
+            (RecordedCallKind::Append { token }, RecordedOutcome::Written { .. }) => {
+                self.value.push_str(token)
+            }
+            (RecordedCallKind::Read, RecordedOutcome::Read { found, .. }) => {
                 let found = found.as_ref().map_or("", |(_, value)| value.as_str());
                 assert_eq!(found, self.value, "it reads something else than it wrote");
             }

@@ -13,7 +13,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::peer;
 use raftmap_sim::final_checks::RECOVERY_TIMEOUT;
-use raftmap_sim::history::{CallKind, RecordedOutcome};
+use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::{LinkDegradation, LinkEnd};
 use raftmap_sim::seeds::run_seeds;
@@ -346,7 +346,7 @@ fn a_follower_behind_a_fully_compacted_log_gets_a_snapshot() {
         let mut until = world.now;
         while raft_status(&world, leader).snapshot < raft_status(&world, leader).last.index {
             assert!(until < Duration::from_secs(60), "seed {seed}: the log is never empty");
-            world.issue_scripted_call(0, "large", CallKind::Put { value: "v".repeat(1_500) });
+            world.issue_scripted_call(0, "large", RecordedCallKind::Put { value: "v".repeat(1_500) });
             until += Duration::from_secs(1);
             run_until(&mut world, until);
         }
@@ -506,7 +506,7 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
 
         // The follower's disk is busy while the others elect.
         world.nodes[follower].disk_slowdown = 2_000;
-        world.issue_scripted_call(0, "busy", CallKind::Put { value: "v".into() });
+        world.issue_scripted_call(0, "busy", RecordedCallKind::Put { value: "v".into() });
         step_until(&mut world, |world| {
             world.nodes[follower].process.as_ref().is_some_and(|process| process.writer.is_syncing())
         });
@@ -514,7 +514,7 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
         world.nodes[follower].disk_slowdown = 1;
         let others = (0..5).filter(|at| ![leader, follower].contains(at));
         world.links.set_cut_links(others.flat_map(|at| BOTH_WAYS(at, leader)).collect());
-        world.issue_scripted_call(1, "replaced", CallKind::Put { value: "v".into() });
+        world.issue_scripted_call(1, "replaced", RecordedCallKind::Put { value: "v".into() });
         let holds =
             |world: &World| world.nodes[follower].shadow.log.last() > raft_status(world, leader).committed;
         step_until(&mut world, holds);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::Timing;
 
-use raftmap_sim::history::{CallKind, RecordedOutcome};
+use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::{LinkDegradation, LinkEnd};
 use raftmap_sim::setup::Setup;
@@ -31,8 +31,10 @@ fn cluster_with_idle_client(seed: u64) -> World {
 
 /// One put, until it is acknowledged.
 fn put_until_acknowledged(world: &mut World, mut after_each_event: impl FnMut(&World)) {
-    let (call, until) =
-        (world.issue_scripted_call(0, "reg-0", CallKind::Put { value: "v".into() }), world.now + ms(5_000));
+    let (call, until) = (
+        world.issue_scripted_call(0, "reg-0", RecordedCallKind::Put { value: "v".into() }),
+        world.now + ms(5_000),
+    );
     while !matches!(world.history[call].outcome, RecordedOutcome::Written { .. }) {
         assert!(world.step_until(until), "the put has no end");
         after_each_event(world);

@@ -9,7 +9,7 @@ use raftmap_sim::marks;
 use raftmap_sim::net::{LinkEnd, Links};
 use raftmap_sim::queue::EventQueue;
 use raftmap_sim::reduction::{BACKGROUND_FAULTS, Reduction};
-use raftmap_sim::rng::Rng;
+use raftmap_sim::rng::SimRng;
 use raftmap_sim::setup::{NetworkConditions, Setup};
 use raftmap_sim::shrink::failure_signature;
 use raftmap_sim::tally::Tally;
@@ -51,7 +51,7 @@ fn each_direction_of_an_uneven_link_has_its_own_delay_and_loss_until_faults_end(
         broken: 0,
         uneven,
     };
-    let links = |uneven| Links::new(net(uneven), Rng::new(1, "net"), Rng::new(1, "each link"));
+    let links = |uneven| Links::new(net(uneven), SimRng::new(1, "net"), SimRng::new(1, "each link"));
     let even = loss_and_delay_by_link(&mut links(false));
     assert!(even.iter().all(|(lost, delay)| (50..150).contains(lost) && *delay == millis(5)), "{even:?}");
     let mut links = links(true);

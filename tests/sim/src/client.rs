@@ -13,11 +13,11 @@ use raftmap::wire::client::{
 };
 use raftmap::wire::pack;
 
-use crate::history::{CallKind, RecordedCall, RecordedOutcome};
+use crate::history::{RecordedCall, RecordedCallKind, RecordedOutcome};
 use crate::net::LinkEnd;
 use crate::node::SimConnection;
 use crate::recipes::RecipeState;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::{PlantedBug, Setup, node_address, node_index_of};
 use crate::world::{Event, World};
 
@@ -33,7 +33,7 @@ const APPENDS_PER_KEY: u64 = 150;
 /// See the module's description.
 pub struct Client {
     pub machine: ClientMachine,
-    pub rng: Rng,
+    pub rng: SimRng,
     pub recipes: RecipeState,
     /// The connection to each server.
     connections: BTreeMap<ServerId, u64>,
@@ -50,7 +50,7 @@ pub struct Client {
     pub stopped: bool,
 }
 
-fn new_client_machine(setup: &Setup, rng: &mut Rng) -> ClientMachine {
+fn new_client_machine(setup: &Setup, rng: &mut SimRng) -> ClientMachine {
     let servers = rng
         .permutation(setup.nodes)
         .into_iter()
@@ -64,7 +64,7 @@ fn new_client_machine(setup: &Setup, rng: &mut Rng) -> ClientMachine {
 }
 
 impl Client {
-    pub fn new(setup: &Setup, mut rng: Rng) -> Self {
+    pub fn new(setup: &Setup, mut rng: SimRng) -> Self {
         Self {
             machine: new_client_machine(setup, &mut rng),
             rng,
@@ -112,7 +112,7 @@ impl World {
         let deadline = now + load.deadline;
         let (what, call) = if client.rng.chance_per_mille(load.reads_per_mille) {
             (
-                CallKind::Read,
+                RecordedCallKind::Read,
                 client.machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest),
             )
         } else {
@@ -124,7 +124,7 @@ impl World {
     }
 
     /// Starts a call for a script, and returns its index in the history.
-    pub fn issue_scripted_call(&mut self, client_index: usize, key: &str, kind: CallKind) -> usize {
+    pub fn issue_scripted_call(&mut self, client_index: usize, key: &str, kind: RecordedCallKind) -> usize {
         let (now, deadline) = (self.now, self.now + self.setup.load.deadline);
         let name = Bytes::copy_from_slice(key.as_bytes());
         let machine = &mut self.clients[client_index].machine;
@@ -136,8 +136,8 @@ impl World {
         self.history.len() - 1
     }
 
-    fn record_call_start(&mut self, client_index: usize, call: CallId, key: String, kind: CallKind) {
-        let is_read = u64::from(kind == CallKind::Read);
+    fn record_call_start(&mut self, client_index: usize, call: CallId, key: String, kind: RecordedCallKind) {
+        let is_read = u64::from(kind == RecordedCallKind::Read);
         self.trace.record_event(self.now, client_index, "call", call.0, is_read);
         self.clients[client_index].calls.insert(call, self.history.len());
         let (client, invoked) = (client_index as u32, self.now);
@@ -479,16 +479,16 @@ impl World {
 }
 
 /// The command for this kind of call; `None` for a read.
-fn command_for(key: Bytes, kind: &CallKind) -> Option<Command> {
+fn command_for(key: Bytes, kind: &RecordedCallKind) -> Option<Command> {
     let bytes = |text: &String| Bytes::copy_from_slice(text.as_bytes());
     match kind {
-        CallKind::Append { token } => Some(Command::Append { key, value: bytes(token) }),
-        CallKind::Put { value } => Some(Command::Put { key, value: bytes(value) }),
-        CallKind::Compare { version, value } => {
+        RecordedCallKind::Append { token } => Some(Command::Append { key, value: bytes(token) }),
+        RecordedCallKind::Put { value } => Some(Command::Put { key, value: bytes(value) }),
+        RecordedCallKind::Compare { version, value } => {
             Some(Command::CompareAndPut { key, version: *version, value: bytes(value) })
         }
-        CallKind::Delete => Some(Command::Delete { key }),
-        CallKind::Read => None,
+        RecordedCallKind::Delete => Some(Command::Delete { key }),
+        RecordedCallKind::Read => None,
     }
 }
 
@@ -499,17 +499,23 @@ fn draw_write(
     token: String,
     version: u64,
     filler: u64,
-) -> (CallKind, Command) {
+) -> (RecordedCallKind, Command) {
     if is_log {
-        return (CallKind::Append { token: token.clone() }, Command::Append { key, value: token.into() });
+        return (
+            RecordedCallKind::Append { token: token.clone() },
+            Command::Append { key, value: token.into() },
+        );
     }
     let filler = client.rng.below(filler + 1) as usize;
     let text = format!("{}{token}", "x".repeat(filler));
     let value = Bytes::from(text.clone());
     match client.rng.below(4) {
-        0 => (CallKind::Delete, Command::Delete { key }),
-        1 => (CallKind::Compare { version, value: text }, Command::CompareAndPut { key, version, value }),
-        _ => (CallKind::Put { value: text }, Command::Put { key, value }),
+        0 => (RecordedCallKind::Delete, Command::Delete { key }),
+        1 => (
+            RecordedCallKind::Compare { version, value: text },
+            Command::CompareAndPut { key, version, value },
+        ),
+        _ => (RecordedCallKind::Put { value: text }, Command::Put { key, value }),
     }
 }
 

@@ -15,7 +15,7 @@ use crate::atlas::{
 };
 use crate::lifecycle::Crash;
 use crate::node::CLUSTER;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::PlantedBug;
 use crate::world::{Event, World};
 
@@ -342,7 +342,7 @@ pub fn log_and_snapshot_files(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// A bit in a segment, snapshot or NODE file, usually before its trailing zeros.
-fn draw_bit_position(disk: &ModelFs, rng: &mut Rng) -> Option<(PathBuf, usize, u8)> {
+fn draw_bit_position(disk: &ModelFs, rng: &mut SimRng) -> Option<(PathBuf, usize, u8)> {
     let files = log_and_snapshot_files(disk);
     let (path, bytes) = files.get(rng.index_below(files.len()))?;
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
@@ -351,7 +351,7 @@ fn draw_bit_position(disk: &ModelFs, rng: &mut Rng) -> Option<(PathBuf, usize, u
 }
 
 /// Applies one kind of damage to one file. Returns its coverage mark, if there was a file to damage.
-pub fn damage_random_file(disk: &ModelFs, rng: &mut Rng) -> Option<&'static str> {
+pub fn damage_random_file(disk: &ModelFs, rng: &mut SimRng) -> Option<&'static str> {
     let (path, byte, bit) = draw_bit_position(disk, rng)?;
     let kind = bit_flip_mark(disk, &path);
     match rng.below(8) {

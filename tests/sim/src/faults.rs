@@ -9,7 +9,7 @@ use raftmap::storage::model::{Cut, Effect, Fault, Op};
 use crate::atlas::DiskDamage;
 use crate::lifecycle::Crash;
 use crate::net::{LinkDegradation, LinkEnd, PARTITION_SHAPES};
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::EnabledFaults;
 use crate::world::{Event, World};
 
@@ -17,7 +17,7 @@ use crate::world::{Event, World};
 const SLOW_SYNC_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FaultKind {
+enum SimFaultKind {
     Crash,
     Pause,
     Partition,
@@ -38,28 +38,28 @@ enum FaultKind {
 }
 
 /// Those that the seed allows.
-fn enabled_fault_kinds(faults: &EnabledFaults, nodes: usize) -> Vec<FaultKind> {
+fn enabled_fault_kinds(faults: &EnabledFaults, nodes: usize) -> Vec<SimFaultKind> {
     let kinds = [
-        (FaultKind::Crash, faults.kill || faults.power_cut),
-        (FaultKind::Pause, faults.pause),
-        (FaultKind::Partition, faults.partition && nodes > 1),
-        (FaultKind::SlowDisk, faults.slow_disk),
-        (FaultKind::BadCall, faults.failing_disk_calls),
-        (FaultKind::FullDisk, faults.full_disk),
-        (FaultKind::BadLink, faults.bad_link && nodes > 1),
-        (FaultKind::CrashLoop, faults.crash_loop),
-        (FaultKind::Leap, faults.clock_jump),
-        (FaultKind::HarmRunning, faults.disk_damage),
-        (FaultKind::HarmResting, faults.disk_damage && nodes > 1),
-        (FaultKind::Directory, faults.directory_swap),
-        (FaultKind::Strangers, faults.directory_swap),
-        (FaultKind::ClientCrash, faults.client_crash),
-        (FaultKind::Leave, faults.graceful_stop),
-        (FaultKind::Members, faults.membership_changes),
+        (SimFaultKind::Crash, faults.kill || faults.power_cut),
+        (SimFaultKind::Pause, faults.pause),
+        (SimFaultKind::Partition, faults.partition && nodes > 1),
+        (SimFaultKind::SlowDisk, faults.slow_disk),
+        (SimFaultKind::BadCall, faults.failing_disk_calls),
+        (SimFaultKind::FullDisk, faults.full_disk),
+        (SimFaultKind::BadLink, faults.bad_link && nodes > 1),
+        (SimFaultKind::CrashLoop, faults.crash_loop),
+        (SimFaultKind::Leap, faults.clock_jump),
+        (SimFaultKind::HarmRunning, faults.disk_damage),
+        (SimFaultKind::HarmResting, faults.disk_damage && nodes > 1),
+        (SimFaultKind::Directory, faults.directory_swap),
+        (SimFaultKind::Strangers, faults.directory_swap),
+        (SimFaultKind::ClientCrash, faults.client_crash),
+        (SimFaultKind::Leave, faults.graceful_stop),
+        (SimFaultKind::Members, faults.membership_changes),
         // Three cards in the deck.
-        (FaultKind::OperatorMistake, faults.operator_mistakes),
-        (FaultKind::OperatorMistake, faults.operator_mistakes),
-        (FaultKind::OperatorMistake, faults.operator_mistakes),
+        (SimFaultKind::OperatorMistake, faults.operator_mistakes),
+        (SimFaultKind::OperatorMistake, faults.operator_mistakes),
+        (SimFaultKind::OperatorMistake, faults.operator_mistakes),
     ];
     kinds.into_iter().filter(|(_, on)| *on).map(|(kind, _)| kind).collect()
 }
@@ -164,23 +164,23 @@ impl World {
             world.copy_settled_directories();
             world.election_budget += 2;
             match kind {
-                FaultKind::Crash => world.crash_random_nodes(),
-                FaultKind::Pause => world.pause_random_nodes(),
-                FaultKind::Partition => world.partition_network(),
-                FaultKind::SlowDisk => world.slow_down_random_disk(),
-                FaultKind::BadCall => world.fail_random_disk_call(),
-                FaultKind::FullDisk => world.fill_random_disk(),
-                FaultKind::BadLink => world.degrade_random_link(),
-                FaultKind::CrashLoop => world.start_crash_loop(),
-                FaultKind::Leap => world.inject_clock_fault(),
-                FaultKind::HarmRunning => world.damage_running_node(),
-                FaultKind::HarmResting => world.stop_and_damage_node(),
-                FaultKind::Directory => world.swap_random_directory(),
-                FaultKind::Strangers => world.check_foreign_opens_are_refused(),
-                FaultKind::ClientCrash => world.restart_random_client(),
-                FaultKind::Leave => world.request_graceful_stop(),
-                FaultKind::Members => world.inject_membership_change(),
-                FaultKind::OperatorMistake => world.inject_operator_mistake(),
+                SimFaultKind::Crash => world.crash_random_nodes(),
+                SimFaultKind::Pause => world.pause_random_nodes(),
+                SimFaultKind::Partition => world.partition_network(),
+                SimFaultKind::SlowDisk => world.slow_down_random_disk(),
+                SimFaultKind::BadCall => world.fail_random_disk_call(),
+                SimFaultKind::FullDisk => world.fill_random_disk(),
+                SimFaultKind::BadLink => world.degrade_random_link(),
+                SimFaultKind::CrashLoop => world.start_crash_loop(),
+                SimFaultKind::Leap => world.inject_clock_fault(),
+                SimFaultKind::HarmRunning => world.damage_running_node(),
+                SimFaultKind::HarmResting => world.stop_and_damage_node(),
+                SimFaultKind::Directory => world.swap_random_directory(),
+                SimFaultKind::Strangers => world.check_foreign_opens_are_refused(),
+                SimFaultKind::ClientCrash => world.restart_random_client(),
+                SimFaultKind::Leave => world.request_graceful_stop(),
+                SimFaultKind::Members => world.inject_membership_change(),
+                SimFaultKind::OperatorMistake => world.inject_operator_mistake(),
             }
             if world.has_operator() {
                 world.maybe_snapshot_volumes();
@@ -376,7 +376,7 @@ impl World {
     }
 }
 
-fn draw_crash(faults: &EnabledFaults, rng: &mut Rng) -> Crash {
+fn draw_crash(faults: &EnabledFaults, rng: &mut SimRng) -> Crash {
     let power = faults.power_cut && (!faults.kill || rng.below(2) == 0);
     match rng.below(5) {
         0 | 1 if !power => Crash::Kill,

@@ -32,7 +32,7 @@ pub fn checks_from_counts(count: impl Fn(&str) -> u64) -> Checks {
 pub struct RecordedCall {
     pub client: u32,
     pub key: String,
-    pub kind: CallKind,
+    pub kind: RecordedCallKind,
     pub invoked: Duration,
     /// When the call returned; `None`: never.
     pub returned: Option<Duration>,
@@ -41,7 +41,7 @@ pub struct RecordedCall {
 
 /// The operation of a call. Tokens are unique.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CallKind {
+pub enum RecordedCallKind {
     Append { token: String },
     Put { value: String },
     Compare { version: u64, value: String },
@@ -81,7 +81,7 @@ pub fn final_reads(
     let read = |key: &String| RecordedCall {
         client: FINAL_READER,
         key: key.clone(),
-        kind: CallKind::Read,
+        kind: RecordedCallKind::Read,
         invoked: now,
         returned: Some(now),
         outcome: RecordedOutcome::Read { index: applied, found: last.get(key).cloned() },
@@ -106,11 +106,11 @@ pub fn check_history(calls: &[RecordedCall]) -> Verdict {
 pub fn json_lines(calls: &[RecordedCall]) -> impl Iterator<Item = String> {
     let line = |(number, call): (u32, &RecordedCall)| {
         let value = match &call.kind {
-            CallKind::Append { token: text }
-            | CallKind::Put { value: text }
-            | CallKind::Compare { value: text, .. } => Some(text.as_str()),
-            CallKind::Delete => None,
-            CallKind::Read => value_read(call),
+            RecordedCallKind::Append { token: text }
+            | RecordedCallKind::Put { value: text }
+            | RecordedCallKind::Compare { value: text, .. } => Some(text.as_str()),
+            RecordedCallKind::Delete => None,
+            RecordedCallKind::Read => value_read(call),
         };
         // Its key's number stands in no line.
         lines::line(
@@ -133,11 +133,13 @@ fn value_read(call: &RecordedCall) -> Option<&str> {
 fn to_checker_operation(number: u32, call: &RecordedCall, key: KeyId) -> Operation {
     let value = |text: &String| Content::of(text.as_bytes());
     let asked = match &call.kind {
-        CallKind::Append { token } => Ask::Append(value(token)),
-        CallKind::Put { value: text } => Ask::Put(value(text)),
-        CallKind::Compare { version, value: text } => Ask::Compare { version: *version, value: value(text) },
-        CallKind::Delete => Ask::Delete,
-        CallKind::Read => Ask::Get,
+        RecordedCallKind::Append { token } => Ask::Append(value(token)),
+        RecordedCallKind::Put { value: text } => Ask::Put(value(text)),
+        RecordedCallKind::Compare { version, value: text } => {
+            Ask::Compare { version: *version, value: value(text) }
+        }
+        RecordedCallKind::Delete => Ask::Delete,
+        RecordedCallKind::Read => Ask::Get,
     };
     let returned_ns = call.returned.unwrap_or(Duration::MAX).as_nanos() as u64;
     let done = |index: &u64, reply| Outcome::Done { returned_ns, index: *index, reply };

@@ -4,7 +4,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::world::{Event, World};
 
 /// One fault of the schedule.
@@ -21,21 +21,21 @@ pub struct InjectedFault {
 #[derive(Debug)]
 pub struct FaultSchedule {
     seed: u64,
-    time_rng: Rng,
+    time_rng: SimRng,
     next_number: u64,
     pub injected: Vec<InjectedFault>,
 }
 
 impl FaultSchedule {
     pub fn new(seed: u64) -> Self {
-        Self { seed, time_rng: Rng::new(seed, "fault times"), next_number: 0, injected: Vec::new() }
+        Self { seed, time_rng: SimRng::new(seed, "fault times"), next_number: 0, injected: Vec::new() }
     }
 
     fn draw_next_kind<K: Copy>(&mut self, kinds: &[K]) -> (u64, K) {
         let number = self.next_number;
         self.next_number += 1;
         let (round, card) = (number / kinds.len() as u64, number as usize % kinds.len());
-        let deck = Rng::new(self.seed, &format!("deck {round}")).permutation(kinds.len());
+        let deck = SimRng::new(self.seed, &format!("deck {round}")).permutation(kinds.len());
         (number, kinds[deck[card]])
     }
 }
@@ -58,7 +58,7 @@ impl World {
             return;
         }
         let (number, kind) = self.fault_schedule.draw_next_kind(kinds);
-        self.fault_rng = Rng::new(self.setup.seed, &format!("fault {number}"));
+        self.fault_rng = SimRng::new(self.setup.seed, &format!("fault {number}"));
         let name = format!("{kind:?}");
         if self.setup.reduction.skips_fault(number, &name) {
             return;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::NetworkConditions;
 
 /// One end of a link.
@@ -17,7 +17,7 @@ pub enum LinkEnd {
 #[derive(Debug)]
 pub struct Links {
     setup: NetworkConditions,
-    rng: Rng,
+    rng: SimRng,
     cut: BTreeSet<(LinkEnd, LinkEnd)>,
     /// Messages that were lost, doubled, and late, but for those of a cut.
     pub lost: u64,
@@ -31,7 +31,7 @@ pub struct Links {
     degraded: BTreeMap<(LinkEnd, LinkEnd), LinkDegradation>,
     /// The profile of each link on an uneven network, and the generator that draws it.
     profiles: BTreeMap<(LinkEnd, LinkEnd), LinkProfile>,
-    profile_rng: Rng,
+    profile_rng: SimRng,
     /// When the latest message arrives on each link: one that comes before it has overtaken it.
     last_arrival: BTreeMap<(LinkEnd, LinkEnd), Duration>,
     /// The faults that hit messages since this was last taken.
@@ -109,7 +109,7 @@ pub const PARTITION_SHAPES: [PartitionShape; 5] = [
 ];
 
 impl Links {
-    pub fn new(setup: NetworkConditions, rng: Rng, each: Rng) -> Self {
+    pub fn new(setup: NetworkConditions, rng: SimRng, each: SimRng) -> Self {
         Self {
             setup,
             rng,
@@ -266,7 +266,7 @@ impl Links {
         nodes: usize,
         clients: usize,
         leader: usize,
-        rng: &mut Rng,
+        rng: &mut SimRng,
     ) {
         let mut order = rng.permutation(nodes);
         if rng.below(3) > 0 {

@@ -37,7 +37,7 @@ use crate::disk_threads::DiskCallStarts;
 use crate::failure_allowance::FailureAllowance;
 use crate::operator::{FencingState, Volume};
 use crate::peer_connections::PeerConnections;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::node_index_of;
 use crate::shadow::{ModelLog, ShadowLog};
 use crate::table_jobs::TableJobs;
@@ -53,15 +53,15 @@ pub struct SimNode {
     /// The id of its disk; `None` before its first start.
     pub disk_id: Option<DiskId>,
     pub shadow: ShadowLog,
-    pub process: Option<Process>,
+    pub process: Option<SimProcess>,
     /// The number of starts so far, which also identifies the running process.
     pub process_number: u64,
     /// The bounds of its replica's inbox.
     pub inbox_bounds: Bounds,
     /// Draws a new log bound for each start, at most that of `config`.
-    pub log_bound_rng: Option<Rng>,
+    pub log_bound_rng: Option<SimRng>,
     /// Draws the bounds of its tables for its first start, and again for some later ones.
-    pub table_rng: Option<Rng>,
+    pub table_rng: Option<SimRng>,
     /// Its `--scrub-period`.
     pub scrub_period: Option<Duration>,
     /// The world damages tables.
@@ -142,11 +142,11 @@ pub struct SimNode {
     pub clock_jump: Option<ClockJump>,
 }
 
-/// See [`Process::terms_led`].
+/// See [`SimProcess::terms_led`].
 pub type Confirmations = (BTreeMap<Incarnation, (Term, Duration)>, Vec<Arc<Configuration>>);
 
 /// One run of the process.
-pub struct Process {
+pub struct SimProcess {
     pub started_at: Duration,
     /// Its clock stands still since then.
     pub clock_frozen_since: Option<Duration>,
@@ -207,7 +207,7 @@ pub struct Process {
 /// The recent configurations by which a process may have counted a quorum. One change is in progress at a time.
 const CONFIGURATIONS_KEPT: usize = 4;
 
-impl Process {
+impl SimProcess {
     /// Keeps what confirmed its latest term as a leader, if that has ended.
     pub fn note_end_of_term(&mut self) {
         if self.last_led_term > Term(0) && self.replica.soft_state().term > self.last_led_term {
@@ -517,7 +517,7 @@ impl SimNode {
         self.process_number += 1;
         self.repaired_by.clear();
         self.disk_id = Some(opened.wal.disk_id());
-        self.process = Some(Process {
+        self.process = Some(SimProcess {
             started_at: now,
             clock_frozen_since: None,
             clock_frozen_total: Duration::ZERO,

@@ -14,7 +14,7 @@ use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
 use crate::hot_key::{HotKeyTasks, TASKS_PER_CLIENT};
 use crate::model::Model;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::snapshot_reader::SnapshotReader;
 use crate::world::{Event, World};
 
@@ -125,7 +125,7 @@ impl RecipeState {
         self.calls_in_flight.is_empty() && self.hot_key.is_idle()
     }
 
-    fn draw_next_request(&mut self, recipe: Recipe, permits: u32, rng: &mut Rng) -> RecipeRequest {
+    fn draw_next_request(&mut self, recipe: Recipe, permits: u32, rng: &mut SimRng) -> RecipeRequest {
         let reads = rng.pick(&[Reads::Newest, Reads::Own]);
         let follow = |follow: WatchRequest| RecipeRequest::Read(Query::WatchRequest(follow.into()), reads);
         match recipe {
@@ -186,7 +186,7 @@ impl RecipeState {
     }
 
     /// Money only moves.
-    fn plan_bank_transfer(&mut self, found: &[Option<Versioned>], rng: &mut Rng) {
+    fn plan_bank_transfer(&mut self, found: &[Option<Versioned>], rng: &mut SimRng) {
         let number = |at: usize| {
             found[at].as_ref().map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap())
         };
@@ -200,7 +200,7 @@ impl RecipeState {
     }
 }
 
-fn add_random_cache_step(transaction: Transaction, rng: &mut Rng) -> Transaction {
+fn add_random_cache_step(transaction: Transaction, rng: &mut SimRng) -> Transaction {
     let (key, ttl) =
         (format!("r/cache/{}", rng.below(4)), rng.duration_between(Duration::from_millis(10), TTL));
     match rng.below(8) {

@@ -18,7 +18,7 @@ use raftmap::wire::peer;
 
 use crate::client::SESSION_OWNER;
 use crate::net::{LinkEnd, ObservedLinkFaults};
-use crate::node::{Effect, EffectBuffer, Process};
+use crate::node::{Effect, EffectBuffer, SimProcess};
 use crate::reads::ReadEvidence;
 use crate::script_observer::SCRIPT_CLIENT;
 use crate::setup::PlantedBug;
@@ -55,7 +55,7 @@ impl World {
 
     /// The thread waits for inputs no longer than until the next tick.
     pub fn tick_node(&mut self, node_index: usize) {
-        let is_due = |process: &Process| {
+        let is_due = |process: &SimProcess| {
             !self.setup.coalesces_ticks
                 || process.ticker.wake_at() <= self.nodes[node_index].monotonic_time(self.now)
         };
@@ -192,7 +192,7 @@ impl World {
             model.apply_committed(self.checker.committed());
             // An entry must be visible once it is committed, unless a single node has yet to apply it from its tables.
             let due = match self.nodes[node_index].process.as_ref().filter(|_| self.setup.tables.is_some()) {
-                Some(Process { replica, .. }) if replica.raft().configuration().named().count() == 1 => {
+                Some(SimProcess { replica, .. }) if replica.raft().configuration().named().count() == 1 => {
                     replica.map().applied_index().0
                 }
                 Some(_) => committed.0,
@@ -269,7 +269,7 @@ impl World {
         }
         self.check_replica_progress(node_index);
         if self.setup.tables.is_some() {
-            self.nodes[node_index].process.iter_mut().for_each(Process::note_end_of_term);
+            self.nodes[node_index].process.iter_mut().for_each(SimProcess::note_end_of_term);
         }
         self.report_finished_probes(node_index);
         for effect in buffer.others.drain(..) {

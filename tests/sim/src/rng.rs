@@ -7,9 +7,9 @@ use raftmap_storage::model::Random;
 
 /// A generator for one purpose.
 #[derive(Debug)]
-pub struct Rng(Random);
+pub struct SimRng(Random);
 
-impl Rng {
+impl SimRng {
     /// The generator of `purpose` in the world of `seed`.
     pub fn new(seed: u64, purpose: &str) -> Self {
         let mut hasher = blake3::Hasher::new();

@@ -10,7 +10,7 @@ use raftmap::raft::{AppendOutcome, Body, Message};
 use raftmap::storage::types::{Batch, Index, Term};
 use raftmap::wire::client::Response;
 
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::shadow::{fingerprints, proposals};
 
 /// The client that a script proposes as. No connection has this number.
@@ -31,7 +31,7 @@ pub struct ScriptObserver {
     /// Client calls that have ended since this was last taken, by client and index in the history.
     pub ended_calls: Vec<(usize, usize)>,
     /// Holds back two replies of three.
-    pub reply_delay_rng: Option<Rng>,
+    pub reply_delay_rng: Option<SimRng>,
 }
 
 /// The traffic between members.
@@ -127,7 +127,7 @@ fn is_reply(body: &Body) -> bool {
 }
 
 /// Two of three by 200 ms, and by up to two seconds more.
-fn draw_reply_delay(rng: &mut Rng) -> Duration {
+fn draw_reply_delay(rng: &mut SimRng) -> Duration {
     if rng.below(3) == 0 {
         return Duration::ZERO;
     }

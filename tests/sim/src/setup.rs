@@ -14,7 +14,7 @@ use raftmap::{Limits, NodeConfig, Timing};
 use crate::faults::enabled_fault_names;
 use crate::operator::Operator;
 use crate::reduction::Reduction;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::tables::TableFaultRates;
 
 const fn millis(millis: u64) -> Duration {
@@ -103,7 +103,7 @@ pub enum Protocols {
 }
 
 impl Protocols {
-    fn draw(rng: &mut Rng, nodes: usize) -> Self {
+    fn draw(rng: &mut SimRng, nodes: usize) -> Self {
         match rng.below(8) {
             0 => Self::AllV1,
             1..=6 => Self::AllV2,
@@ -258,16 +258,16 @@ impl Setup {
             return Self::with_wrong_addresses(seed);
         }
         let mut setup = Self::draw_with_static_members(seed).with_drawn_files();
-        setup.protocols = Protocols::draw(&mut Rng::new(seed, "protocols"), setup.nodes);
+        setup.protocols = Protocols::draw(&mut SimRng::new(seed, "protocols"), setup.nodes);
         if Self::seed_has_tables(seed) {
             setup.protocols = Protocols::AllV2;
         }
         (setup.protocol_3_from_start, setup.protocol_4_from_start) =
             (Self::draw_protocol_3_start(seed), Self::draw_protocol_4_start(seed));
-        let mut rng = Rng::new(seed, "manners");
+        let mut rng = SimRng::new(seed, "manners");
         (setup.log_follows_map, setup.coalesces_ticks) = (rng.below(3) == 0, rng.below(4) > 0);
         setup.load.refreshes_members = true;
-        let mut hellos = Rng::new(seed, "hellos");
+        let mut hellos = SimRng::new(seed, "hellos");
         setup.short_hello_bits = if hellos.below(4) == 0 { hellos.next_u64() } else { 0 };
         if setup.protocols.needs_handshake() {
             // At the end all nodes are upgraded, so none may stay broken.
@@ -280,23 +280,23 @@ impl Setup {
             (setup.runs_recipes, setup.ends_with_restore) = (rng.below(2) == 0, rng.below(4) == 0);
             setup.sizes.history_bytes = rng.pick(&[1_000, 20_000, 1 << 20]);
             let (limits, mut limits_dice) =
-                (&mut setup.sizes.read_snapshots, Rng::new(seed, "read snapshots"));
+                (&mut setup.sizes.read_snapshots, SimRng::new(seed, "read snapshots"));
             limits.count = limits_dice.pick(&[2, 4_096]);
             limits.lifetime = millis(limits_dice.pick(&[2_000, 300_000]));
             limits.bytes = limits_dice.pick(&[4_000, 1 << 20]);
             faults.learners_and_rejoins = rng.below(2) == 0;
             // A lost disk is given ten seconds to come back.
             setup.fault_duration =
-                setup.fault_duration.max(millis(Rng::new(seed, "members").between(6_000, 16_000)));
+                setup.fault_duration.max(millis(SimRng::new(seed, "members").between(6_000, 16_000)));
         }
-        let mut quota = Rng::new(seed, "quota");
+        let mut quota = SimRng::new(seed, "quota");
         // Recipes count on their writes.
         if quota.below(4) == 0 && !setup.runs_recipes {
             setup.memory = Some(6 * quota.pick(&[300, 1_000, 10_000]));
         }
         if seed % 16 == 1 && setup.nodes > 1 && !setup.faults.clock_jump {
             (setup.no_lead_bits, setup.faults.graceful_stop) =
-                (Rng::new(seed, "no lead").next_u64() | 1, true);
+                (SimRng::new(seed, "no lead").next_u64() | 1, true);
         }
         if Self::seed_has_tables(seed) {
             return setup.with_tables();
@@ -309,7 +309,7 @@ impl Setup {
     pub fn with_drawn_files(mut self) -> Self {
         let (grows, compacts) = match self.seed % 7 {
             4 => (true, true),
-            6 => Rng::new(self.seed, "files").pick(&[(true, false), (false, true)]),
+            6 => SimRng::new(self.seed, "files").pick(&[(true, false), (false, true)]),
             _ => return self,
         };
         self.sizes.first_segment_bytes = grows.then_some(8_192);
@@ -321,7 +321,7 @@ impl Setup {
 
     /// A world on protocol 1, whose members never change.
     pub fn draw_with_static_members(seed: u64) -> Self {
-        let mut rng = Rng::new(seed, "setup");
+        let mut rng = SimRng::new(seed, "setup");
         let nodes = rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7]);
         let heartbeat = rng.pick(&[10, 20, 50, 50, 100]);
         let election_min = heartbeat * rng.between(4, 8);
@@ -332,7 +332,7 @@ impl Setup {
             election_max: millis(election_max),
         };
         // Total damage needs a record that every log has, with later records. That is rare if snapshots are frequent.
-        let total = Rng::new(seed, "total damage").below(32) == 0;
+        let total = SimRng::new(seed, "total damage").below(32) == 0;
         let max_raft_state = match rng.below(8) {
             _ if total => None,
             0 => None,
@@ -352,9 +352,10 @@ impl Setup {
         let clocks = (0..nodes).map(|_| rng.between(1_000 - drift, 1_000 + drift)).collect();
         let syncs = (0..nodes).map(|_| rng.duration_between(millis(1) / 10, millis(10))).collect();
         let mut sizes = draw_sizes(&mut rng, max_raft_state, &limits, segment_bytes);
-        sizes.round_writes = Rng::new(seed, "rounds").pick(&[1, 3, sizes.round_writes, sizes.round_writes]);
+        sizes.round_writes =
+            SimRng::new(seed, "rounds").pick(&[1, 3, sizes.round_writes, sizes.round_writes]);
         let mut load = Load::draw(&mut rng);
-        load.is_open_loop = Rng::new(seed, "open loop").below(8) == 0;
+        load.is_open_loop = SimRng::new(seed, "open loop").below(8) == 0;
         if load.is_open_loop {
             load.pipeline = 1;
         }
@@ -363,7 +364,7 @@ impl Setup {
             sizes.log.batch_bytes = sizes.log.batch_bytes.max(65_536);
         }
         let (mut faults, mut net) = (EnabledFaults::draw(&mut rng), NetworkConditions::draw(&mut rng));
-        let mut deaths = Rng::new(seed, "clients die");
+        let mut deaths = SimRng::new(seed, "clients die");
         faults.client_crash = deaths.below(4) == 0;
         if faults.client_crash {
             // Barely enough sessions, so that a restarted client waits until its old session expires.
@@ -381,13 +382,13 @@ impl Setup {
         (faults.total_damage, faults.disk_damage, faults.directory_swap) =
             (total, faults.disk_damage && !total, faults.directory_swap && !total);
         net.duplicated = if nodes == 1 { 0 } else { net.duplicated };
-        let mut links = Rng::new(seed, "links");
+        let mut links = SimRng::new(seed, "links");
         (net.uneven, net.broken) = (links.below(4) == 0, links.pick(&[0, 0, 0, 0, 0, 0, 5, 50]));
         let wakeup =
-            Rng::new(seed, "threads").pick(&[WAKE_DELAY_MAX, WAKE_DELAY_MAX, WAKE_DELAY_MAX, millis(5)]);
+            SimRng::new(seed, "threads").pick(&[WAKE_DELAY_MAX, WAKE_DELAY_MAX, WAKE_DELAY_MAX, millis(5)]);
         let offsets = (0..nodes).map(|_| rng.duration_between(millis(1), millis(86_400_000))).collect();
         // A clock jump allows one campaign, and a leadership transfer would add another.
-        faults.graceful_stop = nodes > 1 && !faults.clock_jump && Rng::new(seed, "leaving").below(4) == 0;
+        faults.graceful_stop = nodes > 1 && !faults.clock_jump && SimRng::new(seed, "leaving").below(4) == 0;
         // Long enough for each kind to have its turn.
         let kinds = enabled_fault_names(&faults, nodes).len() as u32;
         let safety =
@@ -410,24 +411,24 @@ impl Setup {
             tables: None,
             timing,
             max_raft_state,
-            varies_log_bound: Rng::new(seed, "bounds").below(6) == 0,
+            varies_log_bound: SimRng::new(seed, "bounds").below(6) == 0,
             limits,
             sizes,
-            inbox: draw_inbox_bounds(&mut Rng::new(seed, "inbox"), &limits),
+            inbox: draw_inbox_bounds(&mut SimRng::new(seed, "inbox"), &limits),
             load,
             faults,
             net,
             clock_rates: clocks,
             clock_offsets: offsets,
             sync_durations: syncs,
-            read_slowdown: Rng::new(seed, "slow reads").pick(&[1, 1, 10]),
+            read_slowdown: SimRng::new(seed, "slow reads").pick(&[1, 1, 10]),
             maintenance_slowdown: 1,
             wake_delay_max: wakeup,
             fault_duration: safety,
             planted_bug: None,
             hot_key: None,
             checks_invariants: true,
-            checks_disks_often: Rng::new(seed, "looks").below(16) == 0,
+            checks_disks_often: SimRng::new(seed, "looks").below(16) == 0,
             reduction: Reduction::default(),
         }
     }
@@ -435,7 +436,7 @@ impl Setup {
     /// The same on hard disks, cards or volumes with a budget: slow, and healthy. Making a segment takes
     /// longer than filling one.
     pub fn on_slow_disks(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, "slow disks");
+        let mut rng = SimRng::new(self.seed, "slow disks");
         let most = (self.timing.election_min / 2).clamp(millis(16), millis(400));
         self.sync_durations.fill_with(|| rng.duration_between(millis(15), most));
         (self.read_slowdown, self.maintenance_slowdown) = (10, 10);
@@ -446,17 +447,17 @@ impl Setup {
 
     /// Most clusters begin at version 3, some are upgraded to it by their restarts, and some stay at 2.
     pub fn draw_protocol_3_start(seed: u64) -> u64 {
-        Rng::new(seed, "third protocol").pick(&[0, 0, 0, 0, 0, 1, 1, u64::MAX])
+        SimRng::new(seed, "third protocol").pick(&[0, 0, 0, 0, 0, 1, 1, u64::MAX])
     }
 
     /// The same for version 4, among the clusters that reach 3.
     pub fn draw_protocol_4_start(seed: u64) -> u64 {
-        Rng::new(seed, "fourth protocol").pick(&[0, 0, 0, 0, 1, 2, u64::MAX, u64::MAX])
+        SimRng::new(seed, "fourth protocol").pick(&[0, 0, 0, 0, 1, 2, u64::MAX, u64::MAX])
     }
 
     /// The same with clients that have many calls in flight and pack them, beside members and clients of earlier releases.
     pub(crate) fn with_packs(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, "packs");
+        let mut rng = SimRng::new(self.seed, "packs");
         self.pack_delay = Some(rng.duration_between(millis(1) / 10, millis(10)));
         (self.load.pipeline, self.load.is_open_loop) = (8, false);
         (self.load.clients, self.load.window) = (self.load.clients.max(2), self.load.window.max(16));
@@ -470,8 +471,8 @@ impl Setup {
     }
 
     /// The generator of the table bounds for the node with this index.
-    pub fn table_rng(&self, node_index: usize) -> Option<Rng> {
-        self.tables.map(|_| Rng::new(self.seed, &format!("tables {node_index}")))
+    pub fn table_rng(&self, node_index: usize) -> Option<SimRng> {
+        self.tables.map(|_| SimRng::new(self.seed, &format!("tables {node_index}")))
     }
 
     /// The configuration of the node with this index.
@@ -493,7 +494,7 @@ impl Setup {
 
 /// Half of the worlds have production's sizes, but for its large segments; the others such that every limit
 /// is met.
-fn draw_sizes(rng: &mut Rng, max_raft_state: Option<u64>, limits: &Limits, segment_bytes: u64) -> Sizes {
+fn draw_sizes(rng: &mut SimRng, max_raft_state: Option<u64>, limits: &Limits, segment_bytes: u64) -> Sizes {
     let payload_max = limits.proposal_bytes() as u32 + 1;
     let usual = Sizes::new(max_raft_state, payload_max);
     let log = Options {
@@ -519,7 +520,7 @@ fn draw_sizes(rng: &mut Rng, max_raft_state: Option<u64>, limits: &Limits, segme
 }
 
 /// One world in six has inboxes that are sometimes full. The largest input still fits an empty inbox.
-fn draw_inbox_bounds(rng: &mut Rng, limits: &Limits) -> Bounds {
+fn draw_inbox_bounds(rng: &mut SimRng, limits: &Limits) -> Bounds {
     if rng.below(6) > 0 {
         return Bounds::default();
     }
@@ -542,7 +543,7 @@ pub fn node_index_of(address: SocketAddr) -> usize {
 }
 
 impl Load {
-    fn draw(rng: &mut Rng) -> Self {
+    fn draw(rng: &mut SimRng) -> Self {
         Self {
             clients: rng.between(1, 5) as usize,
             pipeline: rng.pick(&[1, 1, 2, 8]),
@@ -561,7 +562,7 @@ impl Load {
 }
 
 impl EnabledFaults {
-    fn draw(rng: &mut Rng) -> Self {
+    fn draw(rng: &mut SimRng) -> Self {
         let often = rng.pick(&[300, 500, 1_000, 2_000]);
         let mut coin = || rng.below(2) == 0;
         Self {
@@ -620,7 +621,7 @@ impl EnabledFaults {
 }
 
 impl NetworkConditions {
-    fn draw(rng: &mut Rng) -> Self {
+    fn draw(rng: &mut SimRng) -> Self {
         Self {
             delay: rng.duration_between(millis(1) / 20, millis(5)),
             jitter: rng.duration_between(millis(1) / 20, millis(20)),

@@ -5,7 +5,7 @@ use raftmap::storage::types::Index;
 use raftmap::{Keys, Page, Pair, Scan};
 
 use crate::model::Model;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 
 const KEYS: [&str; 6] = ["r", "r/bank/a", "r/bank/c", "r/cache/2", "reg-0", "s"];
 
@@ -14,7 +14,7 @@ const KEYS: [&str; 6] = ["r", "r/bank/a", "r/bank/c", "r/cache/2", "reg-0", "s"]
 pub(crate) struct SnapshotReader(Option<ReadSnapshotId>);
 
 impl SnapshotReader {
-    pub(crate) fn draw_next_request(&mut self, rng: &mut Rng) -> SnapshotRequest {
+    pub(crate) fn draw_next_request(&mut self, rng: &mut SimRng) -> SnapshotRequest {
         let Some(id) = self.0 else { return SnapshotRequest::Open { token: rng.below(1 << 40) } };
         let keys = match rng.below(3) {
             0 => Keys::prefix(rng.pick(&["r", "r/", "r/bank/"])),

@@ -14,13 +14,13 @@ use crate::world::{Event, World};
 
 /// A file with a wrong bit. Tables never change, so its bytes identify it, in any copy of its directory.
 #[derive(Debug)]
-pub struct DamagedTable {
+pub struct CorruptedTableFile {
     path: PathBuf,
     intact: Vec<u8>,
     damaged: Vec<u8>,
 }
 
-impl DamagedTable {
+impl CorruptedTableFile {
     fn is_on_disk_of(&self, node: &SimNode) -> bool {
         node.disk.peek(&self.path).is_some_and(|bytes| bytes == self.damaged)
     }
@@ -57,7 +57,7 @@ impl World {
         let Some(intact) = node.disk.peek(&path).filter(|_| !is_rotten) else { return };
         if node.disk.flip(&path, byte as usize, rng.below(8) as u8) {
             let rotten = node.disk.peek(&path).expect("it is there");
-            self.damaged_tables.push(DamagedTable { path, intact, damaged: rotten });
+            self.damaged_tables.push(CorruptedTableFile { path, intact, damaged: rotten });
             self.trace.record_event(self.now, node_index, "rots", tables[place].name().through, byte);
             self.trace.sometimes("bits rotted in a table");
         }
@@ -104,7 +104,7 @@ impl World {
 
     pub fn undo_table_damage(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
-        for DamagedTable { path, intact, .. } in
+        for CorruptedTableFile { path, intact, .. } in
             self.damaged_tables.iter().filter(|rotten| rotten.is_on_disk_of(node))
         {
             node.disk.damage(path, |bytes| std::mem::replace(bytes, intact.clone()) != *intact);

@@ -13,7 +13,7 @@ use raftmap::storage::snapshot::Reader;
 use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, cover};
 
 use crate::node::SimNode;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::Setup;
 use crate::world::World;
 
@@ -59,9 +59,9 @@ impl Setup {
 
     /// The same at cluster version 4, with maps that outgrow memory. In one world of four a node begins alone.
     pub(crate) fn with_tables(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, "tables");
+        let mut rng = SimRng::new(self.seed, "tables");
         let (late, failing) = (rng.pick(&[0, 3, 20]), rng.pick(&[0, 10, 50]));
-        let rotting = Rng::new(self.seed, "rot").pick(&[0, 100, 400]);
+        let rotting = SimRng::new(self.seed, "rot").pick(&[0, 100, 400]);
         self.tables = Some(TableFaultRates { late, failing, damaged: rotting });
         (self.protocol_3_from_start, self.protocol_4_from_start, self.short_hello_bits) = (0, 0, 0);
         self.max_raft_state = self.max_raft_state.or(Some(16_000));
@@ -76,7 +76,7 @@ impl Setup {
 }
 
 /// The bounds of one member. One of five has no limit on its memory.
-pub fn draw_table_sizes(rng: &mut Rng) -> TableSizes {
+pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizes {
     if rng.below(5) == 0 {
         return TableSizes::for_memory(None);
     }

@@ -30,7 +30,7 @@ use crate::operator::{ClusterLedger, OperatorStep};
 use crate::peer_connections::Dial;
 use crate::queue::EventQueue;
 use crate::recipes::Recipe;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::script_observer::ScriptObserver;
 use crate::setup::{PlantedBug, Setup};
 use crate::shrink;
@@ -230,21 +230,21 @@ pub struct World {
     pub checked: BTreeMap<&'static str, u64>,
     /// By client: when the latest of them began.
     pub last_answered_call_start: Vec<Duration>,
-    pub scheduling_rng: Rng,
+    pub scheduling_rng: SimRng,
     /// Draws the effects of crashes, and the seeds of copied disks.
-    pub disk_rng: Rng,
+    pub disk_rng: SimRng,
     /// How long disks take.
-    pub latency_rng: Rng,
+    pub latency_rng: SimRng,
     /// How the jobs on tables fare.
-    pub table_rng: Rng,
+    pub table_rng: SimRng,
     /// The tables that were damaged.
-    pub damaged_tables: Vec<crate::table_damage::DamagedTable>,
+    pub damaged_tables: Vec<crate::table_damage::CorruptedTableFile>,
     /// The quota has followed the disks: the voters all may have tables.
     pub has_quota_by_disk: bool,
     /// Belongs to the fault that strikes.
-    pub fault_rng: Rng,
+    pub fault_rng: SimRng,
     /// Draws the later consequences of faults: restarts, crash loops, repairs.
-    pub follow_up_rng: Rng,
+    pub follow_up_rng: SimRng,
     pub fault_schedule: FaultSchedule,
     pub faults_ended_at: Option<Duration>,
     pub catch_up: CatchUpProgress,
@@ -435,7 +435,7 @@ impl World {
     pub fn new(setup: Setup) -> Self {
         let seed = setup.seed;
         let nodes = (0..setup.nodes).map(|at| {
-            let disk = ModelFs::new(Rng::new(seed, &format!("disk {at}")).next_u64());
+            let disk = ModelFs::new(SimRng::new(seed, &format!("disk {at}")).next_u64());
             let mut node = SimNode::new(
                 setup.node_config(at),
                 setup.sizes,
@@ -452,7 +452,7 @@ impl World {
             node.protocol_4_from_start =
                 if setup.protocol_4_from_start == u64::MAX { 0 } else { setup.protocol_4_from_start };
             node.sends_0_2_hello = setup.short_hello_bits >> at & 1 == 1;
-            node.log_bound_rng = setup.varies_log_bound.then(|| Rng::new(seed, &format!("bounds {at}")));
+            node.log_bound_rng = setup.varies_log_bound.then(|| SimRng::new(seed, &format!("bounds {at}")));
             (node.table_rng, node.may_have_damaged_tables) = (setup.table_rng(at), setup.damages_tables());
             node.clock_offset = setup.clock_offsets.get(at).copied().unwrap_or_default();
             if setup.planted_bug == Some(PlantedBug::LyingDisks) {
@@ -461,7 +461,7 @@ impl World {
             }
             node
         });
-        let client = |at| Client::new(&setup, Rng::new(seed, &format!("client {at}")));
+        let client = |at| Client::new(&setup, SimRng::new(seed, &format!("client {at}")));
         let mut world = Self {
             nodes: nodes.collect(),
             effect_buffer: EffectBuffer::default(),
@@ -471,7 +471,7 @@ impl World {
             connections_made: 0,
             ledger: ClusterLedger::default(),
             admin_requests: AdminRequests::default(),
-            links: Links::new(setup.net.clone(), Rng::new(seed, "net"), Rng::new(seed, "each link")),
+            links: Links::new(setup.net.clone(), SimRng::new(seed, "net"), SimRng::new(seed, "each link")),
             transfers: BTreeMap::new(),
             transfers_begun: 0,
             checker: InvariantChecker::default(),
@@ -483,14 +483,14 @@ impl World {
             answered_calls: 0,
             checked: BTreeMap::new(),
             last_answered_call_start: vec![Duration::ZERO; setup.load.clients],
-            scheduling_rng: Rng::new(seed, "schedule"),
-            disk_rng: Rng::new(seed, "disks"),
-            latency_rng: Rng::new(seed, "disk times"),
-            table_rng: Rng::new(seed, "table jobs"),
+            scheduling_rng: SimRng::new(seed, "schedule"),
+            disk_rng: SimRng::new(seed, "disks"),
+            latency_rng: SimRng::new(seed, "disk times"),
+            table_rng: SimRng::new(seed, "table jobs"),
             damaged_tables: Vec::new(),
             has_quota_by_disk: false,
-            fault_rng: Rng::new(seed, "nemesis"),
-            follow_up_rng: Rng::new(seed, "aftermath"),
+            fault_rng: SimRng::new(seed, "nemesis"),
+            follow_up_rng: SimRng::new(seed, "aftermath"),
             fault_schedule: FaultSchedule::new(seed),
             faults_ended_at: None,
             catch_up: CatchUpProgress::default(),

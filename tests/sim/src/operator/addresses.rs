@@ -18,9 +18,9 @@ use raftmap::storage::types::NodeId;
 use raftmap::wire::client::{Answer, Refusal, Response};
 use raftmap::wire::cluster::Init;
 
-use super::mistakes::PeerFlags;
+use super::mistakes::PeerFlagChoice;
 use super::{BootstrapLayout, Mistake};
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::{Setup, node_address, node_index_of};
 use crate::world::World;
 
@@ -70,7 +70,7 @@ impl World {
         if self.faults_ended_at.is_some() {
             return;
         }
-        let (mut rng, homes) = (Rng::new(self.setup.seed, "addresses"), self.member_machines());
+        let (mut rng, homes) = (SimRng::new(self.setup.seed, "addresses"), self.member_machines());
         self.ledger.addresses.unchecked_redirect_bits = rng.pick(&[0, u64::MAX]);
         self.ledger.addresses.init_skips_address_check = rng.below(3) == 0;
         let order = rng.permutation(homes.len());
@@ -111,7 +111,7 @@ impl World {
             world.nodes[node_index].advertise = edit.and_then(|(_, there)| there.map(node_address));
             if joins {
                 world.mount_empty(node_index);
-                world.set_peer_flags(node_index, PeerFlags::Join);
+                world.set_peer_flags(node_index, PeerFlagChoice::Join);
             }
         });
     }
@@ -119,7 +119,7 @@ impl World {
     /// A machine that no member lists. If it runs, it has a cluster of its own under the id of the node at `like`.
     fn create_unlisted_machine(&mut self, like: usize, runs: bool) -> Option<usize> {
         let at = self.create_machine_like(like)?;
-        self.set_peer_flags(at, PeerFlags::Alone);
+        self.set_peer_flags(at, PeerFlagChoice::Alone);
         self.nodes[at].is_retired = !runs;
         self.start_node(at);
         Some(at)

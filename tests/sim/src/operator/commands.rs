@@ -9,7 +9,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{Answer, Ask, Response};
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
 
-use super::mistakes::PeerFlags;
+use super::mistakes::PeerFlagChoice;
 use super::{OperatorStep, Volume};
 use crate::damage::{copy_disk, damage_random_file};
 use crate::members::AdminRequester;
@@ -23,7 +23,7 @@ const REPLACE_SCRIPT_DURATION: Duration = Duration::from_secs(15);
 
 /// The machines of one `init`, and when it inspected them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitRun {
+pub struct OperatorInit {
     pub(super) machines: Vec<usize>,
     pub(super) inspected_at: Duration,
 }
@@ -34,9 +34,9 @@ pub enum OperatorCommand {
     /// `init` looks at these machines, unless it was killed by now.
     Inspect { machines: Vec<usize>, killed: Option<Duration> },
     /// Its request arrives.
-    Request(InitRun, raftmap::wire::cluster::Init),
+    Request(OperatorInit, raftmap::wire::cluster::Init),
     /// The machine has been asked to bootstrap.
-    Requested(usize, InitRun),
+    Requested(usize, OperatorInit),
     /// The script asks for `tolerates`.
     Poll { until: Duration },
     /// The script has sent its request, when the `existing` incarnations had a directory.
@@ -112,7 +112,7 @@ impl World {
                 .collect();
             self.restart_with_change(&lost, |world, at| {
                 world.unmount_and_keep_volume(at);
-                world.set_peer_flags(at, PeerFlags::Join);
+                world.set_peer_flags(at, PeerFlagChoice::Join);
             });
         }
         let killed = Some(
@@ -151,7 +151,7 @@ impl World {
                 self.schedule_command(
                     late,
                     OperatorCommand::Request(
-                        InitRun { machines: places.clone(), inspected_at: self.now },
+                        OperatorInit { machines: places.clone(), inspected_at: self.now },
                         request,
                     ),
                 );
@@ -226,7 +226,7 @@ impl World {
         let mut mount = |world: &mut Self, at| {
             world.unmount_and_keep_volume(at);
             mounted.take().into_iter().for_each(|(disk, volume)| world.mount_volume(at, disk, volume));
-            world.set_peer_flags(at, PeerFlags::Alone);
+            world.set_peer_flags(at, PeerFlagChoice::Alone);
         };
         if is_trial {
             mount(self, at);
@@ -320,7 +320,7 @@ impl World {
         self.trace.sometimes("a script replaced a disk by tolerates");
         self.stop_machine(node_index);
         self.mount_empty(node_index);
-        self.set_peer_flags(node_index, PeerFlags::Join);
+        self.set_peer_flags(node_index, PeerFlagChoice::Join);
         self.schedule_start_within(node_index, POLL_INTERVAL);
         let existing =
             self.nodes.iter().filter(|node| node.volume.has_log).map(|node| node.incarnation()).collect();

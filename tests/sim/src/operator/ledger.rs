@@ -21,7 +21,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
 use raftmap::wire::client::{Answer, Response};
 
-use super::commands::InitRun;
+use super::commands::OperatorInit;
 use super::liveness::LivenessPhase;
 use crate::history::{self, RecordedCall, RecordedOutcome};
 use crate::shadow::EntryFingerprint;
@@ -40,7 +40,7 @@ pub struct Volume {
     /// The cluster from which `restore` has made it.
     pub parent: Option<ClusterUuid>,
     /// The `init` that its node has accepted.
-    pub init: Option<InitRun>,
+    pub init: Option<OperatorInit>,
     /// How often its disk id had taken part when this directory last did.
     pub participation_count: u64,
     /// It lacks something that its disk id has promised, until it has caught up.
@@ -63,7 +63,7 @@ pub struct Volume {
 
 /// One cluster.
 #[derive(Debug, Default)]
-pub(super) struct ClusterRecord {
+pub(super) struct LedgerCluster {
     entries: BTreeMap<Index, EntryFingerprint>,
     digests: BTreeMap<Index, [u8; 32]>,
     /// The entries that were acknowledged as writes.
@@ -72,7 +72,7 @@ pub(super) struct ClusterRecord {
     pub(super) configuration: Option<(Index, std::sync::Arc<Configuration>)>,
     pub(super) parent: Option<ClusterUuid>,
     pub(super) is_restored: bool,
-    init: Option<InitRun>,
+    init: Option<OperatorInit>,
     /// The machines that have held its log.
     machines: BTreeSet<usize>,
     pub(super) may_diverge: bool,
@@ -83,7 +83,7 @@ pub(super) struct ClusterRecord {
 /// See the module's description.
 #[derive(Debug, Default)]
 pub struct ClusterLedger {
-    pub(super) clusters: BTreeMap<ClusterUuid, ClusterRecord>,
+    pub(super) clusters: BTreeMap<ClusterUuid, LedgerCluster>,
     /// How often each disk id has taken part, from any of its directories.
     participation_count: BTreeMap<DiskId, u64>,
     /// Disk ids of which a copy was made and started.
@@ -111,7 +111,7 @@ impl World {
         self.setup.operator.is_some()
     }
 
-    pub(super) fn cluster_record(&mut self, id: ClusterUuid) -> &mut ClusterRecord {
+    pub(super) fn cluster_record(&mut self, id: ClusterUuid) -> &mut LedgerCluster {
         self.ledger.clusters.entry(id).or_default()
     }
 
@@ -421,7 +421,7 @@ impl World {
         }
         let cluster = &self.ledger.clusters[&id];
         // Each copy of a directory that has accepted `init` begins a cluster.
-        let Some(InitRun { machines: places, inspected_at: begun }) =
+        let Some(OperatorInit { machines: places, inspected_at: begun }) =
             cluster.init.as_ref().filter(|_| !cluster.may_diverge)
         else {
             return;

@@ -88,7 +88,7 @@ impl Mistake {
 
 /// How a command line names the other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PeerFlags {
+pub(super) enum PeerFlagChoice {
     Peers,
     Join,
     Alone,
@@ -114,9 +114,9 @@ impl World {
         self.ledger.liveness.is_untouched = true;
         for (number, at) in self.member_machines().into_iter().enumerate() {
             let line = match layout {
-                BootstrapLayout::Peers => PeerFlags::Peers,
-                BootstrapLayout::Grown if number == 0 => PeerFlags::Alone,
-                BootstrapLayout::Grown | BootstrapLayout::Init => PeerFlags::Join,
+                BootstrapLayout::Peers => PeerFlagChoice::Peers,
+                BootstrapLayout::Grown if number == 0 => PeerFlagChoice::Alone,
+                BootstrapLayout::Grown | BootstrapLayout::Init => PeerFlagChoice::Join,
             };
             self.set_peer_flags(at, line);
             let skew =
@@ -147,10 +147,10 @@ impl World {
             Mistake::Mount => self.restart_with_change(&some, Self::mount_random_kept_volume),
             Mistake::EditPeerFlags => {
                 let line = self.fault_rng.pick(&[
-                    PeerFlags::Peers,
-                    PeerFlags::Join,
-                    PeerFlags::Join,
-                    PeerFlags::Alone,
+                    PeerFlagChoice::Peers,
+                    PeerFlagChoice::Join,
+                    PeerFlagChoice::Join,
+                    PeerFlagChoice::Alone,
                 ]);
                 self.restart_with_change(&some, |world, at| world.set_peer_flags(at, line));
             }
@@ -394,7 +394,7 @@ impl World {
             self.nodes[old].is_retired = true;
             // Its log knows the others.
             if moved.len() == 1 && self.fault_rng.below(2) == 0 {
-                self.set_peer_flags(new, PeerFlags::Alone);
+                self.set_peer_flags(new, PeerFlagChoice::Alone);
             }
             self.ledger
                 .liveness
@@ -410,7 +410,7 @@ impl World {
         let line = (self.nodes[node_index].config.peers.clone(), self.nodes[node_index].join.clone());
         self.stop_machine(node_index);
         self.unmount_temporarily(node_index);
-        self.set_peer_flags(node_index, PeerFlags::Alone);
+        self.set_peer_flags(node_index, PeerFlagChoice::Alone);
         self.start_node(node_index);
         // Its command line was typed by hand, for this one run.
         (self.nodes[node_index].config.peers, self.nodes[node_index].join) = line;
@@ -437,7 +437,7 @@ impl World {
                 world.nodes[at].is_retired = false;
                 world.stop_machine(homes[0]);
                 world.schedule_after(world.operator().start_skew, Event::Start(homes[0]));
-                [homes[0], at].into_iter().for_each(|at| world.set_peer_flags(at, PeerFlags::Peers));
+                [homes[0], at].into_iter().for_each(|at| world.set_peer_flags(at, PeerFlagChoice::Peers));
             });
         }
         for at in homes.iter().copied() {
@@ -445,11 +445,11 @@ impl World {
             self.unmount_and_keep_volume(at);
             self.nodes[at].is_retired = at != homes[0];
         }
-        self.set_peer_flags(homes[0], PeerFlags::Alone);
+        self.set_peer_flags(homes[0], PeerFlagChoice::Alone);
         self.start_node(homes[0]);
     }
 
-    pub(super) fn set_peer_flags(&mut self, node_index: usize, line: PeerFlags) {
+    pub(super) fn set_peer_flags(&mut self, node_index: usize, line: PeerFlagChoice) {
         let own = (self.nodes[node_index].id(), node_index);
         let members =
             self.member_machines().into_iter().map(|home| (self.nodes[home].id(), home)).chain([own]);
@@ -457,9 +457,9 @@ impl World {
             members.map(|(NodeId(id), node_index)| (id, node_address(node_index))).collect();
         let node = &mut self.nodes[node_index];
         (node.config.peers, node.join, node.refuses_to_start) = match line {
-            PeerFlags::Peers => (members, Vec::new(), false),
-            PeerFlags::Join => (BTreeMap::new(), members.into_values().collect(), false),
-            PeerFlags::Alone => (BTreeMap::new(), Vec::new(), false),
+            PeerFlagChoice::Peers => (members, Vec::new(), false),
+            PeerFlagChoice::Join => (BTreeMap::new(), members.into_values().collect(), false),
+            PeerFlagChoice::Alone => (BTreeMap::new(), Vec::new(), false),
         };
     }
 }

@@ -30,7 +30,7 @@ pub use self::ledger::{ClusterLedger, Volume};
 pub use self::mistakes::Mistake;
 pub use self::restores::RestoreSource;
 pub use self::stops::FencingState;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::{EnabledFaults, Load, Protocols, Setup};
 
 /// How the members' command lines begin a cluster.
@@ -74,7 +74,7 @@ pub enum OperatorStep {
 impl Setup {
     /// The world of a seed with an operator in it.
     pub fn with_operator(seed: u64) -> Self {
-        let (mut setup, mut rng) = (Self::draw_with_static_members(seed), Rng::new(seed, "operator"));
+        let (mut setup, mut rng) = (Self::draw_with_static_members(seed), SimRng::new(seed, "operator"));
         let millis = Duration::from_millis;
         let layout = rng.pick(&[
             BootstrapLayout::Init,

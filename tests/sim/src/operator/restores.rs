@@ -17,11 +17,11 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
 use raftmap::{ClusterUuid, MAX_RAFT_STATE_MIN, NodeConfig};
 
-use super::mistakes::PeerFlags;
+use super::mistakes::PeerFlagChoice;
 use super::{Mistake, Volume};
 use crate::damage::copy_disk;
 use crate::node::CLUSTER;
-use crate::rng::Rng;
+use crate::rng::SimRng;
 use crate::setup::{Setup, node_address, node_index_of};
 use crate::shadow::ShadowLog;
 use crate::tables::{files_and_tables, table_names};
@@ -58,7 +58,7 @@ impl HandshakeHistory {
 impl Setup {
     /// A world whose operator restores on every machine, or runs trials, or both, and makes up to two other kinds of mistake.
     pub fn with_restores(seed: u64) -> Self {
-        let (mut setup, mut rng) = (Self::with_operator(seed), Rng::new(seed, "restores"));
+        let (mut setup, mut rng) = (Self::with_operator(seed), SimRng::new(seed, "restores"));
         let mistakes = &mut setup.operator.as_mut().expect("this world has one").mistakes;
         mistakes.truncate(rng.below(3) as usize);
         let (everywhere, trial) = (Mistake::RestoreEverywhere, Mistake::TrialRestore);
@@ -128,7 +128,11 @@ impl World {
             };
             self.restore_machine(at, own.as_ref().unwrap_or(&backup));
             if self.fault_rng.below(8) == 0 {
-                let line = self.fault_rng.pick(&[PeerFlags::Peers, PeerFlags::Join, PeerFlags::Alone]);
+                let line = self.fault_rng.pick(&[
+                    PeerFlagChoice::Peers,
+                    PeerFlagChoice::Join,
+                    PeerFlagChoice::Alone,
+                ]);
                 self.set_peer_flags(at, line);
             }
         }
@@ -179,7 +183,7 @@ impl World {
     pub fn replace_with_empty(&mut self, node_index: usize) {
         self.stop_machine(node_index);
         self.mount_empty(node_index);
-        self.set_peer_flags(node_index, PeerFlags::Join);
+        self.set_peer_flags(node_index, PeerFlagChoice::Join);
         self.schedule_start_within(node_index, Duration::from_secs(1));
     }
 }

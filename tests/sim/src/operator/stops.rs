@@ -321,7 +321,7 @@ impl World {
         if self.faults_ended_at.is_none() && self.follow_up_rng.below(2) == 0 && node_index < self.setup.nodes
         {
             self.unmount_and_keep_volume(node_index);
-            self.set_peer_flags(node_index, super::mistakes::PeerFlags::Join);
+            self.set_peer_flags(node_index, super::mistakes::PeerFlagChoice::Join);
             self.schedule_start_within(node_index, Duration::from_secs(2));
         }
     }
