@@ -40,8 +40,8 @@ mod tests {
     use super::*;
     use crate::config::NodeConfig;
     use crate::kv::{Limits, StateMachine};
-    use crate::node::snapshot::jobs;
     use crate::node::snapshot::receive::Arrivals;
+    use crate::node::snapshot::save;
     use crate::node::start::open::{self, Opened};
     use crate::raft::membership::configuration::{Member, Role};
     use crate::wire::peer::Announcement;
@@ -95,7 +95,7 @@ mod tests {
                 (StateMachine::new(Limits::default()), at(version, ours.disk_id()));
             map.skip_entry(Position::new(1, 1));
             let snapshot =
-                jobs::write(&writer, dir, CLUSTER, &map.image(), &configuration, Some(&theirs.guard()))
+                save::write(&writer, dir, CLUSTER, &map.image(), &configuration, Some(&theirs.guard()))
                     .unwrap();
             let announcement =
                 Announcement { term: Term(2), snapshot, membership: configuration.membership() };

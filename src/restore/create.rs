@@ -15,8 +15,8 @@ use crate::config::NodeConfig;
 use crate::node::io::state_files::StateFiles;
 use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
 use crate::node::membership::lineage::Lineage;
-use crate::node::snapshot::jobs;
-use crate::node::start::open;
+use crate::node::snapshot::save;
+use crate::node::start::{open, sizes};
 use crate::node::{NodeOptions, OptionsError, StartError};
 use crate::progress::Step;
 use crate::raft::Version;
@@ -32,7 +32,7 @@ impl<F: Fs> Found<F> {
         let Self(left, fs) = self;
         let (dir, node) = (&anchored(&config.dir), NodeId(config.id));
         let identity = Identity { cluster: left.cluster, node };
-        let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
+        let payload_max = u32::try_from(sizes::payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
         target::check_target_directory(&fs, &left, dir)?;
@@ -55,14 +55,14 @@ impl<F: Fs> Found<F> {
         let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         record_id(&files, cluster_id, Lineage::restored(&configuration, base), dir)?;
-        let target = jobs::Target { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
+        let target = save::Target { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
         let (header, writing) =
             ((map.applied(), &configuration), |bytes| progress.byte_counter(Step::Writing, bytes));
         let written = match &in_file {
             Some(file) => {
-                jobs::write_chunks(target, header, file.content(&map), writing(file.content_bytes()))
+                save::write_chunks(target, header, file.content(&map), writing(file.content_bytes()))
             }
-            None => jobs::write_chunks(
+            None => save::write_chunks(
                 target,
                 header,
                 map.image().into_chunks(),

@@ -19,7 +19,7 @@ use crate::kv::{
 use crate::node::io::state_files::cluster_id_of;
 use crate::node::membership::files::{self, ClusterRecord};
 use crate::node::membership::id_entry;
-use crate::node::snapshot::jobs;
+use crate::node::snapshot::save;
 use crate::node::start::open;
 use crate::raft::Version;
 use crate::raft::entry::{self, Bootstrap};
@@ -108,7 +108,7 @@ impl Log {
         let mut map = StateMachine::new(Limits::default());
         let newest = self.0.iter().filter_map(|entry| source::apply(&mut map, entry).unwrap()).last();
         let configuration = newest.unwrap_or_else(|| Configuration::first(&[1, 2, 3].map(NodeId).into()));
-        jobs::write(&OsFs, dir, AUTHORITY, &map.image(), &configuration, None).unwrap()
+        save::write(&OsFs, dir, AUTHORITY, &map.image(), &configuration, None).unwrap()
     }
 }
 

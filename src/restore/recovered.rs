@@ -19,7 +19,7 @@ use super::snapshot::{ReadOptions, Snapshot};
 use super::source::{self, OpenedSource, more_up_to_date, rank};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
-use crate::node::snapshot::jobs;
+use crate::node::snapshot::load;
 use crate::progress::Reporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
@@ -114,7 +114,7 @@ fn starting_state<F: Fs>(opened: &mut [&mut OpenedSource<F>]) -> Result<Option<S
     for snapshot in snapshots {
         let stays_in_file = snapshot.needs_copy() && log_end <= snapshot.position().index;
         let map = if stays_in_file { snapshot.outline()? } else { snapshot.map()? };
-        if let (Some(map), Ok(configuration)) = (map, jobs::configuration_of(&snapshot.reader)) {
+        if let (Some(map), Ok(configuration)) = (map, load::configuration_of(&snapshot.reader)) {
             let in_file = stays_in_file.then(|| SnapshotInFile::new(snapshot.clone()));
             return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }

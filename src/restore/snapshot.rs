@@ -11,7 +11,7 @@ use raftmap_storage::types::{DiskId, Position};
 use super::RestoreError;
 use super::unnamed::UnnamedFileFs;
 use crate::kv::{SnapshotDecoder, StateMachine};
-use crate::node::snapshot::jobs::{self, LoadError};
+use crate::node::snapshot::load::{self, LoadError};
 use crate::node::snapshot::tables::{self, Spilling};
 use crate::node::start::memory;
 use crate::node::tables::sizes::TableSizes;
@@ -135,11 +135,11 @@ impl Snapshot {
     /// `None`: the content is no valid map.
     pub(super) fn map(&mut self) -> Result<Option<StateMachine>, RestoreError> {
         let loaded = match &self.pairs {
-            Pairs::Small => jobs::map_of(&self.reader),
+            Pairs::Small => load::map_of(&self.reader),
             Pairs::Large => match self.copy_to_table() {
                 Err(RestoreError::Source(_)) if fits_in_memory(self.reader.id().length) => {
                     self.pairs = Pairs::Small;
-                    jobs::map_of(&self.reader)
+                    load::map_of(&self.reader)
                 }
                 copied => copied?.inspect(|map| self.pairs = Pairs::Copied(map.clone().into())),
             },

@@ -11,7 +11,7 @@ use raftmap_storage::{Salvaged, salvage};
 use super::RestoreError;
 use super::snapshot::{ReadOptions, Snapshot, table_read_error};
 use crate::kv::{self, Limits, Proposal, Span, StateMachine};
-use crate::node::snapshot::jobs;
+use crate::node::snapshot::load;
 use crate::node::stop::chain;
 use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
@@ -176,7 +176,7 @@ impl SnapshotHeader {
 fn reject_later_format(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
     let first = snapshot.content().next().transpose().map_err(RestoreError::Snapshot)?.unwrap_or_default();
     let content = kv::SnapshotDecoder::new().feed(first.get(..1).unwrap_or_default());
-    let what = match (jobs::configuration_of(snapshot), content) {
+    let what = match (load::configuration_of(snapshot), content) {
         (Err(ConfigurationError::Version(_)), _) => "a configuration format",
         (_, Err(kv::RestoreError::Version { .. })) => "a content format",
         _ => return Ok(()),

@@ -12,7 +12,7 @@ use super::tests::{CLUSTER, LAST, all, committed_entry, maps, write};
 use super::*;
 use crate::kv::{Limits, StateMachine};
 use crate::node::replica::Input;
-use crate::node::snapshot::jobs;
+use crate::node::snapshot::save;
 use crate::node::start::open;
 use crate::node::tables::jobs::TableEvent;
 use crate::progress::Step;
@@ -41,8 +41,8 @@ fn member(parent: &Path, id: u64) -> PathBuf {
             source::apply(&mut map, &committed_entry(index)).unwrap();
         }
         map.freeze();
-        let target = jobs::Target { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
-        jobs::write_own(target, &tables, (map.image(), &first()), drop, |input| {
+        let target = save::Target { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
+        save::write_own(target, &tables, (map.image(), &first()), drop, |input| {
             if let Input::Tables(TableEvent::Flushed(table)) = &input {
                 map.replace_frozen(table).unwrap();
             } else if let Input::SnapshotWritten(written) = input {
@@ -72,7 +72,7 @@ fn flip(table: &Path) {
 }
 
 fn backup(dir: &Path, map: &StateMachine) -> PathBuf {
-    let snapshot = jobs::write(&OsFs, dir, CLUSTER, &map.image(), &first(), None).unwrap();
+    let snapshot = save::write(&OsFs, dir, CLUSTER, &map.image(), &first(), None).unwrap();
     dir.join(raftmap_storage::snapshot::file_name(snapshot.position))
 }
 

@@ -14,7 +14,7 @@ use crate::config::NodeConfig;
 use crate::kv::{
     Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
 };
-use crate::node::snapshot::jobs;
+use crate::node::snapshot::save;
 use crate::node::start::open;
 use crate::raft::entry::{self, Bootstrap};
 use crate::raft::membership::configuration::Configuration;
@@ -98,7 +98,7 @@ fn member(dir: &Path, id: u64, random: &mut Random, last: u64, maps: &BTreeMap<u
     if random.below(2) == 0 {
         let image = maps[&(1 + random.below(last))].image();
         let configuration = Configuration::first(&[NodeId(1), NodeId(2), NodeId(3)].into());
-        let snapshot = jobs::write(&OsFs, dir, CLUSTER, &image, &configuration, None).unwrap();
+        let snapshot = save::write(&OsFs, dir, CLUSTER, &image, &configuration, None).unwrap();
         let snapshot = Some(SnapshotMark { snapshot, reset: false });
         wal.push(10_000, Batch { snapshot, ..Batch::default() }).unwrap();
         open::settle(&mut wal).unwrap();

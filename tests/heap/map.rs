@@ -11,7 +11,7 @@ use raftmap::kv::{
 };
 use raftmap::node::io::inbox::Bounds;
 use raftmap::node::replica::{ClientId, Input};
-use raftmap::node::start::open::Sizes;
+use raftmap::node::start::sizes::Sizes;
 use raftmap::raft::RoleKind;
 use raftmap::storage::Options;
 use raftmap::storage::types::Position;

@@ -7,7 +7,7 @@ use raftmap::check::Checks;
 use raftmap::kv::SessionId;
 use raftmap::node::io::inbox::Bounds;
 use raftmap::node::replica::Input;
-use raftmap::node::start::open::Sizes;
+use raftmap::node::start::sizes::Sizes;
 use raftmap::raft::{RoleKind, Status};
 use raftmap::storage::Options;
 use raftmap::{Limits, Timing};

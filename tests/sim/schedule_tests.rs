@@ -49,7 +49,7 @@ fn setup_without_faults(seed: u64, nodes: usize) -> Setup {
     (setup.load.think_time_max, setup.load.slow_client_factor) = (millis(40), 1);
     (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
     setup.wake_delay_max = WAKE_DELAY_MAX;
-    setup.sizes.round_writes = raftmap::node::start::open::Sizes::new(None, 0).round_writes;
+    setup.sizes.round_writes = raftmap::node::start::sizes::Sizes::new(None, 0).round_writes;
     setup
 }
 

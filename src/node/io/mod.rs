@@ -11,6 +11,7 @@ pub mod peers;
 mod permissions;
 mod private_files;
 pub(super) mod reachability;
+mod remote_client;
 pub(super) mod renewal;
 pub(super) mod runtime;
 pub mod serve;

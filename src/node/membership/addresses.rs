@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use raftmap_storage::types::NodeId;
 
 use super::Membership;
-use super::admission::can_be_dialled;
+use super::admission::dialling::can_be_dialled;
 use super::peers::Contact;
 use crate::node::host::MembershipEffects;
 use crate::raft::Incarnation;

@@ -1,7 +1,12 @@
-//! The handshake that this node sends, which handshakes it admits, and which addresses it dials.
+//! The handshake that this node sends, and which handshakes it admits.
 //!
 //! An [`Admission`] is a value. The replica keeps it up to date and gives the network a copy, which answers handshakes from it
 //! without waiting; the replica then checks each handshake again against its current state.
+
+mod callers;
+pub(super) mod dialling;
+mod fencing;
+pub(super) mod legacy;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,14 +14,12 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{NodeId, Position};
 
-use super::callers::Dialled;
-use super::legacy;
+use self::callers::Dialled;
 use super::lineage::Lineage;
 use super::peers::{Contact, Peer, Peers};
 use super::siblings::Awaits;
-use crate::raft::Incarnation;
-use crate::raft::Version;
 use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, Configuration};
+use crate::raft::{Incarnation, Version};
 use crate::wire::handshake::{Extension, Handshake, IdSource, Process, Receiver};
 use crate::wire::hello::{DiskMark, Hello};
 
@@ -389,50 +392,8 @@ impl Admission {
     }
 }
 
-/// Peer addresses.
+/// Connected peers.
 impl Admission {
-    /// The addresses of each member, in the order in which they are dialled. Without a log: those of the command line.
-    pub fn addresses_to_dial(&self) -> BTreeMap<NodeId, Vec<&Address>> {
-        let (told, configuration) = (&self.own.peers, &self.log.newest);
-        if !self.log.has_begun() {
-            return told.iter().map(|(id, address)| (*id, vec![address])).collect();
-        }
-        let of_member = |id: &NodeId, logged: Option<_>| {
-            // A node that has moved may be a copy, whose log lists the addresses of the original cluster.
-            let ordered = if self.has_moved() { [told.get(id), logged] } else { [logged, told.get(id)] };
-            let mut addresses: Vec<&Address> = ordered.into_iter().flatten().collect();
-            addresses.dedup();
-            addresses
-        };
-        configuration.named().map(|(id, member)| (*id, of_member(id, member.address.as_ref()))).collect()
-    }
-
-    /// Whether to dial all `--join` addresses even though a peer is connected: that peer may be unable to lead, or a restored
-    /// sibling may be at another.
-    pub fn seeks_peers(&self) -> bool {
-        !self.log.has_leader || self.is_restored_alone() || self.is_called
-    }
-
-    /// The addresses to dial whichever node is there.
-    pub fn addresses_to_seek(&self) -> &[Address] {
-        &self.sought
-    }
-
-    /// The address that a connected peer advertises, if that can be dialled.
-    pub(super) fn advertised(&self, peer: Incarnation) -> Option<&Address> {
-        let contact = self
-            .connected(peer.id)
-            .filter(|contact| [contact.hello().disk, ANY_DISK].contains(&peer.disk))?;
-        Some(&contact.extension()?.process.address).filter(|address| can_be_dialled(address))
-    }
-
-    /// Whether the configuration has another address for this node than the one that it advertises.
-    pub(super) fn has_moved(&self) -> bool {
-        let (own, listed) = (&self.own.process.address, self.log.newest.member(self.own.hello.node));
-        can_be_dialled(own)
-            && listed.and_then(|member| member.address.as_ref()).is_some_and(|listed| listed != own)
-    }
-
     pub(super) fn connected(&self, peer: NodeId) -> Option<&Contact> {
         self.peers.get(peer)?.connected()
     }
@@ -454,8 +415,4 @@ impl Admission {
     pub fn incarnation(&self) -> Incarnation {
         Incarnation { id: self.own.hello.node, disk: self.own.hello.disk }
     }
-}
-
-pub(super) fn can_be_dialled(address: &Address) -> bool {
-    address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
 }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::admission::{Cause, Refusal};
+use super::Membership;
+use super::admission::{Cause, Refusal, legacy};
 use super::files::{PeerStart, StateFile};
 use super::peers::{Connection, Contact, Peer};
-use super::{Membership, legacy};
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::Address;

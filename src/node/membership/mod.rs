@@ -7,20 +7,21 @@
 //! files.
 
 mod addresses;
+mod admin_requests;
 mod admission;
 mod bootstrap;
-mod callers;
+mod cluster_id;
 mod commit_mark;
 mod connections;
 mod downgrade;
-mod fencing;
 pub mod files;
 pub mod id_entry;
+mod init;
 mod join;
-mod legacy;
 pub mod lineage;
 mod peers;
 mod repair;
+mod resources;
 pub(super) mod revocation;
 mod siblings;
 #[cfg(test)]
@@ -29,15 +30,15 @@ pub(super) mod tests;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raftmap_storage::types::{Entry, NodeId};
+use raftmap_storage::types::NodeId;
 
 use self::addresses::AddressBook;
 pub use self::addresses::Responder;
-use self::admission::LogView;
 pub use self::admission::{Admission, Cause, Own, Refusal};
+use self::admission::{LogView, legacy};
 use self::commit_mark::CommitMarks;
 pub use self::connections::PeerEvent;
-use self::files::{ClusterRecord, NotStored, PeerStarts, StateFile};
+use self::files::{ClusterRecord, PeerStarts, StateFile};
 use self::join::Join;
 pub use self::join::{LeaderAnswer, Question};
 use self::lineage::Lineage;
@@ -46,14 +47,13 @@ use self::peers::{Peer, Peers};
 pub use self::repair::{Whereabouts, check_repair};
 pub use self::siblings::Awaits;
 use self::siblings::Siblings;
-use super::host::{MembershipEffects, Observation};
-use super::stop::StopReason;
-use crate::config::MEMBER_MEMORY_MIN;
 use crate::kv::StateMachine;
+use crate::node::host::{MembershipEffects, Observation};
+use crate::node::stop::StopReason;
 use crate::raft::entry::Bootstrap;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::raft::membership::request::WantedRole;
-use crate::raft::{Incarnation, Raft, Version};
+use crate::raft::{Raft, Version};
 use crate::wire::cluster::{ClusterInfo, CommitMark};
 
 /// Ticks between two tries to write `CLUSTER` on a full disk.
@@ -228,11 +228,6 @@ impl Membership {
         &self.admission
     }
 
-    /// The cluster id, once this node knows that it is committed.
-    pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        self.admission.log.cluster_id
-    }
-
     /// Why the node must stop, if it must.
     pub fn fault(&self) -> Option<&StopReason> {
         self.fault.as_ref()
@@ -281,70 +276,15 @@ impl Membership {
         self.id_to_propose().map(|_| NotServing::NoClusterId)
     }
 
-    /// The cluster id that this node would propose, while the log has none and no command either.
-    pub fn id_to_propose(&self) -> Option<ClusterUuid> {
-        self.proposed_id.filter(|_| self.cluster_id().is_none())
-    }
-
     /// This node's id.
     pub fn id(&self) -> NodeId {
         self.admission.own.hello.node
-    }
-
-    /// The connected peers that take reports of tables.
-    pub fn peers_with_tables(&self) -> impl Iterator<Item = NodeId> {
-        let takes_them =
-            |peer: &&Contact| peer.extension().is_some() && peer.hello().protocol_max.has_tables();
-        let own = self.admission.own.hello.protocol_max;
-        self.admission
-            .peers
-            .connected()
-            .filter(takes_them)
-            .filter(move |_| own.has_tables())
-            .map(|peer| peer.id)
     }
 
     /// The boot counter of a peer when it was last met in this run; 0 if it was not.
     pub fn boot_of(&self, peer: NodeId) -> u64 {
         let contact = self.admission.peers.get(peer).and_then(|peer| peer.contact.as_ref());
         contact.map_or(0, |contact| contact.hello().boot)
-    }
-
-    /// The bytes that a peer's disk has for tables, as it has last told them.
-    pub fn disk_space_of(&self, peer: NodeId) -> Option<u64> {
-        self.admission.peers.get(peer)?.last_start?.disk_space
-    }
-
-    /// The smallest memory of a voter, and that voter.
-    pub fn smallest_memory(&self) -> Option<(u64, NodeId)> {
-        self.voters_memory().min()
-    }
-
-    /// The memory of each voter that has a limit, as it has last told it. One that is down must fit when it returns.
-    pub fn voters_memory(&self) -> impl Iterator<Item = (u64, NodeId)> {
-        let admission = &self.admission;
-        // Release 0.3.0 reports any number that it is given, also one in which no member runs, unless this one does.
-        let least =
-            if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
-        let of = move |voter: Incarnation| self.memory_of(voter.id).filter(|memory| *memory >= least);
-        admission.log.newest.voters().filter_map(move |voter| Some((of(voter)?, voter.id)))
-    }
-
-    /// The memory limit of this node or of a peer, as it has last told it.
-    pub fn memory_of(&self, node: NodeId) -> Option<u64> {
-        if node == self.id() { self.memory() } else { self.admission.peers.get(node)?.memory() }
-    }
-
-    /// The memory that this node may use, as it was last looked up.
-    pub fn memory(&self) -> Option<u64> {
-        self.admission.memory
-    }
-
-    fn set_memory(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
-        if self.admission.memory != memory {
-            self.admission_mut().memory = memory;
-            self.admission.peers.connected().for_each(|peer| self.renew_handshake(peer, host));
-        }
     }
 
     /// Which cluster this node belongs to.
@@ -388,57 +328,6 @@ impl Membership {
         self.tend_siblings(raft, host);
         self.tend_join(raft, host);
         self.write_commit_mark(raft, host);
-    }
-
-    /// This command is applied to `map` next: it may be the one that gives the cluster its id.
-    pub fn before_command(
-        &mut self,
-        entry: &Entry,
-        map: &StateMachine,
-        raft: &mut Raft,
-        host: &mut impl MembershipEffects,
-    ) {
-        if self.admission.is_unwritten() {
-            self.note_write(entry, map);
-        }
-        if self.has_writes && self.proposed_id.is_none() && !id_entry::is_pristine(map) {
-            return;
-        }
-        match crate::raft::entry::command_body(&entry.payload)
-            .and_then(|body| id_entry::cluster_id(map, &body))
-        {
-            Some(id) if self.cluster_id().is_none() => {
-                self.update_record(host, |record| {
-                    (record.id, record.id_entry) = (Some(id), Some(CommitMark::of(entry)))
-                });
-            }
-            Some(_) => {}
-            None => self.has_writes = true,
-        }
-        self.proposed_id = None;
-        self.look_at_raft(raft, host);
-        raft.set_cluster_id(self.cluster_id());
-    }
-
-    /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
-    pub fn installed(
-        &mut self,
-        leader: NodeId,
-        map: &StateMachine,
-        raft: &mut Raft,
-        host: &mut impl MembershipEffects,
-    ) {
-        self.has_writes |= id_entry::has_writes(map);
-        let theirs = self.admission.connected(leader).and_then(|contact| contact.handshake.cluster_id());
-        if !id_entry::is_pristine(map) {
-            self.proposed_id = None;
-            if self.cluster_id().is_none() && raft.configuration().cluster_id().is_none() && theirs.is_some()
-            {
-                self.update_record(host, |record| record.id = theirs);
-            }
-        }
-        self.look_at_raft(raft, host);
-        raft.set_cluster_id(self.cluster_id().or(self.proposed_id));
     }
 
     /// Takes in what has changed in Raft: the configuration, the leader, the end of the startup check.
@@ -502,30 +391,6 @@ impl Membership {
             bootstrapped_alone: self.bootstrapped_alone,
             has_leader: raft.soft_state().leader.is_some(),
             is_in_startup_check: raft.is_in_startup_check(),
-        }
-    }
-
-    fn has_heard_of_cluster(&self) -> bool {
-        self.record.is_some() || self.quarantine.is_some()
-    }
-
-    /// Updates or creates `CLUSTER`.
-    fn update_record(&mut self, host: &mut impl MembershipEffects, change: impl FnOnce(&mut ClusterRecord)) {
-        let mut record = self.record.clone().unwrap_or_default();
-        change(&mut record);
-        if self.record.as_ref() != Some(&record) {
-            (self.record, self.is_unrecorded) = (Some(record), true);
-            self.store_record(host);
-        }
-    }
-
-    fn store_record(&mut self, host: &mut impl MembershipEffects) {
-        let Some(record) = self.record.clone().filter(|_| self.is_unrecorded) else { return };
-        match host.store(StateFile::Cluster(record)) {
-            Ok(()) => self.is_unrecorded = false,
-            // A full disk is no reason to stop: the log has the same id.
-            Err(NotStored::NoSpace) => {}
-            Err(NotStored::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
         }
     }
 

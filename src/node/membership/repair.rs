@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::DiskId;
 
-use super::admission::can_be_dialled;
+use super::admission::dialling::can_be_dialled;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 
 /// A member's data directory, address and cluster.

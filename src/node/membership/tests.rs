@@ -4,8 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use raftmap_storage::types::{ClusterId, DiskId, EntryMeta, HardState, Index, Position, SnapshotId, Term};
+use raftmap_storage::types::{
+    ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Position, SnapshotId, Term,
+};
 
+use super::files::NotStored;
 use super::files::PeerStart;
 use super::*;
 use crate::kv::Limits;

@@ -1,21 +1,24 @@
 //! Committed entries: from the log to the map, and to the responses.
 //!
-//! A map in memory is changed in place. With tables, the replica applies a [batch](super::batch) to a clone, against the block
+//! A map in memory is changed in place. With tables, the replica applies a [batch](self::batch) to a clone, against the block
 //! cache alone. At the first miss it gives the batch to a job, and goes on with heartbeats, commits and reads of the applied state.
 //! One batch is out at a time. Meanwhile no entry is applied and the tree is not frozen.
+
+pub(super) mod batch;
+mod responses;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use raftmap_storage::types::{Entry, Position};
 
-use super::batch::{
+use self::batch::{
     AppliedBatch, ApplyBatch, BatchError, Results, apply_commands, apply_to_clone, undecodable,
 };
+use self::responses::Responses;
 use super::pending::Waiting;
-use super::responses::Responses;
-use super::stages::Stages;
-use super::watches::Watches;
+use super::reads::watches::Watches;
+use super::writes::stages::Stages;
 use super::{Host, Job, Replica};
 use crate::kv::{Effect, Outcome};
 use crate::node::stop::{StopReason, chain};

@@ -1,11 +1,16 @@
 //! Reads: confirmed in shared ReadIndex rounds, and answered in bounded batches.
 
+pub(super) mod cold_reads;
+pub(super) mod lending;
+mod parked;
+pub(super) mod watches;
+
 use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
+use self::watches::Source;
 use super::pending::ReadWaiter;
-use super::watches::Source;
 use super::{Asker, ClientId, Host, Replica, Timed};
 use crate::kv::{LoadedThrough, LogTime, PAGE_BYTES, PREFETCH_KEYS, ReadResult, SnapshotRequest};
 use crate::node::membership::NotServing;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::pending::{Origin, ReadWaiter};
-use super::rounds::{Queued, Writes};
+use super::writes::rounds::{Queued, Writes};
 use super::{Asker, ClientId, Host, Job, Replica};
 use crate::kv::{self, KEY_BYTES_MAX, Owner, WriteBatch};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};

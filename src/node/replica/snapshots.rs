@@ -1,15 +1,20 @@
-//! A replica's snapshots: when one is taken, when it may be written, and how received ones are installed.
+//! A replica's own snapshots: when one is taken, and when it may be written.
+
+pub(super) mod compaction;
+mod install;
+pub(super) mod log_growth;
+pub(super) mod transfers;
 
 use std::sync::Arc;
 
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::types::{Index, Position, SnapshotId};
+use raftmap_storage::types::{Index, SnapshotId};
 
-use super::{Arrived, Host, Job, LogGrowth, Replica};
+use super::{Host, Job, LogGrowth, Replica};
 use crate::kv::Image;
-use crate::node::stop::{StopReason, chain};
-use crate::raft::membership::configuration::{ANY_DISK, Configuration};
-use crate::raft::{Body, Incarnation, Message, RoleKind, SoftState};
+use crate::node::stop::chain;
+use crate::raft::Incarnation;
+use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::Refusal;
 
 #[derive(Debug, Default)]
@@ -94,7 +99,7 @@ impl SnapshotState {
         self.bytes().max(self.grown_to)
     }
 
-    fn sound(&self) -> Option<SnapshotId> {
+    pub(super) fn sound(&self) -> Option<SnapshotId> {
         self.latest.filter(|_| self.latest != self.spoiled)
     }
 
@@ -210,7 +215,7 @@ impl Replica {
     }
 
     /// The configuration at an index that this log covers.
-    fn configuration_at(&self, index: Index) -> Arc<Configuration> {
+    pub(super) fn configuration_at(&self, index: Index) -> Arc<Configuration> {
         self.raft.configuration_at(index).unwrap_or_else(|| self.raft.configuration()).clone()
     }
 
@@ -314,16 +319,6 @@ impl Replica {
         }
     }
 
-    /// Sends the snapshot just written to the members that waited for it, or reports their transfers as failed.
-    pub(super) fn serve_who_awaits(&mut self, is_written: bool, host: &mut impl Host) {
-        for peer in std::mem::take(&mut self.snapshot.awaited_by) {
-            match is_written && self.soft.role == RoleKind::Leader {
-                true => self.send_snapshot(peer, host),
-                false => self.raft.snapshot_sent(peer, Err(())),
-            }
-        }
-    }
-
     /// On a full disk, drops the entries that are kept for followers, which can be sent a snapshot instead.
     pub(super) fn make_room(&mut self) {
         if self.is_disk_full() {
@@ -337,63 +332,10 @@ impl Replica {
         self.evicted.forget_through(self.raft.forget_evicted());
     }
 
-    pub(super) fn snapshot_arrived(&mut self, arrived: Arrived, host: &mut impl Host) {
-        self.tables.arrived(&arrived.map);
-        if !self.membership.hears(arrived.from) || self.membership.awaits_confirmation(arrived.from, host) {
-            return self.discard(arrived, host);
-        }
-        // An empty log has no limits yet.
-        if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
-            tracing::warn!(from = %arrived.from, "ignored a snapshot whose limits differ from this node's");
-            return;
-        }
-        self.counts.arrived(&arrived);
-        self.arrived.push(arrived);
-        self.offer_arrived();
-    }
-
-    /// Tells the core which snapshots have arrived. Everything in a snapshot is committed, so a later term's
-    /// leader has it too: an election makes no snapshot wrong.
-    pub(super) fn offer_arrived(&mut self) {
-        for Arrived { from, term, snapshot, configuration, map, .. } in &self.arrived {
-            // Changes need the tables before them, also if another of these snapshots is installed first.
-            let can_stack_on = |other: &Arrived| other.map.has_tables() || map.lacks_tables_through() == 0;
-            if !map.can_stack_on_tables_of(&self.map) || !self.arrived.iter().all(can_stack_on) {
-                continue;
-            }
-            let (mut from, mut term) = (*from, *term);
-            if let SoftState { term: now, leader: Some(leader), role: RoleKind::Follower } =
-                self.raft.soft_state()
-                && now > term
-            {
-                sometimes!("a snapshot arrived under a later leader");
-                (from, term) = (leader, now);
-            }
-            let body = Body::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };
-            self.raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term, body });
-        }
-    }
-
-    /// Discards snapshots that came too late to be installed. While there is no leader, the newest one is kept for the next
-    /// leader.
-    pub(super) fn discard_late(&mut self, host: &mut impl Host) {
-        self.arrived.sort_by_key(|arrived| arrived.snapshot.position.index);
-        let kept = if self.raft.soft_state().leader.is_none() { self.arrived.pop() } else { None };
-        for late in std::mem::take(&mut self.arrived) {
-            self.discard(late, host);
-        }
-        self.arrived.extend(kept);
-    }
-
-    fn discard(&mut self, arrived: Arrived, host: &mut impl Host) {
-        self.tables.discarded(&arrived.map);
-        host.start(Job::Discard { map: arrived.map });
-    }
-
     /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have
     /// them too, or the receiver could mistake an earlier incarnation of its node id for itself.
     /// And once the cluster version allows tables, the snapshot's must too if a member needs them to load it.
-    fn fills(&self, index: Index) -> bool {
+    pub(super) fn fills(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let is_too_large = || {
             self.raft.settled_configuration().cluster_version.has_tables()
@@ -402,51 +344,6 @@ impl Replica {
         (version.has_dynamic_membership()
             || self.raft.configuration().cluster_version.has_static_membership())
             && (version.has_tables() || !is_too_large())
-    }
-
-    /// Sends the latest snapshot, or one that is taken for this member.
-    pub(super) fn send_snapshot(&mut self, peer: Incarnation, host: &mut impl Host) {
-        // An empty data directory that replaces a lost one must first be added to the configuration. With a log before that, it
-        // would be mistaken for a former member, and be told that it was removed.
-        if self.raft.is_displaced(peer) {
-            return self.raft.snapshot_sent(peer, Err(()));
-        }
-        // The core learns the result of a repair's transfer as if it had asked for it.
-        if self.transfers.is_repairing(peer) || self.resume_stream(peer, host) {
-            return;
-        }
-        let Some(snapshot) = self.snapshot.sound().filter(|latest| self.fills(latest.position.index)) else {
-            sometimes!("a snapshot was taken for a member that waits for one");
-            return self.snapshot.awaited_by.push(peer);
-        };
-        self.begin_transfer(peer, snapshot, self.configuration_at(snapshot.position.index), host);
-    }
-
-    pub(super) fn restore(&mut self, snapshot: SnapshotId, host: &mut impl Host) -> Result<(), StopReason> {
-        let is_it =
-            |arrived: &Arrived| arrived.snapshot == snapshot && arrived.map.can_stack_on_tables_of(&self.map);
-        let found = self.arrived.iter().position(is_it);
-        let found = found.map(|at| self.arrived.swap_remove(at));
-        let Some(mut arrived) = found else {
-            return Err(StopReason::Storage(format!(
-                "snapshot {} was accepted but never arrived",
-                snapshot.position
-            )));
-        };
-        self.watches.skip_to(self.map.applied().index.0, snapshot.position.index.0);
-        self.read_snapshots.clear();
-        arrived.map.stack_on_tables_of(&self.map);
-        let old = std::mem::replace(&mut self.map, arrived.map);
-        host.start(Job::Discard { map: old });
-        self.snapshot.latest = Some(snapshot);
-        self.let_log_follow_map();
-        (self.snapshot.taken, self.snapshot.unwritten) = (None, None);
-        self.backlog.clear();
-        self.tables.installed(&self.map, arrived.streamed_bytes.is_some());
-        self.snapshot.no_space = false;
-        self.membership.installed(arrived.from, &self.map, &mut self.raft, host);
-        self.waiting.lost_through(snapshot.position.index, host);
-        Ok(())
     }
 }
 

@@ -1,6 +1,6 @@
 //! This node's status, node info and metrics.
 
-use super::table_status::MergeWait;
+use super::tables::status::MergeWait;
 use super::{Arrived, Host, Replica};
 use crate::raft::RoleKind;
 use crate::wire::addresses::WRONG_ADDRESSES;

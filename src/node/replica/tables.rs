@@ -1,5 +1,12 @@
 //! The life of a large map's tables: when the tree is frozen, which snapshot is recorded, and when replaced tables are unlinked and
-//! closed. [`merges`](super::merges) decides what is merged, and [`table_space`](super::table_space) what the disk has room for.
+//! closed. [`merges`](self::merges) decides what is merged, and [`table_space`](self::space) what the disk has room for.
+
+mod merges;
+pub(super) mod repair;
+pub(super) mod repair_requests;
+pub(super) mod scrub;
+mod space;
+pub(super) mod status;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,7 +14,7 @@ use std::time::Duration;
 use raftmap_storage::table::Table;
 use raftmap_storage::types::Index;
 
-use super::merges::Merges;
+use self::merges::Merges;
 use super::{Host, Job, Replica, SLEEP_TICKS_MAX};
 use crate::kv::StateMachine;
 use crate::node::tables::jobs::{TableEvent, TableJob};

@@ -1,12 +1,20 @@
 //! Writes on the leader: from a request to its entry.
 
+mod full_disk;
+mod headroom;
+mod log_space;
+pub(super) mod quota;
+pub(super) mod rounds;
+pub(super) mod spans;
+pub(super) mod stages;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_storage::types::Position;
 
+use self::rounds::{Queued, Writes};
 use super::pending::Origin;
-use super::rounds::{Queued, Writes};
 use super::{Asker, Host, Replica};
 use crate::kv::{self, Growth, LogTime, Proposal, WriteBatch, WriteRef};
 use crate::node::membership::{NotServing, id_entry};

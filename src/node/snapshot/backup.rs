@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raftmap_storage::table::TableError;
 use raftmap_storage::types::ClusterId;
 
-use super::jobs::configuration_bytes;
+use super::save::configuration_bytes;
 use crate::kv::{Chunks, Image, ReadResult};
 use crate::node::host::Asker;
 use crate::node::replica::ClientId;

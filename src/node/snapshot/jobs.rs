@@ -3,27 +3,22 @@
 //! through the inbox.
 
 use std::mem::discriminant;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use bytes::Bytes;
 use raftmap_net::Peers;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name};
 use raftmap_storage::table::{TableDir, TableError};
-use raftmap_storage::types::{ClusterId, Position, SnapshotId};
+use raftmap_storage::types::ClusterId;
 
 use super::backup::Images;
-use super::load::Building;
 use super::pace::{Pace, PauseRequest};
 use super::receive::Arrivals;
+use super::save::{Target, write_own};
 use super::send::Sending;
-use super::tables;
-use crate::kv::{Image, RestoreError, StateMachine};
-use crate::node::format;
 use crate::node::io::inbox::{Inbox, Lane};
 use crate::node::io::state_files::StateFiles;
 use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
@@ -31,11 +26,9 @@ use crate::node::log::evicted::ReadJob;
 use crate::node::membership::files::StateFile;
 use crate::node::replica::{Input, Job};
 use crate::node::shared::{CloseOnDrop, Shared, lock};
-use crate::node::stop::{StopReason, chain};
 use crate::node::tables::damage::Damage;
 use crate::node::tables::jobs::{Runner, TableEvent, TableJob};
 use crate::node::tables::threads::TableThreads;
-use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::peer::Announcement;
 
@@ -272,188 +265,11 @@ fn run_read_job(read_job: ReadJob, inbox: &Inbox) {
     }
 }
 
-/// Where a snapshot is written.
-pub struct Target<'a, F: Fs> {
-    /// The disk.
-    pub fs: &'a F,
-    /// The directory.
-    pub dir: &'a Path,
-    /// The cluster that the snapshot belongs to.
-    pub cluster: ClusterId,
-    /// If given, the snapshot is published only in the directory that it holds.
-    pub guard: Option<&'a DirGuard<F>>,
-}
-
-/// Writes and publishes a snapshot with all pairs of `image`. With a guard, only in the directory that the guard holds.
-///
-/// # Errors
-/// See [`SnapshotError`]; the snapshot does not count then.
-pub fn write<F: Fs>(
-    fs: &F,
-    dir: &Path,
-    cluster: ClusterId,
-    image: &Image,
-    configuration: &Configuration,
-    guard: Option<&DirGuard<F>>,
-) -> Result<SnapshotId, SnapshotError> {
-    write_chunks(Target { fs, dir, cluster, guard }, (image.applied(), configuration), image.chunks(), drop)
-}
-
-/// Carries out [`Job::WriteSnapshot`], and passes its results to `report`. Calls `wrote` with the length of each chunk.
-pub fn write_own<F: Fs>(
-    target: Target<'_, F>,
-    tables: &TableDir<F>,
-    (image, configuration): (Image, &Configuration),
-    wrote: impl FnMut(usize),
-    mut report: impl FnMut(Input),
-) {
-    let (position, flushed) = (image.applied(), image.frozen().map(|frozen| tables::flush(tables, frozen)));
-    let (fs, dir, has_tables) = (target.fs, target.dir, image.has_tables());
-    let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
-    match flushed {
-        Some(Err(error)) => return report(written(Err(error))),
-        Some(Ok(table)) => report(Input::Tables(TableEvent::Flushed(table))),
-        None => {}
-    }
-    let result = write_chunks(target, (position, configuration), chunks, wrote).and_then(|id| {
-        // A file at this position is kept. That of a stream that came too late has no pairs, and this map keeps no table for it.
-        let has_arrived =
-            || tables.list().is_ok_and(|all| all.iter().any(|it| it.through == position.index.0));
-        match !has_tables && has_arrived() && tables::needs_tables(&Reader::open(fs, dir, &id)?)? {
-            true => Err(SnapshotError::Exists { path: dir.join(file_name(position)) }),
-            false => Ok(id),
-        }
-    });
-    report(written(result));
-}
-
-/// As [`write`], for any content at this position. Calls `wrote` with the length of each chunk.
-pub(crate) fn write_chunks<F: Fs>(
-    Target { fs, dir, cluster, guard }: Target<'_, F>,
-    (position, configuration): (Position, &Configuration),
-    chunks: impl Iterator<Item = Result<impl AsRef<[u8]>, impl Into<SnapshotError>>>,
-    mut wrote: impl FnMut(usize),
-) -> Result<SnapshotId, SnapshotError> {
-    let header = Header { position, cluster, membership: configuration.membership() };
-    let bytes = configuration_bytes(configuration).map_err(|_| SnapshotError::Unsupported {
-        path: dir.join(file_name(position)),
-        what: "a configuration that cannot be written",
-    })?;
-    format::require(guard, configuration)?;
-    let mut writer = Writer::with_roster(fs.clone(), dir, header, &bytes)?;
-    if let Some(guard) = guard {
-        writer = writer.guarded(guard.clone());
-    }
-    for chunk in chunks {
-        let chunk = chunk.map_err(Into::into)?;
-        writer.write(chunk.as_ref())?;
-        wrote(chunk.as_ref().len());
-    }
-    writer.publish()
-}
-
-/// Encodes a configuration for a snapshot. Empty at cluster version 1, so that old versions can read the snapshot.
-///
-/// # Errors
-/// The configuration cannot be encoded.
-pub fn configuration_bytes(configuration: &Configuration) -> Result<Bytes, ConfigurationError> {
-    if configuration.cluster_version.has_static_membership() {
-        Ok(Bytes::new())
-    } else {
-        configuration.encode()
-    }
-}
-
-/// The configuration at a snapshot's position.
-///
-/// # Errors
-/// The file is intact, but this version cannot decode its configuration.
-pub fn configuration_of(reader: &Reader) -> Result<Configuration, ConfigurationError> {
-    match reader.roster() {
-        bytes if bytes.is_empty() => Ok(Configuration::first(&reader.header().membership.voters)),
-        bytes => Configuration::decode(bytes),
-    }
-}
-
-/// The replica's input for the result of writing a snapshot. After a disk failure its content is unknown, and the node must stop.
-pub fn written(result: Result<SnapshotId, SnapshotError>) -> Input {
-    match result {
-        Err(error) if error.is_final() => Input::Failed(StopReason::Storage(chain(&error))),
-        result => Input::SnapshotWritten(result),
-    }
-}
-
-/// Why a published snapshot cannot be loaded into a map.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// The file is damaged or unreadable.
-    #[error(transparent)]
-    File(#[from] SnapshotError),
-    /// The snapshot's content is damaged, or another version wrote it.
-    #[error(transparent)]
-    Content(#[from] RestoreError),
-    /// The snapshot's cluster configuration cannot be read.
-    #[error(transparent)]
-    Configuration(#[from] ConfigurationError),
-    /// The snapshot belongs to another cluster.
-    #[error("the snapshot is of cluster {found}, this node is of {ours}")]
-    OtherCluster {
-        /// The snapshot's cluster.
-        found: ClusterId,
-        /// This node's cluster.
-        ours: ClusterId,
-    },
-    /// The map's last entry differs from the position in the file name.
-    #[error("the snapshot is named for log position {name}, but its content ends at {found}")]
-    OtherPosition {
-        /// The position in the file name.
-        name: Position,
-        /// The last entry in the map.
-        found: Position,
-    },
-}
-
-/// A snapshot's map.
-///
-/// # Errors
-/// See [`LoadError`].
-pub fn map_of(reader: &Reader) -> Result<StateMachine, LoadError> {
-    let mut building = Building::new(reader.id().length);
-    for slice in reader.content() {
-        building.feed(&slice?);
-    }
-    as_named(building.finish()?, reader)
-}
-
-/// The map, if it ends where its snapshot's name says.
-pub(in crate::node) fn as_named(map: StateMachine, reader: &Reader) -> Result<StateMachine, LoadError> {
-    let name = reader.id().position;
-    match map.applied() {
-        found if found != name => Err(LoadError::OtherPosition { name, found }),
-        _ => Ok(map),
-    }
-}
-
-/// As [`configuration_of`], if the snapshot is of this cluster.
-pub(in crate::node) fn own_configuration(
-    reader: &Reader,
-    cluster: ClusterId,
-) -> Result<Arc<Configuration>, LoadError> {
-    let found = reader.header().cluster;
-    if found != cluster {
-        return Err(LoadError::OtherCluster { found, ours: cluster });
-    }
-    Ok(Arc::new(configuration_of(reader)?))
-}
-
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::model::ModelFs;
-    use raftmap_storage::types::{DiskId, NodeId};
+    use raftmap_storage::types::Position;
 
     use super::*;
-    use crate::kv::Limits;
-    use crate::raft::membership::configuration::{Member, Role};
     use crate::wire::cluster::CommitMark;
 
     #[test]
@@ -485,25 +301,5 @@ mod tests {
         assert_eq!(*lock(&sender.unwritten), [StateFile::Peers([].into()), commit(99)]);
         drop(sender);
         assert_eq!(woken.iter().count(), 1);
-    }
-
-    #[test]
-    fn a_snapshot_says_who_counted() {
-        let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
-        fs.create_dir_all(dir).unwrap();
-        let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
-        let mut named = Configuration { cluster_version: crate::raft::Version::V2, ..first.clone() };
-        for Member { disk, address, .. } in named.members.values_mut() {
-            (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
-        }
-        named.members.insert(NodeId(3), Member { role: Role::Learner, ..named.members[&NodeId(1)].clone() });
-        let mut map = StateMachine::new(Limits::default());
-        for (index, configuration) in [(1, first), (2, named)] {
-            map.skip_entry(Position::new(index, 1));
-            let snapshot = write(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
-            let reader = Reader::open(&fs, dir, &snapshot).unwrap();
-            let (found, restored) = (own_configuration(&reader, cluster).unwrap(), map_of(&reader).unwrap());
-            assert_eq!((&*found, restored.digest().unwrap()), (&configuration, map.digest().unwrap()));
-        }
     }
 }

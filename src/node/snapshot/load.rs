@@ -1,10 +1,16 @@
-//! Builds a map while its snapshot is still being read. A large one is built on its own thread, so that I/O and decoding overlap.
+//! Reads a snapshot file into a map and a configuration. A large map is built on its own thread, so that I/O and decoding
+//! overlap.
 
 use std::hint::black_box;
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
+use raftmap_storage::snapshot::{Reader, SnapshotError};
+use raftmap_storage::types::{ClusterId, Position};
+
 use crate::kv::{RestoreError, SnapshotDecoder, StateMachine};
+use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
 /// The snapshot size from which a thread is worthwhile.
 const LARGE: u64 = 4 << 20;
@@ -54,6 +60,80 @@ impl Building {
             }
         }
     }
+}
+
+/// Why a published snapshot cannot be loaded into a map.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The file is damaged or unreadable.
+    #[error(transparent)]
+    File(#[from] SnapshotError),
+    /// The snapshot's content is damaged, or another version wrote it.
+    #[error(transparent)]
+    Content(#[from] RestoreError),
+    /// The snapshot's cluster configuration cannot be read.
+    #[error(transparent)]
+    Configuration(#[from] ConfigurationError),
+    /// The snapshot belongs to another cluster.
+    #[error("the snapshot is of cluster {found}, this node is of {ours}")]
+    OtherCluster {
+        /// The snapshot's cluster.
+        found: ClusterId,
+        /// This node's cluster.
+        ours: ClusterId,
+    },
+    /// The map's last entry differs from the position in the file name.
+    #[error("the snapshot is named for log position {name}, but its content ends at {found}")]
+    OtherPosition {
+        /// The position in the file name.
+        name: Position,
+        /// The last entry in the map.
+        found: Position,
+    },
+}
+
+/// A snapshot's map.
+///
+/// # Errors
+/// See [`LoadError`].
+pub fn map_of(reader: &Reader) -> Result<StateMachine, LoadError> {
+    let mut building = Building::new(reader.id().length);
+    for slice in reader.content() {
+        building.feed(&slice?);
+    }
+    as_named(building.finish()?, reader)
+}
+
+/// The map, if it ends where its snapshot's name says.
+pub(in crate::node) fn as_named(map: StateMachine, reader: &Reader) -> Result<StateMachine, LoadError> {
+    let name = reader.id().position;
+    match map.applied() {
+        found if found != name => Err(LoadError::OtherPosition { name, found }),
+        _ => Ok(map),
+    }
+}
+
+/// The configuration at a snapshot's position.
+///
+/// # Errors
+/// The file is intact, but this version cannot decode its configuration.
+pub fn configuration_of(reader: &Reader) -> Result<Configuration, ConfigurationError> {
+    match reader.roster() {
+        bytes if bytes.is_empty() => Ok(Configuration::first(&reader.header().membership.voters)),
+        bytes => Configuration::decode(bytes),
+    }
+}
+
+/// As [`configuration_of`], if the snapshot is of this cluster.
+pub(in crate::node) fn own_configuration(
+    reader: &Reader,
+    cluster: ClusterId,
+) -> Result<Arc<Configuration>, LoadError> {
+    let found = reader.header().cluster;
+    if found != cluster {
+        return Err(LoadError::OtherCluster { found, ours: cluster });
+    }
+    Ok(Arc::new(configuration_of(reader)?))
 }
 
 #[cfg(test)]

@@ -2,9 +2,10 @@
 
 pub mod backup;
 pub mod jobs;
-pub(super) mod load;
+pub mod load;
 pub(super) mod pace;
 pub mod receive;
+pub mod save;
 pub(super) mod send;
 pub mod stream;
 pub mod tables;

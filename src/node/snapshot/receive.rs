@@ -9,8 +9,8 @@ use raftmap_storage::snapshot::{CHUNK, Reader, Receiver, SnapshotError};
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, Index, NodeId, SnapshotId};
 
-use super::jobs::{self, LoadError};
 use super::load::Building;
+use super::load::{self, LoadError};
 use super::stream::Incoming;
 use super::tables::Spilling;
 use crate::kv::StateMachine;
@@ -325,7 +325,7 @@ impl<F: Fs> Arriving<F> {
         let configuration = self.configuration_of(&reader)?;
         let map = match loading.unwrap_or_else(|| Loading::InMemory(Building::new(0))) {
             Loading::InMemory(building) => {
-                jobs::as_named(building.finish().map_err(LoadError::from)?, &reader)?
+                load::as_named(building.finish().map_err(LoadError::from)?, &reader)?
             }
             Loading::OnDisk(spilling) => spilling.finish(&reader)?,
         };
@@ -334,7 +334,7 @@ impl<F: Fs> Arriving<F> {
 
     /// The configuration in the file, if that is of this cluster and as announced.
     fn configuration_of(&self, reader: &Reader) -> Result<Arc<Configuration>, Refused> {
-        let configuration = jobs::own_configuration(reader, self.arrivals.cluster)?;
+        let configuration = load::own_configuration(reader, self.arrivals.cluster)?;
         if configuration.membership() != self.announcement.membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());
         }

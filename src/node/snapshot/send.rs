@@ -9,7 +9,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError, verify};
 use raftmap_storage::table::Table;
 
-use super::jobs::LoadError;
+use super::load::LoadError;
 use super::stream::{Outgoing, SendError};
 use super::tables::whole;
 use crate::node::io::inbox::Lane;

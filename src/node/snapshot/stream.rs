@@ -21,7 +21,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, Receiver, SnapshotError};
 use raftmap_storage::table::{Changes, Part, Record, Records, TableDir, TableName, Writer};
 
-use super::jobs::{LoadError, as_named};
+use super::load::{LoadError, as_named};
 use super::receive::Refused;
 use super::tables::{map_on, needs_tables};
 use crate::kv::{Limits, SnapshotDecoder, StateMachine};

@@ -8,7 +8,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError, Writer as SnapshotWriter};
 use raftmap_storage::table::{Table, TableDir, TableName, Writer};
 
-use super::jobs::{LoadError, as_named};
+use super::load::{LoadError, as_named};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine};
 
 /// Writes a frozen tree, even an empty one: the tables must cover every index.

@@ -2,11 +2,15 @@
 
 mod address_space;
 pub(super) mod assemble;
+mod bootstrap;
 pub(super) mod directory;
 pub(crate) mod memory;
 mod offline;
 pub mod open;
 pub(super) mod preflight;
+mod recovered;
 pub(super) mod repair;
 pub(super) mod restored;
+mod settings;
+pub mod sizes;
 mod snapshot;

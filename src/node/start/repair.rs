@@ -23,7 +23,7 @@ use crate::node::StartError;
 use crate::node::io::state_files::{cluster_id_of, lineage_of};
 use crate::node::membership::{Quarantine, Whereabouts, check_repair};
 use crate::node::options::{NodeOptions, Repair};
-use crate::node::snapshot::jobs;
+use crate::node::snapshot::load;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration};
 use crate::wire::members::Members;
@@ -97,7 +97,7 @@ fn configurations_left<F: Fs>(fs: &F, dir: &Path) -> Vec<Configuration> {
     let of_entry = log.kept().last().and_then(|entry| Configuration::decode(&entry.payload).ok());
     let snapshots = log.snapshots().unwrap_or_default();
     let of_snapshot =
-        snapshots.iter().find_map(|file| jobs::configuration_of(&Reader::open_file(fs, file).ok()?).ok());
+        snapshots.iter().find_map(|file| load::configuration_of(&Reader::open_file(fs, file).ok()?).ok());
     of_entry.into_iter().chain(of_snapshot).collect()
 }
 

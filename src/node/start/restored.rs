@@ -6,7 +6,7 @@ use raftmap_storage::Recovered;
 use raftmap_storage::types::{DiskId, Index, NodeId, Position, Term};
 use tokio::time::{Instant, sleep};
 
-use super::open::entry_at;
+use super::recovered::entry_at;
 use crate::kv::Limits;
 use crate::node::membership::Awaits;
 use crate::node::membership::lineage::{Lineage, is_write};

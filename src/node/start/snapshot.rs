@@ -9,7 +9,7 @@ use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
 use crate::kv::StateMachine;
-use crate::node::snapshot::jobs::{self, LoadError};
+use crate::node::snapshot::load::{self, LoadError};
 use crate::node::snapshot::tables::{self, Spilling};
 use crate::node::stop::chain;
 use crate::node::{NodeOptions, StartError};
@@ -33,7 +33,7 @@ pub(super) fn load<F: Fs>(
 ) -> Result<Loaded, StartError> {
     let load = || {
         let (reader, index) = (Reader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
-        let configuration = jobs::own_configuration(&reader, cluster)?;
+        let configuration = load::own_configuration(&reader, cluster)?;
         if tables::needs_tables(&reader)? {
             let map = tables::map_on(&reader, dir.recover(index)?)?;
             return Ok(Loaded { configuration, map, has_built_table: false });
@@ -43,7 +43,7 @@ pub(super) fn load<F: Fs>(
             || configuration.cluster_version.has_tables();
         let has_room = || dir.room().is_none_or(|room| room > snapshot.length + snapshot.length / 8);
         if snapshot.length <= map_bytes || !is_allowed || !has_room() {
-            return Ok(Loaded { configuration, map: jobs::map_of(&reader)?, has_built_table: false });
+            return Ok(Loaded { configuration, map: load::map_of(&reader)?, has_built_table: false });
         }
         tracing::info!(
             bytes = snapshot.length,

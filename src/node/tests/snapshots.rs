@@ -225,7 +225,7 @@ fn no_newer_snapshot_is_taken_while_one_is_on_its_way_and_the_log_has_room() {
 /// Whoever is further behind than some rounds of the log's bound gets a snapshot.
 #[test]
 fn what_is_kept_for_those_behind_is_bounded_by_the_logs_bound() {
-    let tail = |bound| crate::node::start::open::Sizes::new(bound, 1_000).tail_bytes;
+    let tail = |bound| crate::node::start::sizes::Sizes::new(bound, 1_000).tail_bytes;
     assert_eq!(
         [Some(1_000), Some(1 << 30), Some(u64::MAX), None].map(tail),
         [64_000, 8 << 20, 8 << 20, 8 << 20]

@@ -14,8 +14,9 @@ use raftmap_storage::table::{BlockCache, Part, TableDir, TableName};
 use super::*;
 use crate::kv::{Transact, Transaction, WriteBatch};
 use crate::node::replica::{Arrived, SLEEP_TICKS_MAX};
-use crate::node::snapshot::jobs::{self, Target};
+use crate::node::snapshot::load;
 use crate::node::snapshot::receive::Arrivals;
+use crate::node::snapshot::save::{self, Target};
 use crate::node::snapshot::tables::whole;
 use crate::node::tables::jobs::{Runner, TableEvent, TableJob};
 use crate::node::tables::sizes::TableSizes;
@@ -204,13 +205,13 @@ impl Large {
         match job {
             Job::WriteSnapshot { image, configuration } => {
                 let target = Target { fs: &fs, dir, cluster: CLUSTER, guard: None };
-                jobs::write_own(target, &tables, (image, &configuration), drop, |input| inputs.push(input));
+                save::write_own(target, &tables, (image, &configuration), drop, |input| inputs.push(input));
             }
             Job::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
             Job::SendSnapshot { peer, term, snapshot, tables, stream: None, configuration } => {
                 let own = Reader::open(&fs, dir, &snapshot).unwrap();
                 let sent = whole((&fs, dir), own, tables, || false).unwrap().unwrap();
-                let (from, map) = (member(at).id, jobs::map_of(&sent).unwrap());
+                let (from, map) = (member(at).id, load::map_of(&sent).unwrap());
                 let arrived =
                     Arrived { from, term, snapshot: *sent.id(), configuration, map, streamed_bytes: None };
                 self.world.step(peer.id.0 as usize - 1, Input::SnapshotArrived(arrived.into()));
@@ -550,7 +551,7 @@ fn a_snapshot_file_that_finds_no_room_is_tried_again_without_another_table() {
         full.create_dir_all(dir).unwrap();
         full.set_quota(Some(0));
         let target = Target { fs: &full, dir, cluster: CLUSTER, guard: None };
-        jobs::write_own(target, &large.disks[0].1, (image, &configuration), drop, |input| inputs.push(input));
+        save::write_own(target, &large.disks[0].1, (image, &configuration), drop, |input| inputs.push(input));
         inputs.into_iter().for_each(|input| large.world.step(0, input));
         large.write(Command::Delete { key: format!("k{attempt:02}").into() });
         large.world.run(101);

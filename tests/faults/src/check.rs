@@ -7,7 +7,7 @@ use std::path::Path;
 
 use raftmap::kv::StateMachine;
 use raftmap::net::{Identity as Certificate, Role};
-use raftmap::node::snapshot::jobs;
+use raftmap::node::snapshot::load;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::types::{ClusterId, HardState, Index, NodeId, Position};
@@ -98,7 +98,7 @@ fn recover(dir: &Path, node: u64) -> Result<RecoveredNode, String> {
         return Err(format!("opened as {opened:?}, and then verify sees {after:?}"));
     }
     let snapshot = recovered.snapshot.as_ref();
-    let map = snapshot.map(|snapshot| jobs::map_of(&Reader::open(&OsFs, &dir, snapshot)?)).transpose();
+    let map = snapshot.map(|snapshot| load::map_of(&Reader::open(&OsFs, &dir, snapshot)?)).transpose();
     let map = map.map_err(|error| raftmap::chain(&error))?;
     Ok(RecoveredNode { node, recovered, map })
 }

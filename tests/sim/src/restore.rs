@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raftmap::node::snapshot::jobs;
+use raftmap::node::snapshot::save;
 use raftmap::raft::membership::request::WantedRole;
 use raftmap::restore::{AcceptLostWrites, look_on};
 use raftmap::storage::fs::Fs;
@@ -62,7 +62,7 @@ impl World {
                 (&self.nodes[whole].process.as_ref().expect("all run").replica, Path::new("/left"));
             disk.create_dir_all(dir).expect("the disk is well");
             let backup =
-                jobs::write(disk, dir, CLUSTER, &replica.map().image(), replica.raft().configuration(), None);
+                save::write(disk, dir, CLUSTER, &replica.map().image(), replica.raft().configuration(), None);
             return vec![dir.join(file_name(backup.expect("the disk is well").position))];
         }
         let copy = |at: usize| {

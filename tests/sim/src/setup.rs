@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftmap::node::io::inbox::Bounds;
-use raftmap::node::start::open::Sizes;
+use raftmap::node::start::sizes::Sizes;
 use raftmap::storage::Options;
 use raftmap::{Limits, NodeConfig, Timing};
 

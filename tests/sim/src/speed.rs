@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::Timing;
 use raftmap::node::io::inbox::Bounds;
-use raftmap::node::start::open::Sizes;
+use raftmap::node::start::sizes::Sizes;
 
 use crate::setup::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX};
 use crate::world::{World, WorldReport};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::kv::{Image, StateMachine};
 use raftmap::node::replica::{Input, Job};
-use raftmap::node::snapshot::jobs::{self, Target};
+use raftmap::node::snapshot::save::{self, Target};
 use raftmap::node::tables::jobs::{Runner, TableEvent, TableJob};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
@@ -97,7 +97,7 @@ impl TableJobs {
     pub fn write_snapshot(&self, node: &SimNode, image: Image, configuration: &Configuration) -> Vec<Input> {
         let target = Target { fs: &node.disk, dir: node.dir(), cluster: CLUSTER, guard: None };
         let mut inputs = Vec::new();
-        jobs::write_own(target, &self.dir, (image, configuration), drop, |input| inputs.push(input));
+        save::write_own(target, &self.dir, (image, configuration), drop, |input| inputs.push(input));
         inputs
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::node::replica::Input;
-use raftmap::node::snapshot::jobs::LoadError;
+use raftmap::node::snapshot::load::LoadError;
 use raftmap::node::snapshot::receive::{Arriving, Refused};
 use raftmap::node::snapshot::stream::{Outgoing, SendError};
 use raftmap::node::snapshot::tables::whole;

@@ -9,8 +9,8 @@ use raftmap_storage::types::{ClusterId, DiskId, NodeId, Position, SnapshotId, Te
 use super::*;
 use crate::kv::{Command, LogTime, Owner, Proposal, Request, RequestId, SessionId, Write};
 use crate::node::host::{Arrived, Input};
-use crate::node::snapshot::jobs::{Target, write, write_own};
 use crate::node::snapshot::receive::Arrivals;
+use crate::node::snapshot::save::{Target, write, write_own};
 use crate::node::tables::jobs::TableEvent;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member as Seat};

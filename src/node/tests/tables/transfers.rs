@@ -28,7 +28,7 @@ fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
     let ((fs, dir), mut map) = (large.disks[follower].clone(), StateMachine::new(Limits::default()));
     let (needed, configuration) = (dir.list().unwrap(), large.replica(leader).raft().configuration().clone());
     map.skip_entry(Position::new(1, 1));
-    let snapshot = jobs::write(&fs, Path::new(DIR), CLUSTER, &map.image(), &configuration, None).unwrap();
+    let snapshot = save::write(&fs, Path::new(DIR), CLUSTER, &map.image(), &configuration, None).unwrap();
     map.freeze();
     map.replace_frozen(&dir.receive(TableName { after: 0, through: 1 }, 0).unwrap().publish().unwrap());
     let (from, term) = (member(leader).id, large.replica(leader).soft_state().term);

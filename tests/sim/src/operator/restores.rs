@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::node::snapshot::jobs;
+use raftmap::node::snapshot::save;
 use raftmap::restore::{AcceptLostWrites, look_on};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
@@ -76,7 +76,7 @@ impl World {
         let applied = replica.map().applied_index();
         let configuration = replica.raft().configuration_at(applied).filter(|_| applied.0 > 1)?;
         disk.create_dir_all(dir).expect("the disk is well");
-        let write = || jobs::write(&disk, dir, CLUSTER, &replica.map().image(), configuration, None);
+        let write = || save::write(&disk, dir, CLUSTER, &replica.map().image(), configuration, None);
         let backup = self.nodes[node_index].without_disk_faults(write);
         Some(RestoreSource(disk, dir.join(file_name(backup.expect("the disk is well").position))))
     }

@@ -1,0 +1,62 @@
+//! The leader's checks of an admin request, before the Raft core gets it.
+
+use super::Membership;
+use crate::raft::membership::configuration::Role;
+use crate::raft::{Raft, RoleKind};
+use crate::wire::members::{AdminError, AdminRequest, Joiner};
+
+impl Membership {
+    /// Takes the next step for an admin request from a node or an operator.
+    ///
+    /// # Errors
+    /// See [`Raft::admin_request`].
+    pub fn admin_request(&self, admin_request: &AdminRequest, raft: &mut Raft) -> Result<(), AdminError> {
+        if raft.soft_state().role != RoleKind::Leader {
+            return raft.admin_request(admin_request);
+        }
+        if self.awaits_initial_members(raft) {
+            return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
+        }
+        if self.awaits_siblings() {
+            let waits_for = "the other restored nodes to answer or to give way".into();
+            return Err(AdminError::UnderWay { waits_for });
+        }
+        if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
+            self.check_first_quota(raft)?;
+        }
+        if let AdminRequest::Join(joiner) = admin_request {
+            let advertised = self
+                .admission
+                .advertised(joiner.incarnation)
+                .filter(|_| raft.configuration().names(joiner.incarnation));
+            let own = (joiner.incarnation == self.admission.incarnation())
+                .then_some(&self.admission.own.process.address);
+            if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {
+                return Err(AdminError::UnderWay {
+                    waits_for: format!("its other process, at {first}, to stop"),
+                });
+            }
+            self.check_joiner_address(joiner)?;
+            self.record_own_address(raft)?;
+        }
+        raft.admin_request(admin_request)
+    }
+
+    /// Writes this leader's address into the configuration before it adds a member. Otherwise the new members of a copied cluster
+    /// would dial the original node, and fence it.
+    pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
+        let own = raft.configuration().members.get(&self.admission.incarnation().id);
+        let is_recorded = !self.admission.has_moved() || own.is_none_or(|own| own.role != Role::Voter);
+        if is_recorded {
+            return Ok(());
+        }
+        let listed_by_init = self.init().and_then(|init| init.members.first());
+        let address = match (self.check_own_address(), listed_by_init) {
+            (Ok(()), _) => self.admission.own.process.address.clone(),
+            (Err(AdminError::Refused(_)), Some(own)) => own.address.clone(),
+            (Err(AdminError::Refused(_)), None) if self.is_listed_at_socket() => return Ok(()),
+            (Err(error), _) => return Err(error),
+        };
+        raft.admin_request(&AdminRequest::Join(Joiner { address, ..self.joiner(raft) }))
+    }
+}

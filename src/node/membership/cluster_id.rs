@@ -1,0 +1,103 @@
+//! How this node learns its cluster's id from the log or from a snapshot, and records it in `CLUSTER`.
+
+use raftmap_storage::types::{Entry, NodeId};
+
+use super::files::{ClusterRecord, NotStored, StateFile};
+use super::{Membership, id_entry};
+use crate::kv::StateMachine;
+use crate::node::host::MembershipEffects;
+use crate::node::stop::StopReason;
+use crate::raft::Raft;
+use crate::raft::membership::configuration::ClusterUuid;
+use crate::wire::cluster::CommitMark;
+
+impl Membership {
+    /// The cluster id, once this node knows that it is committed.
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.admission.log.cluster_id
+    }
+
+    /// The cluster id that this node would propose, while the log has none and no command either.
+    pub fn id_to_propose(&self) -> Option<ClusterUuid> {
+        self.proposed_id.filter(|_| self.cluster_id().is_none())
+    }
+
+    /// This command is applied to `map` next: it may be the one that gives the cluster its id.
+    pub fn before_command(
+        &mut self,
+        entry: &Entry,
+        map: &StateMachine,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) {
+        if self.admission.is_unwritten() {
+            self.note_write(entry, map);
+        }
+        if self.has_writes && self.proposed_id.is_none() && !id_entry::is_pristine(map) {
+            return;
+        }
+        match crate::raft::entry::command_body(&entry.payload)
+            .and_then(|body| id_entry::cluster_id(map, &body))
+        {
+            Some(id) if self.cluster_id().is_none() => {
+                self.update_record(host, |record| {
+                    (record.id, record.id_entry) = (Some(id), Some(CommitMark::of(entry)))
+                });
+            }
+            Some(_) => {}
+            None => self.has_writes = true,
+        }
+        self.proposed_id = None;
+        self.look_at_raft(raft, host);
+        raft.set_cluster_id(self.cluster_id());
+    }
+
+    /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
+    pub fn installed(
+        &mut self,
+        leader: NodeId,
+        map: &StateMachine,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) {
+        self.has_writes |= id_entry::has_writes(map);
+        let theirs = self.admission.connected(leader).and_then(|contact| contact.handshake.cluster_id());
+        if !id_entry::is_pristine(map) {
+            self.proposed_id = None;
+            if self.cluster_id().is_none() && raft.configuration().cluster_id().is_none() && theirs.is_some()
+            {
+                self.update_record(host, |record| record.id = theirs);
+            }
+        }
+        self.look_at_raft(raft, host);
+        raft.set_cluster_id(self.cluster_id().or(self.proposed_id));
+    }
+
+    pub(super) fn has_heard_of_cluster(&self) -> bool {
+        self.record.is_some() || self.quarantine.is_some()
+    }
+
+    /// Updates or creates `CLUSTER`.
+    pub(super) fn update_record(
+        &mut self,
+        host: &mut impl MembershipEffects,
+        change: impl FnOnce(&mut ClusterRecord),
+    ) {
+        let mut record = self.record.clone().unwrap_or_default();
+        change(&mut record);
+        if self.record.as_ref() != Some(&record) {
+            (self.record, self.is_unrecorded) = (Some(record), true);
+            self.store_record(host);
+        }
+    }
+
+    pub(super) fn store_record(&mut self, host: &mut impl MembershipEffects) {
+        let Some(record) = self.record.clone().filter(|_| self.is_unrecorded) else { return };
+        match host.store(StateFile::Cluster(record)) {
+            Ok(()) => self.is_unrecorded = false,
+            // A full disk is no reason to stop: the log has the same id.
+            Err(NotStored::NoSpace) => {}
+            Err(NotStored::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Bootstrap by the request of `raftmap init`, the only way for a node that was started with `--join`. The node is the only voter
+//! at first, adds the other initial members as learners, and serves once they all vote.
+
+use super::Membership;
+use super::files::{ClusterRecord, NotStored, StateFile};
+use crate::node::host::MembershipEffects;
+use crate::node::stop::StopReason;
+use crate::raft::membership::request::{AdminRequest, Joiner, WantedRole};
+use crate::raft::{Raft, Version};
+use crate::wire::cluster::{BootstrapState, Init};
+
+impl Membership {
+    /// Bootstraps a cluster for `raftmap init`. The list of members is durable when this returns.
+    ///
+    /// # Errors
+    /// Why nothing was done.
+    pub fn request_init(
+        &mut self,
+        init: Init,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) -> Result<(), String> {
+        let own = self.admission.incarnation();
+        if self.state(raft) != BootstrapState::AwaitsInit {
+            return Err(format!("node {} does not wait for init", own.id));
+        }
+        let ids = || init.members.iter().map(|member| member.incarnation.id);
+        if !ids().is_sorted_by(|one, next| one < next)
+            || init.members.first().is_none_or(|first| first.incarnation != own)
+        {
+            return Err(format!(
+                "node {} on disk {} is not the first of the members in ascending order of id",
+                own.id, own.disk
+            ));
+        }
+        let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
+        match host.store(StateFile::Cluster(record.clone())) {
+            Ok(()) => self.record = Some(record),
+            Err(NotStored::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
+            Err(NotStored::Failed(why)) => {
+                self.fault = Some(StopReason::Storage(why.clone()));
+                return Err(why);
+            }
+        }
+        tracing::info!("bootstrapping a new cluster for `admin::init`");
+        self.bootstrap_or_join(raft, host);
+        // The core must know of the other members before it chooses a cluster version.
+        self.add_initial_members(raft, host);
+        Ok(())
+    }
+
+    /// The request of `init`, until all initial members vote.
+    pub(super) fn init(&self) -> Option<&Init> {
+        self.record.as_ref()?.init.as_ref()
+    }
+
+    /// Whether this node has bootstrapped a cluster for `init`, and is still its only voter.
+    pub(super) fn awaits_initial_members(&self, raft: &Raft) -> bool {
+        self.init().is_some_and(|init| {
+            !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))
+        })
+    }
+
+    /// Takes the next step towards a configuration in which all initial members vote.
+    pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
+        let Some(init) = self.init() else { return };
+        let (own, settled) = (self.admission.incarnation(), raft.settled_configuration());
+        let has_others = settled.voters().any(|voter| voter.id != own.id);
+        if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
+            raft.set_initial_voters(Vec::new());
+            return self.update_record(host, |record| record.init = None);
+        }
+        if raft.configuration().voters().count() > 1 {
+            return raft.set_initial_voters(Vec::new());
+        }
+        raft.set_initial_voters(init.members.iter().map(|member| member.incarnation).collect());
+        let missing =
+            init.members.iter().find(|member| !raft.configuration().names(member.incarnation)).cloned();
+        if let Some(member) = missing.filter(|_| self.record_own_address(raft).is_ok()) {
+            let wanted_role = WantedRole::Vote { replacing: None };
+            let joiner = Joiner {
+                incarnation: member.incarnation,
+                // Its handshake was checked against the cluster version, and is again at each connection.
+                max_protocol: Version::NEWEST,
+                address: member.address,
+                wanted_role,
+                origin: None,
+            };
+            let _asked_again_at_the_next_tick = raft.admin_request(&AdminRequest::Join(joiner));
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The memory and the disk space of this node and of its peers, from which the default quota follows.
+
+use raftmap_storage::types::NodeId;
+
+use super::Membership;
+use super::peers::Contact;
+use crate::config::MEMBER_MEMORY_MIN;
+use crate::node::host::MembershipEffects;
+use crate::raft::Incarnation;
+
+impl Membership {
+    /// The connected peers that take reports of tables.
+    pub fn peers_with_tables(&self) -> impl Iterator<Item = NodeId> {
+        let takes_them =
+            |peer: &&Contact| peer.extension().is_some() && peer.hello().protocol_max.has_tables();
+        let own = self.admission.own.hello.protocol_max;
+        self.admission
+            .peers
+            .connected()
+            .filter(takes_them)
+            .filter(move |_| own.has_tables())
+            .map(|peer| peer.id)
+    }
+
+    /// The bytes that a peer's disk has for tables, as it has last told them.
+    pub fn disk_space_of(&self, peer: NodeId) -> Option<u64> {
+        self.admission.peers.get(peer)?.last_start?.disk_space
+    }
+
+    /// The smallest memory of a voter, and that voter.
+    pub fn smallest_memory(&self) -> Option<(u64, NodeId)> {
+        self.voters_memory().min()
+    }
+
+    /// The memory of each voter that has a limit, as it has last told it. One that is down must fit when it returns.
+    pub fn voters_memory(&self) -> impl Iterator<Item = (u64, NodeId)> {
+        let admission = &self.admission;
+        // Release 0.3.0 reports any number that it is given, also one in which no member runs, unless this one does.
+        let least =
+            if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
+        let of = move |voter: Incarnation| self.memory_of(voter.id).filter(|memory| *memory >= least);
+        admission.log.newest.voters().filter_map(move |voter| Some((of(voter)?, voter.id)))
+    }
+
+    /// The memory limit of this node or of a peer, as it has last told it.
+    pub fn memory_of(&self, node: NodeId) -> Option<u64> {
+        if node == self.id() { self.memory() } else { self.admission.peers.get(node)?.memory() }
+    }
+
+    /// The memory that this node may use, as it was last looked up.
+    pub fn memory(&self) -> Option<u64> {
+        self.admission.memory
+    }
+
+    pub(super) fn set_memory(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
+        if self.admission.memory != memory {
+            self.admission_mut().memory = memory;
+            self.admission.peers.connected().for_each(|peer| self.renew_handshake(peer, host));
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! A batch of committed entries, applied to a clone of a map with tables. After a failed read of a table, nothing has changed.
+
+use raftmap_storage::table::TableError;
+use raftmap_storage::types::{Entry, Position};
+
+use crate::kv::{ApplyError, Effect, History, Outcome, Span, StateMachine};
+use crate::node::stop::StopReason;
+use crate::raft::entry::{self, Kind};
+
+/// A batch ends once its changes have this many bytes.
+const CHANGED_BYTES_MAX: usize = 4 << 20;
+
+/// Entries that hold commands, and the map before them.
+#[derive(Debug)]
+pub struct ApplyBatch {
+    pub(in crate::node::replica) map: StateMachine,
+    pub(in crate::node::replica) entries: Vec<Entry>,
+    /// The batch ends early once the tree is this large.
+    pub(super) tree_bytes_max: u64,
+    /// It also ends once it has read ahead for this many keys.
+    pub(super) keys_max: usize,
+}
+
+/// The first entries of a batch, at least one, applied.
+#[derive(Debug)]
+pub struct AppliedBatch {
+    /// The position of the map before them.
+    pub(in crate::node::replica) base: Position,
+    pub(in crate::node::replica) map: StateMachine,
+    pub(in crate::node::replica) entries: usize,
+    pub(super) outcomes: Vec<(Position, Outcome)>,
+    pub(in crate::node::replica) changes: History,
+    pub(in crate::node::replica) span_transactions: usize,
+}
+
+/// Why an entry was not applied.
+#[derive(Debug)]
+pub enum BatchError {
+    /// A table cannot be read, or not without waiting.
+    Table(TableError),
+    /// The entry cannot be decoded.
+    Entry(StopReason),
+}
+
+/// Takes what the writes of an entry do.
+pub(super) trait Results {
+    fn changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>);
+    fn outcome(&mut self, position: Position, outcome: Outcome);
+}
+
+/// Applies an entry that is a command or a span. Returns how many transactions a span has.
+#[inline]
+pub(super) fn apply_commands(
+    map: &mut StateMachine,
+    entry: &Entry,
+    results: &mut impl Results,
+) -> Result<usize, BatchError> {
+    let position = entry.position;
+    if !matches!(entry::kind(&entry.payload), Ok(Kind::Span)) {
+        let body = entry.payload.get(1..).unwrap_or_default();
+        match map.apply_bytes(position, body, |key, effect| results.changed(position.index.0, key, effect)) {
+            Ok(outcome) => results.outcome(position, outcome),
+            Err(ApplyError::Malformed(error)) => return Err(BatchError::Entry(undecodable(entry, &error))),
+            Err(ApplyError::Table(error)) => return Err(BatchError::Table(error)),
+        }
+        return Ok(0);
+    }
+    let (count, body) = entry::span_body(&entry.payload);
+    let span = Span::decode(count, body).map_err(|error| BatchError::Entry(undecodable(entry, &error)))?;
+    for (place, position) in entry::positions(entry).enumerate() {
+        let changed = |key: &[u8], effect: Effect<'_>| results.changed(position.index.0, key, effect);
+        let outcome = map.apply_from_span(position, &span, place, changed).map_err(BatchError::Table)?;
+        results.outcome(position, outcome);
+    }
+    Ok(span.transaction_count())
+}
+
+pub(super) fn undecodable(entry: &Entry, what: &dyn std::fmt::Display) -> StopReason {
+    StopReason::Entry { index: entry.position.index, term: entry.position.term, what: what.to_string() }
+}
+
+impl ApplyBatch {
+    /// Applies the batch to a map that blocks. `read_ahead` first gets the keys that the entries change.
+    ///
+    /// # Errors
+    /// See [`BatchError`].
+    pub fn run(
+        mut self,
+        read_ahead: impl FnOnce(&StateMachine, Vec<Vec<u8>>),
+    ) -> Result<AppliedBatch, BatchError> {
+        let (mut keys, mut entries) = (Vec::new(), 0);
+        while let Some(entry) =
+            self.entries.get(entries).filter(|_| entries == 0 || keys.len() < self.keys_max)
+        {
+            if matches!(entry::kind(&entry.payload), Ok(Kind::Span)) {
+                let (count, body) = entry::span_body(&entry.payload);
+                keys.extend(Span::decode(count, body).iter().flat_map(Span::keys).map(<[u8]>::to_vec));
+            } else {
+                keys.extend(self.map.keys_changed_by(entry.payload.get(1..).unwrap_or_default()));
+            }
+            entries += 1;
+        }
+        self.entries.truncate(entries);
+        read_ahead(&self.map, keys);
+        apply_to_clone(self.map, &self.entries, self.tree_bytes_max)
+    }
+}
+
+/// Applies `entries` until the tree has `tree_bytes_max`.
+pub(super) fn apply_to_clone<'a>(
+    mut map: StateMachine,
+    entries: impl IntoIterator<Item = &'a Entry>,
+    tree_bytes_max: u64,
+) -> Result<AppliedBatch, BatchError> {
+    let mut kept = Kept { outcomes: Vec::new(), changes: History::new(usize::MAX), bytes: 0 };
+    let (base, mut applied, mut span_transactions) = (map.applied(), 0, 0);
+    for entry in entries {
+        span_transactions += apply_commands(&mut map, entry, &mut kept)?;
+        applied += 1;
+        if map.tree_bytes() >= tree_bytes_max || kept.bytes >= CHANGED_BYTES_MAX {
+            break;
+        }
+    }
+    let Kept { outcomes, changes, .. } = kept;
+    Ok(AppliedBatch { base, map, entries: applied, outcomes, changes, span_transactions })
+}
+
+/// Results that nothing sees before the replica adopts their batch.
+struct Kept {
+    outcomes: Vec<(Position, Outcome)>,
+    changes: History,
+    bytes: usize,
+}
+
+impl Results for Kept {
+    fn changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
+        self.bytes += key.len() + if let Effect::Stored(value) = effect { value.len() } else { 0 };
+        self.changes.record_change(index, key, effect);
+    }
+
+    fn outcome(&mut self, position: Position, outcome: Outcome) {
+        self.outcomes.push((position, outcome));
+    }
+}

@@ -1,0 +1,96 @@
+//! When the map is lent to the in-process client, whose reads then run on their callers' threads.
+//!
+//! A node lends its map once it would serve a stale read. The loan is *linearizable* while ReadIndex would need no message: this
+//! node leads, is a quorum by itself, and has applied an entry of its term and all that is committed. Without
+//! other members, the entries that wait for the disk do not count: no client has seen them. When the terms of a loan no
+//! longer hold, it is withdrawn before the node sends, writes or acknowledges anything.
+//!
+//! The map is also withdrawn while entries are applied: a write to a shared map copies a page and the branches above it, which
+//! halves the write rate. The replica never waits for a reader. One that still holds the map only causes such copies.
+
+use raftmap_storage::types::Index;
+
+use crate::clerk::machine::{LentClock, LentMap};
+use crate::node::replica::expiry::STEP_MAX;
+use crate::node::replica::{Host, Replica};
+use crate::raft::RoleKind;
+
+/// What the replica remembers of the current loan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::node::replica) struct Loan {
+    terms: Terms,
+    /// The revision of the read snapshots.
+    snapshots: u64,
+    clock: Option<LentClock>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Terms {
+    applied: Index,
+    is_linearizable: bool,
+}
+
+impl Replica {
+    /// The terms on which the map could be lent now.
+    fn terms(&self) -> Option<Terms> {
+        let (applied, state) = (self.map.applied(), self.raft.soft_state());
+        if self.check_fault().is_err()
+            || !self.has_cluster()
+            || applied.index < self.found
+            || self.awaits_cleanup()
+            || self.awaits_repair()
+        {
+            return None;
+        }
+        let is_linearizable = state.role == RoleKind::Leader
+            && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
+            && applied.term == state.term
+            && (applied.index == self.raft.commit_index() || self.has_backlog_alone())
+            && self.membership.not_serving(&self.raft).is_none();
+        Some(Terms { applied: applied.index, is_linearizable })
+    }
+
+    /// Whether entries wait for the disk that no other node has. A member that was just removed may have shown some.
+    fn has_backlog_alone(&self) -> bool {
+        !self.backlog.is_empty()
+            && self.is_alone()
+            && self.raft.configuration_positions()[0].index <= self.map.applied_index()
+    }
+
+    /// Whether the applied state is linearizable as it is.
+    pub(super) fn lends_newest(&self) -> bool {
+        self.terms().is_some_and(|terms| terms.is_linearizable)
+    }
+
+    /// Lends the map if it may be lent, or brings the loan up to date.
+    pub(in crate::node::replica) fn lend(&mut self, host: &mut impl Host) {
+        let has_clock = self.soft.role == RoleKind::Leader && self.map.ttls_len() > 0;
+        let clock = has_clock.then(|| LentClock {
+            log_time: self.expiry.latest(),
+            runs_for: self.private_time.as_ref().and(self.clock_sleep()).unwrap_or_default() + STEP_MAX,
+        });
+        let snapshots = self.read_snapshots.revision();
+        let loan = self.terms().map(|terms| Loan { terms, snapshots, clock });
+        if std::mem::replace(&mut self.loan, loan) != loan {
+            host.lend(loan.map(|loan| LentMap {
+                map: self.map.without_sessions(),
+                snapshots: self.read_snapshots.states(),
+                is_linearizable: loan.terms.is_linearizable,
+                clock,
+            }));
+        }
+    }
+
+    pub(in crate::node::replica) fn withdraw(&mut self, host: &mut impl Host) {
+        if self.loan.take().is_some() {
+            host.lend(None);
+        }
+    }
+
+    /// Withdraws a loan whose terms no longer hold.
+    pub(in crate::node::replica) fn check_loan(&mut self, host: &mut impl Host) {
+        if self.loan.is_some_and(|loan| Some(loan.terms) != self.terms()) {
+            self.withdraw(host);
+        }
+    }
+}

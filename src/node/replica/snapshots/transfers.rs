@@ -1,0 +1,277 @@
+//! What a leader sends to a member that needs a snapshot, and the [`TableReport`]s from which it knows.
+//!
+//! | leader      | member                                            | is sent                                          |
+//! |-------------|---------------------------------------------------|--------------------------------------------------|
+//! | in memory   | any                                               | the snapshot file                                |
+//! | with tables | with tables that reach the leader's horizon       | a [stream](Outgoing) of the changes since then   |
+//! | with tables | with older tables, or too little memory for the map | a stream of the whole map                      |
+//! | with tables | with memory for the map, or of an earlier release | a temporary snapshot file with all pairs         |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use raftmap_storage::table::{Changes, Table};
+use raftmap_storage::types::{Index, NodeId, SnapshotId};
+
+use crate::node::replica::{Host, Job, Replica};
+use crate::node::snapshot::stream::Outgoing;
+use crate::raft::membership::configuration::Configuration;
+use crate::raft::{Incarnation, RoleKind};
+use crate::wire::handshake::Note;
+use crate::wire::table_report::TableReport;
+
+/// Ticks for which an interrupted stream is kept without any progress. It holds the space of replaced tables.
+const RESUMABLE_TICKS: u32 = 6_000;
+
+#[derive(Debug, Default)]
+pub(in crate::node::replica) struct Transfers {
+    /// What this node has last told the others.
+    told: TableReport,
+    /// What each connected member has last told this node.
+    reports: BTreeMap<NodeId, TableReport>,
+    /// The members whose first report on their connection is on its way. A transfer waits for it once.
+    unreported: BTreeSet<NodeId>,
+    /// The streams that are being sent, or were interrupted.
+    streams: BTreeMap<NodeId, Stream>,
+    /// The members to which a snapshot is on its way, and whether each awaited repair when that began.
+    sending: BTreeMap<Incarnation, bool>,
+}
+
+#[derive(Debug)]
+struct Stream {
+    /// The run of the member that it is for: a restart loses what has arrived.
+    peer: (Incarnation, u64),
+    /// The member's base when the stream began.
+    base: u64,
+    snapshot: SnapshotId,
+    configuration: Arc<Configuration>,
+    outgoing: Arc<Outgoing>,
+    is_being_sent: bool,
+    /// How far its attempts have come, and the ticks since one has come further.
+    progress: (u64, u32),
+}
+
+impl Transfers {
+    pub(in crate::node::replica) fn report_of(&self, peer: NodeId) -> TableReport {
+        self.reports.get(&peer).copied().unwrap_or_default()
+    }
+
+    pub(in crate::node::replica) fn is_any_short_of_room(&self) -> bool {
+        self.reports.values().any(|report| report.is_short_of_room)
+    }
+
+    /// The connected members that await repair, and their applied indexes.
+    pub(in crate::node::replica) fn damaged(&self) -> impl Iterator<Item = (NodeId, Index)> {
+        self.reports.iter().filter_map(|(peer, report)| Some((*peer, Index(report.damaged_at?))))
+    }
+
+    pub(in crate::node::replica) fn is_damaged(&self, peer: NodeId) -> bool {
+        self.report_of(peer).damaged_at.is_some()
+    }
+
+    /// Whether a stream is under way. One that its member refuses at once is not.
+    pub(in crate::node::replica) fn has_streams(&self) -> bool {
+        self.streams.values().any(|stream| stream.is_being_sent || stream.progress.0 > 0)
+    }
+
+    pub(in crate::node::replica) fn is_sending_to(&self, peer: Incarnation) -> bool {
+        self.sending.contains_key(&peer)
+    }
+
+    pub(super) fn is_repairing(&self, peer: Incarnation) -> bool {
+        self.sending.get(&peer) == Some(&true)
+    }
+
+    /// Whether a member cannot keep a map of this size in memory.
+    pub(super) fn is_any_smaller_than(&self, map_bytes: u64) -> bool {
+        self.reports.values().any(|report| report.map_bytes.is_some_and(|most| most < map_bytes))
+    }
+
+    pub(in crate::node::replica) fn tick(&mut self) {
+        self.streams.retain(|_, stream| {
+            stream.progress.1 = stream.progress.1.saturating_add(1);
+            stream.is_being_sent || stream.progress.1 < RESUMABLE_TICKS
+        });
+    }
+
+    /// The file of this snapshot cannot be read.
+    pub(in crate::node::replica) fn drop_streams_of(&mut self, snapshot: SnapshotId) {
+        self.streams.retain(|_, stream| stream.snapshot != snapshot);
+    }
+
+    /// This node no longer leads, or a stream may have a damaged table.
+    pub(in crate::node::replica) fn drop_streams(&mut self) {
+        self.streams.clear();
+    }
+}
+
+impl Replica {
+    fn table_report(&self) -> TableReport {
+        let map_bytes = self.tables.sizes.map_bytes;
+        let may_move = self.config.max_raft_state.is_some() && map_bytes < u64::MAX;
+        let is_allowed = self.raft.settled_configuration().cluster_version.has_tables();
+        let is_sound = self.map.has_tables() && self.damage().is_none();
+        TableReport {
+            base: self.tables.base().filter(|_| is_sound).map_or(0, |index| index.0),
+            map_bytes: if self.map.has_tables() { Some(0) } else { may_move.then_some(map_bytes) },
+            disk_space: self.disk_space().filter(|_| is_allowed && self.may_have_tables()),
+            is_short_of_room: self.map.has_tables() && self.is_short_of_room(),
+            damaged_at: self.awaits_repair().then(|| self.map.applied_index().0),
+        }
+    }
+
+    /// Tells the connected members if this node's report has changed.
+    pub(in crate::node::replica) fn report_tables(&mut self, host: &mut impl Host) {
+        let report = self.table_report();
+        if std::mem::replace(&mut self.transfers.told, report) != report {
+            self.membership.peers_with_tables().for_each(|peer| host.note(peer, Note::Tables(report)));
+        }
+    }
+
+    /// A connection to `peer` has begun or ended. A new one may be to another data directory.
+    pub(in crate::node::replica) fn reset_reports(&mut self, peer: NodeId, host: &mut impl Host) {
+        self.transfers.reports.remove(&peer);
+        self.transfers.unreported.remove(&peer);
+        let (report, is_connected) =
+            (self.table_report(), self.membership.peers_with_tables().any(|connected| connected == peer));
+        if is_connected && self.membership.memory_of(peer).is_some() {
+            self.transfers.unreported.insert(peer);
+        }
+        // A member with a memory limit may have reported a disk in an earlier run.
+        if is_connected && (report != TableReport::default() || self.membership.memory().is_some()) {
+            host.note(peer, Note::Tables(report));
+        }
+        self.report_tables(host);
+    }
+
+    pub(in crate::node::replica) fn on_table_report(&mut self, peer: NodeId, report: TableReport) {
+        if self.membership.peers_with_tables().any(|connected| connected == peer) {
+            self.transfers.reports.insert(peer, report);
+            self.transfers.unreported.remove(&peer);
+        }
+    }
+
+    /// Sends the stream that was interrupted, if `peer` can still have its beginning. Returns whether there is one.
+    pub(super) fn resume_stream(&mut self, peer: Incarnation, host: &mut impl Host) -> bool {
+        let run = (peer, self.membership.boot_of(peer.id));
+        let base = self.transfers.reports.get(&peer.id).map(|report| report.base);
+        let Transfers { streams, .. } = &mut self.transfers;
+        let is_for_peer = |stream: &Stream| stream.peer == run && base.is_none_or(|base| base == stream.base);
+        let Some(mut stream) = streams.remove(&peer.id).filter(is_for_peer) else { return false };
+        stream.is_being_sent = true;
+        host.start(Job::SendSnapshot {
+            peer,
+            term: self.soft.term,
+            snapshot: stream.snapshot,
+            tables: Vec::new(),
+            stream: Some(stream.outgoing.clone()),
+            configuration: stream.configuration.clone(),
+        });
+        let snapshot = stream.snapshot;
+        streams.insert(peer.id, stream);
+        self.transfer_began(peer, snapshot);
+        true
+    }
+
+    fn transfer_began(&mut self, peer: Incarnation, snapshot: SnapshotId) {
+        let is_repair = self.transfers.is_damaged(peer.id);
+        self.transfers.sending.insert(peer, is_repair);
+        if is_repair {
+            self.raft.snapshot_offered(peer.id, snapshot.position.index);
+        }
+    }
+
+    /// Sends `snapshot`, which is the latest.
+    pub(super) fn begin_transfer(
+        &mut self,
+        peer: Incarnation,
+        snapshot: SnapshotId,
+        configuration: Arc<Configuration>,
+        host: &mut impl Host,
+    ) {
+        if self.map.has_tables() && self.transfers.unreported.remove(&peer.id) {
+            return self.raft.snapshot_sent(peer, Err(()));
+        }
+        let is_needed = |table: &&Table| table.name().through <= snapshot.position.index.0;
+        let tables: Vec<_> = self.map.tables().iter().filter(is_needed).cloned().collect();
+        let TableReport { base, map_bytes, .. } = self.transfers.report_of(peer.id);
+        let is_streamed = configuration.cluster_version.has_tables()
+            && self.tables.latest_without_pairs().zip(map_bytes).is_some_and(|(live, most)| live >= most);
+        // A member may have a later snapshot than the leader knows of. It then ignores this one, which must still be valid.
+        let after = base.min(snapshot.position.index.0.saturating_sub(1));
+        let Some(changes) = Changes::since(&tables, after).filter(|_| is_streamed) else {
+            let term = self.soft.term;
+            self.transfer_began(peer, snapshot);
+            return host.start(Job::SendSnapshot {
+                peer,
+                term,
+                snapshot,
+                tables,
+                stream: None,
+                configuration,
+            });
+        };
+        let stream = Stream {
+            peer: (peer, self.membership.boot_of(peer.id)),
+            base,
+            snapshot,
+            configuration,
+            outgoing: Outgoing::new(changes).into(),
+            is_being_sent: false,
+            progress: (0, 0),
+        };
+        self.transfers.streams.insert(peer.id, stream);
+        self.resume_stream(peer, host);
+    }
+
+    pub(in crate::node::replica) fn snapshot_sent(
+        &mut self,
+        peer: Incarnation,
+        result: Result<SnapshotId, ()>,
+    ) {
+        self.transfers.sending.remove(&peer);
+        let stream = self.transfers.streams.remove(&peer.id);
+        match (result, stream) {
+            (Ok(_), Some(stream)) if stream.outgoing.after() > 0 => self.counts.changes_sent += 1,
+            (Ok(_), _) => self.counts.whole_maps_sent += 1,
+            // One that was not even opened has nothing to resume.
+            (Err(()), Some(stream)) if stream.outgoing.length().is_some() => {
+                let furthest = stream.outgoing.furthest();
+                let progress = if furthest > stream.progress.0 { (furthest, 0) } else { stream.progress };
+                self.transfers.streams.insert(peer.id, Stream { is_being_sent: false, progress, ..stream });
+            }
+            (Err(()), _) => {}
+        }
+        self.raft.snapshot_sent(peer, result);
+    }
+}
+
+impl Replica {
+    /// Sends the latest snapshot, or one that is taken for this member.
+    pub(in crate::node::replica) fn send_snapshot(&mut self, peer: Incarnation, host: &mut impl Host) {
+        // An empty data directory that replaces a lost one must first be added to the configuration. With a log before that, it
+        // would be mistaken for a former member, and be told that it was removed.
+        if self.raft.is_displaced(peer) {
+            return self.raft.snapshot_sent(peer, Err(()));
+        }
+        // The core learns the result of a repair's transfer as if it had asked for it.
+        if self.transfers.is_repairing(peer) || self.resume_stream(peer, host) {
+            return;
+        }
+        let Some(snapshot) = self.snapshot.sound().filter(|latest| self.fills(latest.position.index)) else {
+            sometimes!("a snapshot was taken for a member that waits for one");
+            return self.snapshot.awaited_by.push(peer);
+        };
+        self.begin_transfer(peer, snapshot, self.configuration_at(snapshot.position.index), host);
+    }
+
+    /// Sends the snapshot just written to the members that waited for it, or reports their transfers as failed.
+    pub(in crate::node::replica) fn serve_who_awaits(&mut self, is_written: bool, host: &mut impl Host) {
+        for peer in std::mem::take(&mut self.snapshot.awaited_by) {
+            match is_written && self.soft.role == RoleKind::Leader {
+                true => self.send_snapshot(peer, host),
+                false => self.raft.snapshot_sent(peer, Err(())),
+            }
+        }
+    }
+}

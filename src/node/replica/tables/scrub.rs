@@ -1,0 +1,219 @@
+//! The scrub: reads every table once in a period, in small steps, so that damage does not wait for the read that needs its block.
+//!
+//! A *pass* takes the tables that were there when it began, oldest first. It skips those that are replaced meanwhile: a merge
+//! has read them, and its result is new. The pause after a step is the step's share of the period. A job holds its table for one
+//! step. The position is stored after each step, and a start takes its first one early, so restarts lose nothing.
+
+use std::time::Duration;
+
+use raftmap_storage::table::{Table, TableError};
+
+use crate::config::ticks;
+use crate::node::membership::files::StateFile;
+use crate::node::replica::{Host, Job, Replica};
+use crate::node::stop::chain;
+use crate::node::tables::damage::{Damage, Place, ScrubMark};
+use crate::node::tables::jobs::TableJob;
+
+/// The first step of a run, and a step that has failed, wait for this fraction of the period: a minute of a week.
+const SOON: u32 = 10_000;
+
+/// How far the scrub has come. All but the period is zero for a map without tables.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubProgress {
+    /// The bytes of the current pass that were read.
+    pub done_bytes: u64,
+    /// The bytes of that pass.
+    pub total_bytes: u64,
+    /// The time that a pass is to take.
+    pub period: Duration,
+    /// The time since a pass has ended, or else since this run has had tables.
+    pub age: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::node::replica) struct Scrub {
+    mark: ScrubMark,
+    /// The time of the latest tick.
+    now: Duration,
+    /// `None` while the map has no tables.
+    pace: Option<Pace>,
+    out: Option<Step>,
+    /// An earlier run has left a suspect, which this one has yet to read.
+    is_urgent: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pace {
+    /// When the latest pass ended.
+    passed_at: Duration,
+    /// When the latest step began.
+    stepped_at: Duration,
+    /// What it has read; `None`: nothing.
+    bytes: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    from: Place,
+    bytes: u64,
+    /// It reads the suspect, and is no part of the pass.
+    is_recheck: bool,
+}
+
+impl ScrubMark {
+    /// Where the pass goes on in this table. `None`: it has read the table, or does not take it.
+    fn offset_in(&self, table: &Table) -> Option<u64> {
+        let Place { table: current, offset } = self.next;
+        match table.name() {
+            name if name == current => Some(offset).filter(|offset| *offset < table.file_bytes()),
+            name => (current.through < name.through && name.through <= self.until).then_some(0),
+        }
+    }
+
+    fn next_in<'a>(&self, tables: &'a [Table]) -> Option<(&'a Table, u64)> {
+        tables.iter().find_map(|table| Some((table, self.offset_in(table)?)))
+    }
+}
+
+impl Replica {
+    /// Sets where the scrub of an earlier run has stopped.
+    pub fn resume_scrub(&mut self, mark: ScrubMark) {
+        (self.scrub.mark, self.scrub.is_urgent) = (mark, mark.suspect.is_some());
+    }
+
+    /// How far the scrub has come.
+    pub fn scrub_progress(&self) -> ScrubProgress {
+        let Scrub { mark, now, pace, .. } = &self.scrub;
+        let mut progress =
+            ScrubProgress { period: self.config.scrub_period.unwrap_or_default(), ..Default::default() };
+        for table in self.map.tables().iter().filter(|it| mark.until == 0 || it.name().through <= mark.until)
+        {
+            progress.total_bytes += table.file_bytes();
+            if mark.until > 0 {
+                progress.done_bytes += mark.offset_in(table).unwrap_or(table.file_bytes());
+            }
+        }
+        ScrubProgress { age: pace.map_or(Duration::ZERO, |it| now.saturating_sub(it.passed_at)), ..progress }
+    }
+
+    /// When the next step is due. `None`: none is, before the next input.
+    fn scrub_due(&self) -> Option<Duration> {
+        let is_idle = self.scrub.out.is_none() && !self.map.tables().is_empty();
+        let period = self.config.scrub_period.filter(|_| is_idle)?;
+        let Some(Pace { stepped_at, bytes, .. }) = self.scrub.pace else { return Some(Duration::ZERO) };
+        let pause = match bytes {
+            _ if self.damage().is_some() => self.recheck_pause()?,
+            _ if self.scrub.is_urgent => Duration::ZERO,
+            None => period / SOON,
+            Some(bytes) => share(period, bytes, self.table_bytes()),
+        };
+        Some(stepped_at.saturating_add(pause))
+    }
+
+    /// Ticks until the next step.
+    pub(in crate::node) fn scrub_acts_in(&self) -> Option<u32> {
+        self.scrub_due().map(|due| ticks(due.saturating_sub(self.scrub.now)).saturating_add(1))
+    }
+
+    /// Starts the next step, if it is due. For each tick.
+    pub(in crate::node::replica) fn tend_scrub(&mut self, now: Duration, host: &mut impl Host) {
+        if self.map.tables().is_empty() {
+            return self.scrub.pace = None;
+        }
+        self.scrub.now = now;
+        self.scrub.pace.get_or_insert(Pace { passed_at: now, stepped_at: now, bytes: None });
+        if self.scrub_due().is_none_or(|due| now < due) {
+            return;
+        }
+        self.scrub.pace.iter_mut().for_each(|pace| (pace.stepped_at, pace.bytes) = (now, None));
+        self.scrub.is_urgent = false;
+        let Some((table, step)) = self.next_step() else { return };
+        self.scrub.out = Some(step);
+        let range = step.from.offset..step.from.offset.saturating_add(step.bytes);
+        host.start(Job::Tables(TableJob::Scrub { table, range }));
+    }
+
+    fn next_step(&mut self) -> Option<(Table, Step)> {
+        let named = |place: Place| self.map.tables().iter().find(|table| table.name() == place.table);
+        if let Some((table, from)) = self.scrub.mark.suspect.and_then(|place| Some((named(place)?, place))) {
+            return Some((table.clone(), Step { from, bytes: 1, is_recheck: true }));
+        }
+        // Until the replaced table is unlinked, a restart may still begin with it.
+        let tables = &self.tables;
+        self.scrub
+            .mark
+            .suspect
+            .take_if(|_| !(tables.awaits_record() || tables.wants_sweep || tables.is_sweeping));
+        self.end_pass_if_complete();
+        let (mark, tables) = (&mut self.scrub.mark, self.map.tables());
+        if mark.until == 0 {
+            *mark = ScrubMark {
+                until: tables.last()?.name().through,
+                suspect: mark.suspect,
+                ..ScrubMark::default()
+            };
+        }
+        let (table, offset) = mark.next_in(tables)?;
+        let bytes = self.tables.sizes.scrub_bytes.min(table.file_bytes() - offset);
+        Some((table.clone(), Step { from: Place { table: table.name(), offset }, bytes, is_recheck: false }))
+    }
+
+    fn end_pass_if_complete(&mut self) {
+        let Scrub { mark, now, pace, .. } = &mut self.scrub;
+        if mark.until > 0 && mark.next_in(self.map.tables()).is_none() {
+            sometimes!("a scrub completed a pass");
+            mark.until = 0;
+            pace.iter_mut().for_each(|pace| pace.passed_at = *now);
+            self.counts.scrub_passes += 1;
+            // A step reads an open file. A sweep notices if its name is gone.
+            self.tables.wants_sweep = true;
+        }
+    }
+
+    pub(super) fn scrubbed(&mut self, result: Result<(), TableError>, host: &mut impl Host) {
+        let Some(Step { from, bytes, is_recheck }) = self.scrub.out.take() else { return };
+        match result {
+            Ok(()) if is_recheck => {
+                if self.scrub.mark.suspect.take_if(|suspect| *suspect == from).is_some() {
+                    self.damage_has_gone(host);
+                }
+            }
+            Ok(()) => {
+                self.scrub.mark.next = Place { offset: from.offset + bytes, ..from };
+                self.scrub.pace.iter_mut().for_each(|pace| pace.bytes = Some(bytes));
+                self.counts.scrubbed_bytes += bytes;
+                self.end_pass_if_complete();
+            }
+            Err(error) => {
+                return match Damage::of_read(&error) {
+                    Some(damage) => {
+                        sometimes!("a scrub found damage");
+                        _ = self.note_damage(damage, host);
+                    }
+                    None => {
+                        tracing::warn!(error = chain(&error), "a table could not be scrubbed; trying again")
+                    }
+                };
+            }
+        }
+        self.store_scrub_mark(host);
+    }
+
+    /// Has a restart look at this block first.
+    pub(super) fn suspect(&mut self, place: Place, host: &mut impl Host) {
+        self.scrub.mark.suspect = Some(place);
+        self.scrub.pace.iter_mut().for_each(|pace| pace.stepped_at = self.scrub.now);
+        self.store_scrub_mark(host);
+    }
+
+    fn store_scrub_mark(&self, host: &mut impl Host) {
+        let _only_repeats_steps_if_lost = host.store(StateFile::Scrub(self.scrub.mark));
+    }
+}
+
+/// The part of `period` that `bytes` are of `total`.
+fn share(period: Duration, bytes: u64, total: u64) -> Duration {
+    let micros = period.as_micros().saturating_mul(bytes.into()) / u128::from(total.max(bytes).max(1));
+    Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
+}

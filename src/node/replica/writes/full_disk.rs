@@ -1,0 +1,46 @@
+//! What a leader still does for writes on a full disk: it lets their clients learn the outcome of earlier attempts.
+
+use raftmap_storage::types::Position;
+
+use crate::kv::{Request, WriteRef};
+use crate::node::replica::{Asker, Host, Replica};
+use crate::raft::ProposeError;
+use crate::raft::entry::COMMAND;
+use crate::wire::client::{Refusal, Response, answer_to};
+
+/// The most voids that a leader appends while its disk stays full. Each has less than 400 bytes.
+const VOIDS_MAX: u32 = 4_096;
+
+impl Replica {
+    /// Answers a retry from its session's cached reply, if there is one. Returns whether there was.
+    pub(super) fn answer_from_session(&self, asker: Asker, request: &Request, host: &mut impl Host) -> bool {
+        let Some(outcome) = self.map.cached_outcome(request) else { return false };
+        sometimes!("a write came again on a full disk and was answered from its session");
+        host.reply(asker.client, Response { id: asker.id, body: answer_to(outcome) });
+        true
+    }
+
+    /// Appends a void, if it fits into the files that the log has. It does not advance log time: nothing expires on a full disk.
+    pub(super) fn append_void(
+        &mut self,
+        void: WriteRef<'_>,
+        host: &mut impl Host,
+    ) -> Result<Position, Refusal> {
+        if self.voids >= VOIDS_MAX || self.waiting.is_full_of_writes() {
+            return Err(Refusal::NoSpace);
+        }
+        self.propose_span(host);
+        let payload = void.to_entry_payload(COMMAND, self.map.log_time()).into();
+        let position = self.raft.propose_past_bound(payload).map_err(|error| match error {
+            ProposeError::NotLeader { .. } => self.not_leader(),
+            ProposeError::Busy { .. }
+            | ProposeError::TransferringLeadership
+            | ProposeError::LogFull { .. }
+            | ProposeError::OwnKind
+            | ProposeError::Kind(_) => Refusal::NoSpace,
+        })?;
+        sometimes!("a void was appended on a full disk");
+        self.voids += 1;
+        Ok(position)
+    }
+}

@@ -1,0 +1,86 @@
+//! The headroom: a little room beyond the quota for writes without which a full map could not be cleaned up, above all locks.
+//!
+//! The leader knows such a write only by its shape, which other writes may have too. So the more common a shape is, the smaller its
+//! share of the headroom: a cache or a queue that has filled the map still leaves room for a lock.
+
+use crate::kv::{Condition, ConditionState, Growth, Request, Step};
+
+/// The headroom is this fraction of the quota, within [`BYTES_MIN`] and [`BYTES_MAX`].
+const QUOTA_SHARE: u64 = 16;
+/// Room for some 200 locks.
+const BYTES_MIN: u64 = 64 << 10;
+const BYTES_MAX: u64 = 16 << 20;
+/// The longest value of a campaign or a claim that may use the headroom.
+const VALUE_MAX: usize = 1_024;
+
+/// The size of the headroom, and the size of the map at which it begins.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Headroom {
+    /// The quota; or the map's smallest size since it was found beyond the quota and its headroom.
+    start: u64,
+    bytes: u64,
+}
+
+impl Headroom {
+    /// Follows the map, which has `used` bytes, and at most `expected` once the pending writes are applied.
+    pub(super) fn follow(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
+        let usual = (quota / QUOTA_SHARE).clamp(BYTES_MIN, BYTES_MAX);
+        // Another eighth would double the automatic quota.
+        self.bytes = automatic.map_or(usual, |automatic| usual.min(automatic.max(quota) / 8));
+        self.start = self.start.min(expected).max(quota);
+        // No write in the headroom takes the map that far: the quota was lowered, or the map was written without one.
+        if used > self.start.saturating_add(self.bytes) {
+            self.start = used;
+        }
+        if let Some(fits) = automatic.filter(|fits| quota <= *fits && used <= fits + self.bytes) {
+            self.start = self.start.min(fits);
+        }
+    }
+
+    /// The quota was lowered, perhaps to a little less than the map has: the whole headroom is free again.
+    pub(super) fn restart_at(&mut self, used: u64) {
+        self.start = used;
+    }
+
+    /// Whether `bytes` more fit into a write's share, in a map of `used` bytes.
+    pub(super) fn fits(&self, share: Share, used: u64, bytes: u64) -> bool {
+        let room = self.bytes / 4 * share as u64;
+        bytes <= room && used + bytes <= self.start.saturating_add(room)
+    }
+}
+
+/// The quarters of the headroom that a write may fill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Share {
+    /// A claim, which is also what Redis clients lock with; a TTL for an existing key; a write that will probably not happen.
+    Half = 2,
+    /// A campaign in an election, or an item with a TTL for a queue.
+    Most = 3,
+    /// A lock, or a permit of a semaphore.
+    All = 4,
+}
+
+impl Share {
+    /// The share of a write that grows the map. `None`: it stops at the quota.
+    pub(in crate::node::replica) fn of(request: &Request, growth: &Growth) -> Option<Self> {
+        let (conditions, steps) = match request {
+            Request::Transact { transact, .. } => transact.transaction.parts(),
+            Request::Write { .. } | Request::Open { .. } | Request::Close { .. } | Request::Tick => {
+                (&[][..], &[][..])
+            }
+        };
+        match steps {
+            [Step::Insert { prefix, value, ttl_ms: Some(_) }]
+                if prefix.ends_with(b"/") && value.len() <= VALUE_MAX =>
+            {
+                Some(if value.is_empty() { Self::All } else { Self::Most })
+            }
+            [Step::Put { key, value, ttl_ms: Some(_) }]
+                if value.len() <= VALUE_MAX && conditions.contains(&Condition::absent(key)) =>
+            {
+                Some(Self::Half)
+            }
+            _ => (growth.adds_only_ttls || growth.conditions != ConditionState::Met).then_some(Self::Half),
+        }
+    }
+}

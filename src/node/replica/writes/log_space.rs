@@ -1,0 +1,24 @@
+//! Disk space for a write that exceeds the files of a growing log. Those files are small, so this is common. The write may wait
+//! for the next file only if the disk has the space for that: otherwise it would wait until somebody frees some.
+
+use crate::node::replica::{Host, Replica};
+use crate::wire::client::Refusal;
+
+impl Replica {
+    /// Lets the Raft core accept an entry with this payload if the disk has room for it.
+    pub(super) fn find_place(&mut self, payload_len: usize, host: &impl Host) -> Result<(), Refusal> {
+        let Some(least) = self.config.first_segment_bytes else { return Ok(()) };
+        if self.raft.has_disk_space_for(payload_len) {
+            return Ok(());
+        }
+        let Some(free) = host.free_bytes() else { return Ok(()) };
+        // The other half is for the unused ends of segments, and for other programs.
+        let places = free.saturating_sub(least) / 2;
+        if places < raftmap_storage::types::frame_len(payload_len as u64) {
+            sometimes!("a write was refused for a file that would not fit");
+            return Err(Refusal::NoSpace);
+        }
+        self.raft.places(Some(places), false);
+        Ok(())
+    }
+}

@@ -1,0 +1,286 @@
+//! The quota: a leader refuses a write that would grow the map beyond it.
+//!
+//! The leader decides before it proposes, so applying an entry works alike in every version. A quota set by an operator is stored
+//! in the configuration. Otherwise it is the least that a voter can hold: what fits in its memory, or, from cluster version 4 on,
+//! on its disk if that is more. Each voter reports both, and `PEERS` keeps them across restarts.
+//!
+//! A write that does not grow the map on balance is never refused, and a few others may use the [headroom](super::headroom).
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use raftmap_storage::types::{Index, NodeId};
+
+use super::headroom::{Headroom, Share};
+use crate::kv::{ConditionState, Growth, Request};
+use crate::node::replica::Replica;
+use crate::node::tables::sizes::TableSizes;
+use crate::wire::client::Refusal;
+use crate::wire::quota::{Quota, QuotaSource};
+
+/// Memory reserved for the process itself, its queues and its log: this much, or half of the memory if that is less.
+const RESERVED_BYTES: u64 = 512 << 20;
+/// Copies of the map that must fit: the map, the image that a snapshot or backup holds while every pair is overwritten, and a
+/// snapshot that is being installed.
+const COPIES: u64 = 3;
+/// The assumed growth of the map per byte of unapplied log entries.
+const GROWTH_PER_LOG_BYTE: u64 = 4;
+
+/// The default quota, given the smallest memory of any voter.
+pub fn automatic_quota(memory: u64) -> u64 {
+    (memory - RESERVED_BYTES.min(memory / 2)) / COPIES
+}
+
+#[derive(Debug, Default)]
+pub(in crate::node::replica) struct Accounting {
+    /// The default quota, used if none is set.
+    automatic: Option<u64>,
+    /// The memory or the disk from which `automatic` follows.
+    smallest: Option<QuotaSource>,
+    /// The bounds that the voter with the least memory needs the leader to keep.
+    pub(in crate::node::replica) tightest: Tightest,
+    /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so the quota is at least
+    /// twice what fits in memory.
+    was_found_larger: bool,
+    /// For each entry that this leader has proposed and not applied, an upper bound of the bytes that it adds.
+    reservations: VecDeque<(Index, u64)>,
+    /// The sum of the bytes in `reservations`.
+    reserved: u64,
+    /// With tables: the same for the memory of TTLs, of the entries that add any.
+    ttl_reservations: VecDeque<(Index, u64)>,
+    reserved_for_ttls: u64,
+    /// The entries of `reservations` that fit only by an exemption.
+    exemptions: VecDeque<(Index, Exemption)>,
+    /// The keys that the entries of `exemptions` free. No key is in two of them.
+    freed: BTreeSet<Vec<u8>>,
+    /// The bytes of headroom that the entries of `exemptions` take.
+    in_headroom: u64,
+    headroom: Headroom,
+    /// The quota at the latest tick.
+    limit: Option<u64>,
+    has_warned: bool,
+}
+
+/// The least of these [`TableSizes`] among this node and the voters.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::node::replica) struct Tightest {
+    map_bytes: u64,
+    pub(in crate::node::replica) ttl_bytes: u64,
+    pub(super) amplifying_writes: usize,
+}
+
+impl Tightest {
+    /// `other` is the memory of another voter, if no voter has less.
+    fn of(own: TableSizes, other: Option<u64>) -> Self {
+        let other = other.map(|memory| TableSizes::for_memory(Some(memory)));
+        Self {
+            map_bytes: other.map_or(u64::MAX, |other| other.map_bytes),
+            ttl_bytes: own.ttl_bytes.min(other.unwrap_or(own).ttl_bytes),
+            amplifying_writes: own.amplifying_writes.min(other.unwrap_or(own).amplifying_writes),
+        }
+    }
+}
+
+/// Why a write that adds more than the quota has left is proposed nevertheless.
+#[derive(Debug)]
+pub(super) struct Exemption {
+    /// It frees these keys. Until it is applied no other write may change them, which would count on the same bytes.
+    freed: Vec<Vec<u8>>,
+    /// It takes this many bytes of the headroom.
+    in_headroom: u64,
+    /// Its conditions cannot be met, so it changes nothing.
+    is_futile: bool,
+}
+
+impl Accounting {
+    pub(in crate::node::replica) fn new(own: TableSizes) -> Self {
+        Self { tightest: Tightest::of(own, None), ..Self::default() }
+    }
+
+    /// Counts `bytes`, the most that the proposed entry at `index` can add to the map, against the quota until `release`.
+    pub(super) fn reserve(&mut self, index: Index, bytes: u64, exemption: Option<Exemption>) {
+        if exemption.as_ref().is_some_and(|exemption| exemption.is_futile) {
+            return;
+        }
+        self.reservations.push_back((index, bytes));
+        self.reserved += bytes;
+        if let Some(exemption) = exemption {
+            self.freed.extend(exemption.freed.iter().cloned());
+            self.in_headroom += exemption.in_headroom;
+            self.exemptions.push_back((index, exemption));
+        }
+    }
+
+    pub(super) fn reserve_for_ttls(&mut self, index: Index, bytes: u64) {
+        if bytes > 0 {
+            self.ttl_reservations.push_back((index, bytes));
+            self.reserved_for_ttls += bytes;
+        }
+    }
+
+    pub(in crate::node::replica) fn reserved_for_ttls(&self) -> u64 {
+        self.reserved_for_ttls
+    }
+
+    /// Frees the quota reserved for the entries up to `index`, which are applied or never will be.
+    pub(in crate::node::replica) fn release(&mut self, index: Index) {
+        while let Some((_, bytes)) = self.reservations.front().copied().filter(|(at, _)| *at <= index) {
+            self.reservations.pop_front();
+            self.reserved -= bytes;
+        }
+        while let Some((_, bytes)) = self.ttl_reservations.front().copied().filter(|(at, _)| *at <= index) {
+            self.ttl_reservations.pop_front();
+            self.reserved_for_ttls -= bytes;
+        }
+        while let Some((_, exemption)) = self.exemptions.front().filter(|(at, _)| *at <= index) {
+            exemption.freed.iter().for_each(|key| _ = self.freed.remove(key));
+            self.in_headroom -= exemption.in_headroom;
+            self.exemptions.pop_front();
+        }
+    }
+}
+
+impl Replica {
+    /// The quota and its use, as this node sees them.
+    pub fn quota(&self) -> Quota {
+        let (set, automatic) = (self.raft.configuration().quota, self.accounting.automatic);
+        let set_by = set.map(|_| QuotaSource::Setting).or(self.accounting.smallest);
+        Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic, set_by }
+    }
+
+    /// Whether this node has tables, or another voter has too little memory for the map.
+    #[inline]
+    pub(super) fn is_beyond_memory(&self) -> bool {
+        self.map.has_tables() || self.map.footprint() > self.accounting.tightest.map_bytes
+    }
+
+    /// What the voter with this memory can hold, but at least `least`, and why.
+    fn capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
+        let (on_disk, in_memory) = (self.disk_quota(voter), automatic_quota(memory).max(least));
+        on_disk.filter(|(quota, _)| *quota > in_memory).unwrap_or(match self.private_time {
+            Some(_) => (in_memory, QuotaSource::Process { memory }),
+            None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
+        })
+    }
+
+    /// The least that a voter can hold.
+    fn smallest_capacity(&self, least: u64) -> Option<(u64, QuotaSource)> {
+        let capacities = self.membership.voters_memory().map(|(memory, id)| self.capacity(memory, id, least));
+        capacities.min_by_key(|(quota, _)| *quota)
+    }
+
+    /// Updates the automatic quota from the voters' memory and disks, and warns once when the map has passed 80 % of its quota.
+    pub(in crate::node::replica) fn tend_quota(&mut self) {
+        self.tables.set_memory(self.membership.memory());
+        let (used, smallest) = (self.map.footprint(), self.membership.smallest_memory());
+        let has_tables = self.raft.settled_configuration().cluster_version.has_tables();
+        let other = smallest.filter(|(_, voter)| has_tables && *voter != self.membership.id());
+        self.accounting.tightest = Tightest::of(self.tables.sizes, other.map(|(memory, _)| memory));
+        let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
+        let is_set = self.raft.configuration().quota.is_some();
+        let capacity = self.smallest_capacity(0).map(|(quota, _)| quota);
+        if let Some(quota) =
+            capacity.filter(|quota| !is_set && !self.accounting.was_found_larger && used > quota + quota / 8)
+        {
+            self.accounting.was_found_larger = true;
+            if !has_tables && !self.may_have_tables() || self.config.max_raft_state.is_none() {
+                tracing::warn!(
+                    used,
+                    quota,
+                    "the map is larger than the memory allows with a margin, so its quota is doubled: memory may run out under load; \
+                 delete keys, or add memory"
+                );
+            }
+        }
+        self.accounting.was_found_larger &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
+        // A leader can have its first table before it knows the other disks, and those may be small.
+        let is_doubled = self.accounting.was_found_larger && !(self.map.has_tables() && self.is_alone());
+        let least = in_memory.filter(|_| is_doubled).map_or(0, |quota| quota * 2);
+        (self.accounting.automatic, self.accounting.smallest) = self.smallest_capacity(least).unzip();
+
+        let Quota { limit: Some(quota), set_by: Some(set_by), .. } = self.quota() else { return };
+        if self.accounting.limit.replace(quota).is_some_and(|before| quota < before) {
+            self.accounting.headroom.restart_at(used);
+        }
+        if used > quota / 5 * 4 && !std::mem::replace(&mut self.accounting.has_warned, true) {
+            tracing::warn!(
+                used,
+                quota,
+                %set_by,
+                "the map uses more than 80 % of its quota, at which writes that grow it are refused: delete keys, add to what sets it, or \
+                 see `Clerk::set_quota`"
+            );
+        }
+        self.accounting.has_warned &= used > quota / 10 * 7;
+    }
+
+    /// The quota, if a request that adds at most `bound` bytes may not fit: it then needs a trial, and [`Self::check_near_quota`].
+    #[inline]
+    pub(super) fn quota_in_reach(&self, bound: u64) -> Result<Option<u64>, Refusal> {
+        let Some(quota) = self.raft.configuration().quota.or(self.accounting.automatic) else {
+            return Ok(None);
+        };
+        // Of an earlier leader's entries only the size is known, until they are applied.
+        let has_caught_up = self.map.applied().term == self.soft.term;
+        let inherited =
+            if has_caught_up { 0 } else { self.raft.status().raft_state_bytes * GROWTH_PER_LOG_BYTE };
+        if bound == 0 || self.map.footprint() + self.accounting.reserved + inherited + bound <= quota {
+            return Ok(None);
+        }
+        if has_caught_up { Ok(Some(quota)) } else { Err(Refusal::Busy) }
+    }
+
+    /// Whether this leader may propose a request with this growth. Log time must have been read for its entry.
+    #[cold]
+    pub(super) fn check_near_quota(
+        &mut self,
+        now: Duration,
+        quota: u64,
+        request: &Request,
+        growth: Growth,
+    ) -> Result<Option<Exemption>, Refusal> {
+        let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
+        let (used, accounting) = (self.map.footprint(), &mut self.accounting);
+        let expected = used + accounting.reserved;
+        let is_futile = match growth.conditions {
+            ConditionState::Met => false,
+            ConditionState::Unmet => accounting.reservations.is_empty() && !is_expiry_due,
+            ConditionState::Outdated => true,
+        };
+        if is_futile {
+            return Ok(Some(Exemption { freed: Vec::new(), in_headroom: 0, is_futile }));
+        }
+        if expected + growth.gross <= quota {
+            return Ok(None);
+        }
+        let wait = || {
+            sometimes!("a write near the quota waited for those before it");
+            Err(Refusal::Busy)
+        };
+        if growth.changed.iter().any(|key| accounting.freed.contains(key)) {
+            return wait();
+        }
+        if growth.gross == 0 {
+            return Ok(None);
+        }
+        if growth.net == 0 || expected + growth.net <= quota {
+            return Ok(Some(Exemption { freed: growth.freed, in_headroom: 0, is_futile }));
+        }
+        accounting.headroom.follow(used, expected, quota, accounting.automatic);
+        let share = Share::of(request, &growth);
+        let fits = |bytes| share.is_some_and(|share| accounting.headroom.fits(share, used, bytes));
+        if fits(accounting.in_headroom + growth.net) {
+            return Ok(Some(Exemption { freed: growth.freed, in_headroom: growth.net, is_futile }));
+        }
+        if used + growth.net <= quota || fits(growth.net) || growth.conditions == ConditionState::Unmet {
+            return wait();
+        }
+        let set_by = self.quota().set_by.unwrap_or(QuotaSource::Setting);
+        if matches!(set_by, QuotaSource::Disk { id, .. } if id.is_none_or(|id| id == self.membership.id().0))
+        {
+            self.check_measured(now)?;
+        }
+        sometimes!("a write was refused for the quota");
+        Err(Refusal::AtQuota { used, quota, set_by })
+    }
+}

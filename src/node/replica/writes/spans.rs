@@ -1,0 +1,88 @@
+//! Joins the writes of a round into [spans](entry): entries with an index for each write.
+//!
+//! A write joins a span only if the Raft core is sure to accept the result, so its position is known at once. Near any limit,
+//! each write is proposed alone, and is accepted or refused alone. So is a transaction below cluster version 4.
+
+use bytes::Bytes;
+use raftmap_storage::types::{Index, Position, SPAN_MAX};
+
+use crate::kv::{LogTime, Operation, SpanBuilder, WriteRef};
+use crate::node::replica::{Host, Replica};
+use crate::raft::entry::{self, COMMAND};
+use crate::wire::client::Refusal;
+
+/// The writes that have a position, and are not proposed yet. Empty between rounds.
+#[derive(Debug, Default)]
+pub(in crate::node::replica) struct OpenSpan {
+    writes: SpanBuilder,
+    /// The payload bytes that it may reach.
+    room: u64,
+    /// How many more appends and clears it may take.
+    amplifying_writes: usize,
+}
+
+impl OpenSpan {
+    fn has_room(&self, operation: Operation<'_>) -> bool {
+        let count = self.writes.count() + 1;
+        count as u64 <= SPAN_MAX
+            && self.amplifying_writes > 0
+            && entry::span_len(count, self.writes.bytes_bound_with(operation)) as u64 <= self.room
+    }
+}
+
+impl Replica {
+    /// Gives a write that is within the limits the next index. [`Replica::propose_span`] must follow before any other entry.
+    pub(super) fn append_write(
+        &mut self,
+        at: LogTime,
+        write: WriteRef<'_>,
+        host: &mut impl Host,
+    ) -> Result<Position, Refusal> {
+        let may_join = !write.operation.is_transaction()
+            || self.raft.settled_configuration().cluster_version.has_transactions_in_spans();
+        if !may_join && self.span.writes.count() > 0 {
+            sometimes!("a transaction ended a span below cluster version 4");
+        }
+        if self.span.writes.count() == 0 || !self.span.has_room(write.operation) {
+            self.propose_span(host);
+            (self.span.room, self.span.amplifying_writes) =
+                (self.raft.room_for_span(), self.accounting.tightest.amplifying_writes);
+        }
+        if !(may_join && self.span.has_room(write.operation)) {
+            return self.append_alone(write.to_entry_payload(COMMAND, at).into(), host);
+        }
+        self.span.writes.push(at, write);
+        // Under the automatic quota of its memory, no member has tables.
+        if self.map.has_tables() || self.raft.configuration().quota.is_some() {
+            self.span.amplifying_writes -= usize::from(write.operation.may_amplify_writes());
+        }
+        let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);
+        Ok(Position { index, term: self.soft.term })
+    }
+
+    /// Appends an ordinary entry behind the writes that have their positions.
+    pub(super) fn append_alone(&mut self, payload: Bytes, host: &mut impl Host) -> Result<Position, Refusal> {
+        self.propose_span(host);
+        self.find_place(payload.len(), host)?;
+        self.append_payload(payload)
+    }
+
+    /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
+    pub(super) fn propose_span(&mut self, host: &mut impl Host) {
+        let writes = &mut self.span.writes;
+        let payload = match writes.single_write() {
+            None if writes.count() == 0 => return,
+            None => {
+                sometimes!("several writes shared an entry");
+                entry::span_of(writes.count(), writes.bytes())
+            }
+            Some((at, write)) => write.to_entry_payload(COMMAND, at).into(),
+        };
+        writes.clear();
+        let proposed = self.append_payload(payload);
+        debug_assert!(proposed.is_ok(), "the span had room: {proposed:?}");
+        if proposed.is_err() {
+            self.waiting.lost_from(self.raft.last_index().next(), host);
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The latency of this node's writes by stage, as monotonic sums: two readings give the mean for the interval between them. Only
+//! a leader records any. For metrics only.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raftmap_storage::types::Index;
+
+use crate::raft::BatchNumber;
+
+/// Times are those of the host's monotonic clock.
+#[derive(Debug, Default)]
+pub(in crate::node::replica) struct Stages {
+    /// Writes that are in no batch yet: their number, and the sum of their arrival times.
+    proposed: (u32, Duration),
+    /// Batches with entries that are not committed, oldest first. Bounded by what may be uncommitted.
+    batches: VecDeque<Sent>,
+    writes: u64,
+    propose: Duration,
+    sync: Duration,
+    replicate: Duration,
+    apply: Duration,
+    reply: Duration,
+}
+
+#[derive(Debug)]
+struct Sent {
+    number: BatchNumber,
+    through: Index,
+    writes: u32,
+    at: Duration,
+    durable_at: Option<Duration>,
+}
+
+impl Stages {
+    /// A write that `arrived` then has become an entry.
+    pub(super) fn proposed(&mut self, arrived: Duration) {
+        let (writes, begun) = &mut self.proposed;
+        *writes += 1;
+        *begun += arrived;
+    }
+
+    /// Everything proposed is on its way to the disks, in a batch that ends at `through`.
+    pub(in crate::node::replica) fn sent(&mut self, number: BatchNumber, through: Index, now: Duration) {
+        let (writes, begun) = std::mem::take(&mut self.proposed);
+        if writes > 0 {
+            self.propose += (now * writes).saturating_sub(begun);
+            self.batches.push_back(Sent { number, through, writes, at: now, durable_at: None });
+        }
+    }
+
+    /// This node's own disk has everything up to this batch.
+    pub(in crate::node::replica) fn durable(&mut self, through: BatchNumber, now: Duration) {
+        let here = self.batches.iter_mut().take_while(|sent| sent.number <= through);
+        here.for_each(|sent| _ = sent.durable_at.get_or_insert(now));
+    }
+
+    /// A quorum has everything up to this entry.
+    pub(in crate::node::replica) fn committed(&mut self, through: Index, now: Duration) {
+        let done = self.batches.iter().take_while(|sent| sent.through <= through).count();
+        for sent in self.batches.drain(..done) {
+            let durable_at = sent.durable_at.unwrap_or(now);
+            self.sync += durable_at.saturating_sub(sent.at) * sent.writes;
+            self.replicate += now.saturating_sub(durable_at) * sent.writes;
+        }
+    }
+
+    /// A batch of `writes` was applied, and then answered.
+    pub(in crate::node::replica) fn answered(&mut self, writes: usize, apply: Duration, reply: Duration) {
+        let writes = u32::try_from(writes).unwrap_or(u32::MAX);
+        self.writes += u64::from(writes);
+        self.apply += apply * writes;
+        self.reply += reply * writes;
+    }
+
+    /// Leadership has changed: stops tracking the writes in flight.
+    pub(in crate::node::replica) fn break_off(&mut self) {
+        (self.proposed, self.batches) = Default::default();
+    }
+
+    /// The number of writes, and each stage's sum in microseconds, by name.
+    pub(in crate::node::replica) fn named(&self) -> [(&'static str, u64); 6] {
+        let micros = |sum: Duration| u64::try_from(sum.as_micros()).unwrap_or(u64::MAX);
+        [
+            ("node_writes", self.writes),
+            ("node_writes_us_propose", micros(self.propose)),
+            ("node_writes_us_sync", micros(self.sync)),
+            ("node_writes_us_replicate", micros(self.replicate)),
+            ("node_writes_us_apply", micros(self.apply)),
+            ("node_writes_us_reply", micros(self.reply)),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_write_counts_for_as_long_as_it_was_at_a_stage() {
+        let (mut stages, us) = (Stages::default(), Duration::from_micros);
+        stages.proposed(us(100));
+        stages.proposed(us(110));
+        stages.sent(BatchNumber(1), Index(2), us(120));
+        stages.sent(BatchNumber(2), Index(2), us(121));
+        stages.proposed(us(130));
+        stages.sent(BatchNumber(3), Index(3), us(130));
+        stages.durable(BatchNumber(2), us(320));
+        stages.committed(Index(1), us(321));
+        // A majority without this disk has both.
+        stages.committed(Index(3), us(330));
+        stages.answered(3, us(5), us(2));
+        let sums = stages.named().map(|(_, sum)| sum);
+        assert_eq!(sums, [3, 20 + 10, 2 * 200 + 200, 2 * 10, 15, 6]);
+        stages.proposed(us(400));
+        stages.break_off();
+        stages.sent(BatchNumber(4), Index(4), us(500));
+        stages.committed(Index(4), us(600));
+        assert_eq!(stages.named().map(|(_, sum)| sum), sums);
+    }
+}

@@ -1,0 +1,75 @@
+//! Reads what recovery has left: single entries, the configurations, and the state files beside the log.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use raftmap_storage::Recovered;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::{Entry, Index};
+
+use super::repair;
+use crate::node::StartError;
+use crate::node::io::state_files::StateFiles;
+use crate::node::membership::Found;
+use crate::node::stop::chain;
+use crate::raft::entry;
+use crate::raft::membership::configuration::Configuration;
+use crate::wire::cluster::CommitMark;
+
+/// Reads the state files beside a log that has `configurations` configuration entries.
+pub(super) fn found<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    files: &StateFiles<F>,
+    log: &Recovered,
+    configurations: usize,
+) -> io::Result<Found> {
+    let record = files.cluster()?;
+    let marks = [files.commit()?, record.as_ref().and_then(|record| record.id_entry)];
+    let is_in_log = |mark: &CommitMark| {
+        entry_at(log, mark.position.index).is_ok_and(|entry| CommitMark::of(&entry) == *mark)
+    };
+    // No-ops are one byte. A write needs a session, so it takes two commands; the id entry is one.
+    let others = configurations + usize::from(log.snapshot.is_none());
+    let commands =
+        log.log.iter().filter(|entry| entry.payload_len > 1).take(others + 2).count().saturating_sub(others);
+    Ok(Found {
+        record,
+        commit_mark: marks.into_iter().flatten().find(is_in_log),
+        last_starts: files.peers()?,
+        quarantine: repair::quarantine(fs, dir)?,
+        has_writes: commands > 1,
+        bootstrapped_alone: false,
+        lineage: None,
+    })
+}
+
+/// Decodes configuration entries, each with its index.
+pub(super) fn configurations(entries: &[Entry]) -> Result<Vec<(Index, Arc<Configuration>)>, StartError> {
+    let read = |entry: &Entry| {
+        let broken =
+            |error| StartError::Core(format!("the configuration in entry {}: {error}", entry.position));
+        Ok((entry.position.index, Arc::new(Configuration::decode(&entry.payload).map_err(broken)?)))
+    };
+    entries.iter().map(read).collect()
+}
+
+/// An entry above the log's snapshot; otherwise why there is none.
+pub(super) fn entry_at(recovered: &Recovered, index: Index) -> Result<Entry, String> {
+    if let Some(entry) = recovered.tail.iter().find(|entry| entry.position.index == index) {
+        return Ok(entry.clone());
+    }
+    let base = recovered.snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
+    let is_live = base < index && index <= sealed_through(recovered);
+    let segment = recovered.sealed.iter().rev().find(|segment| is_live && segment.holds(index));
+    segment
+        .ok_or("the log has neither that entry nor a snapshot")?
+        .entry(index)
+        .map_err(|error| chain(&error))
+}
+
+/// The last index that is only in sealed segments: the one before the in-memory tail.
+pub(super) fn sealed_through(recovered: &Recovered) -> Index {
+    recovered.tail.first().map_or(recovered.last.index, |first| entry::first_index(first).prev())
+}

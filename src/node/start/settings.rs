@@ -1,0 +1,149 @@
+//! Derives the settings of the Raft core and of the replica, and the hello, from a node's options.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use raftmap_storage::Wal;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::{DiskId, Index, NodeId};
+
+use super::bootstrap::{no_bootstrap, terms};
+use super::sizes::{Sizes, payload_max};
+use crate::config::{TICK, ticks};
+use crate::kv::Limits;
+use crate::node::StartError;
+use crate::node::options::{NodeOptions, Repair};
+use crate::node::replica::ReplicaConfig;
+use crate::raft::entry::Bootstrap;
+use crate::raft::membership::configuration::{ClusterUuid, Configuration};
+use crate::raft::{Config, Start, Version};
+use crate::wire::hello::Hello;
+
+/// Segments that the frames on disk may fill beyond twice the log's bound before they trigger a snapshot. A purge leaves this
+/// much, because it deletes only whole segments.
+const SLACK_SEGMENTS: u64 = 4;
+
+pub(super) fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
+    let max_raft_state = options.config.max_raft_state;
+    let frames = max_raft_state.unwrap_or(0).saturating_mul(2);
+    ReplicaConfig {
+        max_raft_state,
+        log_growth: options.log_growth,
+        log_bytes_max: frames.saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
+        // The snapshot of a read-only map would stay in memory.
+        shrunk_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrunk_bytes },
+        first_segment_bytes: sizes.first_segment_bytes,
+        addresses: addresses(options),
+        waiting_max: sizes.waiting,
+        round_writes: sizes.round_writes,
+        history_bytes: sizes.history_bytes,
+        read_snapshots: match options.private {
+            Some(_) => sizes.read_snapshots.without_expiry(),
+            None => sizes.read_snapshots,
+        },
+        tables: sizes.tables,
+        no_lead: options.no_lead,
+        scrub_period: Some(options.scrub_period).filter(|_| !options.is_read_only()),
+        repairs: options.repair == Repair::Auto,
+    }
+}
+
+/// The members that have IP addresses rather than host names.
+fn addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
+    options.members().into_iter().filter_map(|(id, address)| Some((id, address.socket()?))).collect()
+}
+
+pub(super) fn raft_config(
+    options: &NodeOptions,
+    limits: &Limits,
+    sizes: &Sizes,
+    (disk, start): (DiskId, Start),
+    seed: u64,
+) -> Config {
+    let config = &options.config;
+    let (heartbeat_ticks, election_min, election_max) = config.timing.ticks();
+    Config {
+        id: NodeId(config.id),
+        disk,
+        start,
+        max_protocol: options.max_protocol, // at most the newest
+        addresses: options.members(),
+        tick_ms: TICK.as_millis() as u64,
+        election_ticks: (election_min, election_max),
+        startup_wait_ticks: ticks(options.startup_wait),
+        wait_unit_ticks: options.wait_unit_ticks(),
+        heartbeat_ticks,
+        append_bytes_max: sizes.append_bytes,
+        append_entries_max: sizes.append_entries,
+        inflight_appends_max: sizes.inflight_appends,
+        inflight_bytes_max: sizes.inflight_bytes,
+        uncommitted_bytes_max: sizes.uncommitted_bytes,
+        log_bytes_max: config.max_raft_state.map(|bound| bound.saturating_mul(2)),
+        payload_max: payload_max(limits),
+        tail_bytes: sizes.tail_bytes,
+        seed,
+    }
+}
+
+/// Raises the protocol version to what the log needs, whatever the option says: only protocol 2 can share a log whose
+/// configurations have disk ids, or send a snapshot to a log that `awaits_leader`.
+pub(super) fn at_level(
+    options: &NodeOptions,
+    configurations: &[(Index, Arc<Configuration>)],
+    awaits_leader: bool,
+) -> NodeOptions {
+    let least = if awaits_leader { Version::V2 } else { Version::V1 };
+    let cluster_version =
+        configurations.last().map_or(least, |(_, configuration)| configuration.cluster_version);
+    if options.max_protocol < cluster_version {
+        tracing::warn!(
+            "`NodeOptions::max_protocol` {} has no effect: this data directory needs protocol {cluster_version}, and the way back \
+             to an older release is an export into a new cluster",
+            options.max_protocol
+        );
+    }
+    options.clone().max_protocol(options.max_protocol.max(cluster_version).0)
+}
+
+pub(super) fn hello<F: Fs>(
+    options: &NodeOptions,
+    wal: &Wal<F>,
+    boot: u64,
+    begun: &Bootstrap,
+    limits: &Limits,
+) -> Result<Hello, StartError> {
+    Ok(Hello {
+        protocol_min: Version::V1,
+        protocol_max: options.max_protocol,
+        features: 0,
+        cluster: begun.cluster,
+        node: NodeId(options.config.id),
+        disk: wal.disk_id(),
+        boot,
+        group: 0,
+        bootstrap: *blake3::hash(&begun.entry().map_err(no_bootstrap)?.payload).as_bytes(),
+        terms: terms(&begun.voters, limits),
+    })
+}
+
+/// The random numbers of one run.
+pub(super) struct Drawn {
+    /// For election timeouts.
+    pub(super) seed: u64,
+    pub(super) process: u64,
+    pub(super) cluster_id: ClusterUuid,
+}
+
+impl Drawn {
+    pub(super) fn new(entropy: [u8; 16], id: u64) -> Self {
+        let digest = *blake3::Hasher::new().update(&entropy).update(&id.to_le_bytes()).finalize().as_bytes();
+        let number =
+            |from| digest.iter().skip(from).take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+        Self {
+            seed: number(0),
+            process: number(8),
+            cluster_id: ClusterUuid::from_bytes(std::array::from_fn(|at| digest[16 + at])),
+        }
+    }
+}
