@@ -18,7 +18,7 @@ use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, ConnectOptions};
 #[doc(hidden)]
 pub use crate::compat::in_admin::*;
-use crate::wire::client::{Answer, Ask, Metrics, NodeStatus};
+use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{Members, NodeInfo};
 use crate::wire::report::{NodeReport, Readiness};
@@ -28,12 +28,12 @@ use crate::wire::report::{NodeReport, Readiness};
 /// # Errors
 /// [`Error::NoAnswer`] if the node does not respond within `timeout`. Other errors if it refuses, or there is no usable identity.
 pub async fn status(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeStatus> {
-    into_status(request_once(server, options, timeout, Ask::Status).await?)
+    into_status(request_once(server, options, timeout, RequestBody::Status).await?)
 }
 
-fn into_status(answer: Answer) -> Result<NodeStatus> {
+fn into_status(answer: ResponseBody) -> Result<NodeStatus> {
     match answer {
-        Answer::Status(status) => Ok(*status),
+        ResponseBody::Status(status) => Ok(*status),
         other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
     }
 }
@@ -43,8 +43,8 @@ fn into_status(answer: Answer) -> Result<NodeStatus> {
 /// # Errors
 /// As [`status`]; [`Error::Unsupported`] if the node runs version 0.1.0, which does not support this request.
 pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Metrics> {
-    match request_once(server, options, timeout, Ask::Metrics).await? {
-        Answer::Metrics(metrics) => Ok(metrics),
+    match request_once(server, options, timeout, RequestBody::Metrics).await? {
+        ResponseBody::Metrics(metrics) => Ok(metrics),
         other => Err(Error::Protocol(format!("unexpected response to a metrics request: {other:?}"))),
     }
 }
@@ -54,8 +54,8 @@ pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Dura
 /// # Errors
 /// As [`metrics`].
 pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Members> {
-    match request_once(server, options, timeout, Ask::Members).await? {
-        Answer::Members(members) => Ok(*members),
+    match request_once(server, options, timeout, RequestBody::Members).await? {
+        ResponseBody::Members(members) => Ok(*members),
         other => Err(Error::Protocol(format!("unexpected response to a members request: {other:?}"))),
     }
 }
@@ -65,8 +65,8 @@ pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Dura
 /// # Errors
 /// As [`metrics`].
 pub async fn node_info(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeInfo> {
-    match request_once(server, options, timeout, Ask::NodeInfo).await? {
-        Answer::NodeInfo(node_info) => Ok(*node_info),
+    match request_once(server, options, timeout, RequestBody::NodeInfo).await? {
+        ResponseBody::NodeInfo(node_info) => Ok(*node_info),
         other => Err(Error::Protocol(format!("unexpected response to a node info request: {other:?}"))),
     }
 }
@@ -80,8 +80,8 @@ pub async fn cluster_info(
     options: &ConnectOptions,
     timeout: Duration,
 ) -> Result<ClusterInfo> {
-    match request_once(server, options, timeout, Ask::ClusterInfo).await? {
-        Answer::ClusterInfo(info) => Ok(info),
+    match request_once(server, options, timeout, RequestBody::ClusterInfo).await? {
+        ResponseBody::ClusterInfo(info) => Ok(info),
         other => Err(Error::Protocol(format!("unexpected response to a cluster info request: {other:?}"))),
     }
 }
@@ -112,12 +112,13 @@ async fn request_report_parts(
     let mut report = None;
     let asked = with_timeout(timeout, async {
         let mut conversation = Conversation::connect(server, endpoint, timeout).await?;
-        let report = report.insert(NodeReport::new(into_status(conversation.request(Ask::Status).await?)?));
-        for ask in NodeReport::PARTS {
-            report.add(conversation.request(ask).await?);
+        let report =
+            report.insert(NodeReport::new(into_status(conversation.request(RequestBody::Status).await?)?));
+        for ask in NodeReport::OPTIONAL_REQUESTS {
+            report.add_response(conversation.request(ask).await?);
         }
-        if let Some(ask) = report.last_part() {
-            report.add(conversation.request(ask).await?);
+        if let Some(ask) = report.follow_up_request() {
+            report.add_response(conversation.request(ask).await?);
         }
         Ok(())
     })
@@ -151,8 +152,8 @@ pub async fn digest(
     options: &ConnectOptions,
     timeout: Duration,
 ) -> Result<(u64, [u8; 32])> {
-    match request_once(server, options, timeout, Ask::Digest).await? {
-        Answer::Digest { applied, digest } => Ok((applied.0, digest)),
+    match request_once(server, options, timeout, RequestBody::Digest).await? {
+        ResponseBody::Digest { applied, digest } => Ok((applied.0, digest)),
         other => Err(Error::Protocol(format!("unexpected response to a digest request: {other:?}"))),
     }
 }
@@ -161,8 +162,8 @@ async fn request_once(
     server: SocketAddr,
     options: &ConnectOptions,
     timeout: Duration,
-    body: Ask,
-) -> Result<Answer> {
+    body: RequestBody,
+) -> Result<ResponseBody> {
     let endpoint = options.new_endpoint(&[server.into()])?;
     with_timeout(timeout, async {
         Conversation::connect(server, endpoint, timeout).await?.request(body).await

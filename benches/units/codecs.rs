@@ -5,7 +5,7 @@ use divan::Bencher;
 use raftmap::kv::{Limits, Proposal};
 use raftmap::raft::{Append, Body, Message, entry};
 use raftmap::storage::types::{Entry, Index, Position, Term};
-use raftmap::wire::client::{Ask, Request, decode_request, encode_request};
+use raftmap::wire::client::{RequestBody, Request, decode_request, encode_request};
 use raftmap::wire::peer;
 
 fn main() {
@@ -14,13 +14,13 @@ fn main() {
 
 #[divan::bench]
 fn request_out(bencher: Bencher<'_, '_>) {
-    let request = Request { id: 1, body: Ask::Write(raftmap_units::write(1, 1)) };
+    let request = Request { id: 1, body: RequestBody::Write(raftmap_units::write(1, 1)) };
     bencher.bench(|| encode_request(&request).expect("within the limits"));
 }
 
 #[divan::bench]
 fn request_in(bencher: Bencher<'_, '_>) {
-    let request = Request { id: 1, body: Ask::Write(raftmap_units::write(1, 1)) };
+    let request = Request { id: 1, body: RequestBody::Write(raftmap_units::write(1, 1)) };
     let bytes = encode_request(&request).expect("within the limits");
     bencher.bench(|| decode_request(&bytes).expect("just encoded"));
 }

@@ -10,7 +10,7 @@ use crate::clerk::connection::link::{ConnectionListener, Connector, Link, SendOu
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::servers::ConnectFailureKind;
 use crate::wire::WireError;
-use crate::wire::client::{Answer, Ask, NodeCluster, Request, Response};
+use crate::wire::client::{ReportedClusterId, Request, RequestBody, Response, ResponseBody};
 
 /// Handshake attempts before a refusal counts as final. A busy server also aborts a handshake that takes too long.
 const HANDSHAKES_MAX: u32 = 5;
@@ -51,10 +51,10 @@ impl Conversation {
 
     /// Whether the server can decode the requests that version 0.3.0 added.
     pub(crate) fn is_since_0_3(&self) -> bool {
-        self.link.info().cluster != NodeCluster::Untold
+        self.link.info().cluster != ReportedClusterId::NotReported
     }
 
-    pub(crate) async fn request(&mut self, body: Ask) -> Result<Answer> {
+    pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {
         let unreachable = |why: String| Error::Unreachable { server: self.server, why };
         self.last_request_id += 1;
         if self.link.send(Request { id: self.last_request_id, body }) != SendOutcome::Sent {

@@ -10,9 +10,9 @@ use super::init_addresses::{self, ReportedAddresses};
 use super::init_plan::{self, InitStep, InspectedNode};
 use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
-use crate::wire::addresses::{Addresses, WRONG_ADDRESSES};
-use crate::wire::client::{Answer, Ask};
-use crate::wire::cluster::{ClusterUuid, Init};
+use crate::wire::addresses::{NodeAddresses, WRONG_ADDRESSES_GAUGE};
+use crate::wire::client::{RequestBody, ResponseBody};
+use crate::wire::cluster::{ClusterUuid, InitRequest};
 use crate::wire::members::Members;
 use crate::wire::members::{Address, MEMBERS_MAX};
 
@@ -191,11 +191,13 @@ impl InitRun<'_> {
         Ok(None)
     }
 
-    async fn bootstrap(&mut self, init: Init) -> Result<(), InitError> {
+    async fn bootstrap(&mut self, init: InitRequest) -> Result<(), InitError> {
         let Some(first) = init.members.first().cloned() else { return Ok(()) };
         (self.has_begun, self.waits_for) =
             (true, format!("waiting for node {} to bootstrap", first.incarnation.id));
-        match resolve_and_request(&first.address, self.options, BOOTSTRAP_TIMEOUT, Ask::Init(init)).await {
+        match resolve_and_request(&first.address, self.options, BOOTSTRAP_TIMEOUT, RequestBody::Init(init))
+            .await
+        {
             Some(Ok(_granted)) => self.created = true,
             Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),
             // A concurrent call may have bootstrapped first: the next poll shows that.
@@ -215,11 +217,15 @@ async fn inspect_all(
     for (id, address) in members.iter().cloned() {
         let options = options.clone();
         asking.spawn(async move {
-            (id, resolve_and_request(&address, &options, REQUEST_TIMEOUT, Ask::ClusterInfo).await, address)
+            (
+                id,
+                resolve_and_request(&address, &options, REQUEST_TIMEOUT, RequestBody::ClusterInfo).await,
+                address,
+            )
         });
     }
     let inspected = |(id, answer, address)| match answer {
-        Some(Ok(Answer::ClusterInfo(info))) => Ok((id, (address, Ok(info)))),
+        Some(Ok(ResponseBody::ClusterInfo(info))) => Ok((id, (address, Ok(info)))),
         Some(Ok(_) | Err(Error::Unsupported(_))) => {
             Err(InitError::Refused(format!("node {id} at {address} runs a version before 0.3.0: upgrade it")))
         }
@@ -232,7 +238,7 @@ async fn inspect_all(
 }
 
 /// Dials the addresses on the nodes' command lines. Returns what to wait for, if anything.
-async fn check_addresses(init: &Init, options: &ConnectOptions) -> Result<Option<String>, InitError> {
+async fn check_addresses(init: &InitRequest, options: &ConnectOptions) -> Result<Option<String>, InitError> {
     let mut reported = ReportedAddresses::new();
     for member in &init.members {
         let id = member.incarnation.id.0;
@@ -247,9 +253,9 @@ async fn check_addresses(init: &Init, options: &ConnectOptions) -> Result<Option
         asking.spawn(async move {
             let asked = tokio::time::timeout(
                 REQUEST_TIMEOUT,
-                resolve_and_request(&address, &options, REQUEST_TIMEOUT, Ask::ClusterInfo),
+                resolve_and_request(&address, &options, REQUEST_TIMEOUT, RequestBody::ClusterInfo),
             );
-            let Ok(Some(Ok(Answer::ClusterInfo(info)))) = asked.await else { return None };
+            let Ok(Some(Ok(ResponseBody::ClusterInfo(info)))) = asked.await else { return None };
             Some((address, info))
         });
     }
@@ -261,17 +267,17 @@ async fn check_addresses(init: &Init, options: &ConnectOptions) -> Result<Option
 }
 
 /// `None`: the node does not answer. `Some(None)`: it is too old to report its addresses.
-async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<Option<Addresses>> {
-    let Answer::Metrics(metrics) =
-        resolve_and_request(node, options, REQUEST_TIMEOUT, Ask::Metrics).await?.ok()?
+async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<Option<NodeAddresses>> {
+    let ResponseBody::Metrics(metrics) =
+        resolve_and_request(node, options, REQUEST_TIMEOUT, RequestBody::Metrics).await?.ok()?
     else {
         return None;
     };
-    if !metrics.counters.contains_key(WRONG_ADDRESSES) {
+    if !metrics.counters.contains_key(WRONG_ADDRESSES_GAUGE) {
         return Some(None);
     }
-    let Answer::Addresses(addresses) =
-        resolve_and_request(node, options, REQUEST_TIMEOUT, Ask::Addresses).await?.ok()?
+    let ResponseBody::Addresses(addresses) =
+        resolve_and_request(node, options, REQUEST_TIMEOUT, RequestBody::Addresses).await?.ok()?
     else {
         return None;
     };
@@ -283,8 +289,8 @@ async fn resolve_and_request(
     address: &Address,
     options: &ConnectOptions,
     timeout: Duration,
-    body: Ask,
-) -> Option<Result<Answer, Error>> {
+    body: RequestBody,
+) -> Option<Result<ResponseBody, Error>> {
     // Prefers IPv4: `localhost` resolves to its IPv6 address first, on which few nodes listen.
     let server = tokio::net::lookup_host(address.as_str()).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
     Some(super::request_once(server, options, timeout, body).await)

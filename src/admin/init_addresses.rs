@@ -7,15 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::InitError;
-use crate::wire::addresses::{AddressFault, Addresses, WrongAddress};
-use crate::wire::cluster::{BootstrapState, ClusterInfo, Init, InitialMember};
+use crate::wire::addresses::{AddressFault, NodeAddresses, WrongAddress};
+use crate::wire::cluster::{BootstrapState, ClusterInfo, InitRequest, InitialMember};
 use crate::wire::members::Address;
 
 /// The addresses of the listed nodes, by id. Nodes of version 0.3.0 do not report them.
-pub type ReportedAddresses = BTreeMap<u64, Addresses>;
+pub type ReportedAddresses = BTreeMap<u64, NodeAddresses>;
 
 /// The addresses that `init` has not dialled yet.
-pub fn addresses_to_dial(init: &Init, reported: &ReportedAddresses) -> BTreeSet<Address> {
+pub fn addresses_to_dial(init: &InitRequest, reported: &ReportedAddresses) -> BTreeSet<Address> {
     let all = reported.values().flat_map(|node| node.join.iter().chain([&node.advertised]));
     all.filter(|address| member_listed_at(init, address).is_none()).cloned().collect()
 }
@@ -25,7 +25,7 @@ pub fn addresses_to_dial(init: &Init, reported: &ReportedAddresses) -> BTreeSet<
 /// # Errors
 /// A node advertises a wrong address, or the list lacks a node.
 pub fn check_reported_addresses(
-    init: &Init,
+    init: &InitRequest,
     reported: &ReportedAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
 ) -> Result<Option<String>, InitError> {
@@ -41,9 +41,9 @@ pub fn check_reported_addresses(
 }
 
 fn check_advertised(
-    init: &Init,
+    init: &InitRequest,
     member: &InitialMember,
-    Addresses { advertised, is_confirmed, .. }: &Addresses,
+    NodeAddresses { advertised, is_confirmed, .. }: &NodeAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
 ) -> Result<Option<String>, InitError> {
     let node = member.incarnation.id.0;
@@ -66,7 +66,11 @@ fn check_advertised(
     Err(InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault))))
 }
 
-fn check_unlisted(init: &Init, address: &Address, other: &ClusterInfo) -> Result<Option<String>, InitError> {
+fn check_unlisted(
+    init: &InitRequest,
+    address: &Address,
+    other: &ClusterInfo,
+) -> Result<Option<String>, InitError> {
     let (id, is_listed) =
         (other.node, init.members.iter().any(|member| member.incarnation.disk == other.disk));
     let is_lowest = init.members.iter().all(|member| id < member.incarnation.id.0);
@@ -85,7 +89,7 @@ fn check_unlisted(init: &Init, address: &Address, other: &ClusterInfo) -> Result
     }
 }
 
-fn member_listed_at<'a>(init: &'a Init, address: &Address) -> Option<&'a InitialMember> {
+fn member_listed_at<'a>(init: &'a InitRequest, address: &Address) -> Option<&'a InitialMember> {
     init.members.iter().find(|member| member.address == *address)
 }
 
@@ -108,8 +112,8 @@ mod tests {
             incarnation: Incarnation { id: NodeId(id.into()), disk: DiskId([id; 16]) },
             address: address(&format!("10.0.0.{id}:1")),
         };
-        let init = Init { members: vec![member(2), member(3)] };
-        let node = |advertised| Addresses {
+        let init = InitRequest { members: vec![member(2), member(3)] };
+        let node = |advertised| NodeAddresses {
             advertised: address(advertised),
             is_confirmed,
             join: vec![address("10.0.0.2:1"), address("other:1")],

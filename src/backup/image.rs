@@ -15,7 +15,7 @@ use crate::clerk::connection::direct::LocalNodeConnection;
 use crate::clerk::deadline::Countdown;
 use crate::clerk::error::Error;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
-use crate::wire::client::{Answer, Ask};
+use crate::wire::client::{RequestBody, ResponseBody};
 
 /// Between two requests to a member that lags, or has too many backups in progress.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -43,7 +43,7 @@ impl TargetCluster {
             Err(Error::Unsupported(_)) => return Ok(Self::default()),
             members => members?,
         };
-        let id = match members.version().has_dynamic_membership() {
+        let id = match members.cluster_version().has_dynamic_membership() {
             true => Some(ClusterUuid::of_origin(&members.origin)),
             false => clerk.reported_cluster_id().await?,
         };
@@ -94,7 +94,7 @@ pub(super) enum ImageSource {
 }
 
 impl ImageSource {
-    async fn ask(&mut self, ask: Ask) -> Result<Answer, Error> {
+    async fn ask(&mut self, ask: RequestBody) -> Result<ResponseBody, Error> {
         match self {
             Self::Remote(member) => member.request(ask).await,
             Self::InProcess(node) => node.request(ask).await,
@@ -102,8 +102,8 @@ impl ImageSource {
     }
 
     async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<HeldImage, Error> {
-        match request_with_retries(&mut self, Ask::Image { at_least }, timeout).await? {
-            Answer::Image { image, position, cluster, membership, configuration } => Ok(HeldImage {
+        match request_with_retries(&mut self, RequestBody::Image { at_least }, timeout).await? {
+            ResponseBody::Image { image, position, cluster, membership, configuration } => Ok(HeldImage {
                 member: self,
                 image,
                 header: Header { position, cluster, membership },
@@ -172,11 +172,11 @@ async fn rank_servers_followers_first(
         let status = async {
             Conversation::connect(*server, endpoints(*server)?, timeout.min(STATUS_TIMEOUT_MAX))
                 .await?
-                .request(Ask::Status)
+                .request(RequestBody::Status)
                 .await
         };
         match status.await {
-            Ok(Answer::Status(status)) => {
+            Ok(ResponseBody::Status(status)) => {
                 found.push((status.role != "follower", Reverse(status.applied), *server))
             }
             Ok(other) => failed = Some(unexpected_response(&other)),
@@ -204,8 +204,8 @@ async fn hold_on_first_member(
         let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
         let held = async {
             let mut member = begin().await?;
-            let reported = match member.request(Ask::ClusterInfo).await {
-                Ok(Answer::ClusterInfo(info)) => info.cluster_id,
+            let reported = match member.request(RequestBody::ClusterInfo).await {
+                Ok(ResponseBody::ClusterInfo(info)) => info.cluster_id,
                 Ok(other) => return Err(unexpected_response(&other)),
                 // Versions up to 0.2.0 may close the connection after a request that they cannot decode.
                 Err(Error::Unsupported(_)) => {
@@ -233,9 +233,9 @@ async fn hold_on_first_member(
 /// Retries the request while the member is busy or lags.
 pub(super) async fn request_with_retries(
     member: &mut ImageSource,
-    ask: Ask,
+    ask: RequestBody,
     timeout: Duration,
-) -> Result<Answer, Error> {
+) -> Result<ResponseBody, Error> {
     let end = Countdown::start(timeout);
     loop {
         match member.ask(ask.clone()).await {
@@ -250,7 +250,7 @@ pub(super) async fn request_with_retries(
     }
 }
 
-pub(super) fn unexpected_response(answer: &Answer) -> Error {
+pub(super) fn unexpected_response(answer: &ResponseBody) -> Error {
     Error::Protocol(format!("unexpected response to a backup request: {answer:?}"))
 }
 

@@ -34,7 +34,7 @@ use crate::progress::Reporter;
 pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::source::{OpenSourceError, SourceError};
-use crate::wire::client::{Answer, Ask};
+use crate::wire::client::{RequestBody, ResponseBody};
 
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -246,8 +246,8 @@ async fn download_image(
     let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
     let (mut offset, mut last) = (0, false);
     while !last {
-        let answer = request_with_retries(&mut member, Ask::Part { image, offset }, timeout).await?;
-        let Answer::Part { bytes, last: is_last } = answer else {
+        let answer = request_with_retries(&mut member, RequestBody::Part { image, offset }, timeout).await?;
+        let ResponseBody::Part { bytes, last: is_last } = answer else {
             return Err(unexpected_response(&answer).into());
         };
         (offset, last) = (offset + bytes.len() as u64, is_last);

@@ -212,7 +212,7 @@ impl RuntimeInner {
             }
             (StopMode::AtOnce, Some(node)) => {
                 self.clerk.close();
-                node.stop_at_once();
+                node.stop_abruptly();
                 node.stopped().await.map_or(Ok(()), Err)
             }
             (StopMode::AtOnce, None) => Ok(()),

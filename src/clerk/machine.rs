@@ -69,7 +69,7 @@ pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, Serve
 use self::sessions::SessionOpening;
 use super::error::Limit;
 use crate::kv::{Command, SessionId, Transaction, UnencodedWrite};
-use crate::wire::client::{Answer, Ask, Refusal, Request};
+use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::members::{Address, AdminError};
 
 /// The first and the longest pause of the exponential backoff while the leader is at a limit.
@@ -115,7 +115,7 @@ pub enum UnsentReason {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
     /// Done, with this response.
-    Done(Answer),
+    Done(ResponseBody),
     /// Definitely not done.
     NotDone(Refusal),
     /// Definitely not done: no server answered before the deadline.
@@ -324,7 +324,7 @@ impl ClientMachine {
     }
 
     /// Starts a query about the cluster, or an admin request.
-    pub fn start_request(&mut self, now: Duration, deadline: Duration, ask: Ask) -> CallId {
+    pub fn start_request(&mut self, now: Duration, deadline: Duration, ask: RequestBody) -> CallId {
         self.start_call(now, deadline, CallKind::NodeInfo(ask))
     }
 
@@ -503,7 +503,9 @@ impl ClientMachine {
         let (server, request) = (self.choose_server(id), self.next_request_id());
         let (body, is_since_0_4) = self.downgrade_request_for(server, body);
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
-        if body.is_since_0_3() && !self.servers.is_since_0_3(server) || body.is_since_0_4() && !is_since_0_4 {
+        if body.needs_release_0_3() && !self.servers.is_since_0_3(server)
+            || body.needs_release_0_4() && !is_since_0_4
+        {
             return self.finish_call(
                 id,
                 CallOutcome::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })),
@@ -527,18 +529,18 @@ impl ClientMachine {
     }
 
     /// The request for this call. `None`: the call waits for a sequence number, or has ended.
-    fn request_body_for(&mut self, id: CallId) -> Option<Ask> {
+    fn request_body_for(&mut self, id: CallId) -> Option<RequestBody> {
         match &self.calls.get(id)?.kind {
             CallKind::Write { .. } => self.write_request_body(id),
-            CallKind::Read { query, .. } => Some(Ask::Read(query.clone())),
+            CallKind::Read { query, .. } => Some(RequestBody::Read(query.clone())),
             CallKind::ReadAt { query, at_least, .. } => {
-                Some(Ask::ReadAt { at_least: *at_least, query: query.clone() })
+                Some(RequestBody::ReadAt { at_least: *at_least, query: query.clone() })
             }
             CallKind::NodeInfo(ask) => Some(ask.clone()),
-            CallKind::Stale { query, .. } => Some(Ask::Stale(query.clone())),
-            CallKind::Close(Some(session)) => Some(Ask::Close { session: *session }),
+            CallKind::Stale { query, .. } => Some(RequestBody::Stale(query.clone())),
+            CallKind::Close(Some(session)) => Some(RequestBody::Close { session: *session }),
             CallKind::Close(None) => {
-                self.finish_call(id, CallOutcome::Done(Answer::Closed));
+                self.finish_call(id, CallOutcome::Done(ResponseBody::Closed));
                 None
             }
         }
@@ -549,7 +551,7 @@ impl ClientMachine {
         self.next_request - 1
     }
 
-    /// Reports that a request was not sent: once for each of its [`ids`](Request::ids). It cannot have had an effect, so it does not make its call doubtful.
+    /// Reports that a request was not sent: once for each of its [`ids`](Request::response_ids). It cannot have had an effect, so it does not make its call doubtful.
     pub fn on_request_unsent(&mut self, now: Duration, request: u64, why: UnsentReason) {
         self.flush_and_advance_time(now);
         self.split_batch_of_request(request);

@@ -13,7 +13,7 @@ use super::error::{Error, Result};
 use super::machine::CallOutcome;
 use super::{Clerk, ForgetOnDrop, unexpected_response};
 use crate::kv::Limits;
-use crate::wire::client::{Answer, Ask, Refusal};
+use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, MemberStatus, Members};
 
@@ -121,11 +121,13 @@ impl Clerk {
             let left = self.with_deadline(end.remaining());
             left.read_index().await?;
             match left
-                .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::Members))
+                .run_call(|machine, now, deadline| machine.start_request(now, deadline, RequestBody::Members))
                 .await?
             {
-                Answer::Members(members) if members.leader == Some(members.node) => return Ok(*members),
-                Answer::Members(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                ResponseBody::Members(members) if members.leader == Some(members.node) => {
+                    return Ok(*members);
+                }
+                ResponseBody::Members(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 other => return Err(unexpected_response(&other)),
             }
         }
@@ -194,10 +196,12 @@ impl Clerk {
             // Directs the client to a member with a log: an empty node does not know the limits.
             left().read_index().await?;
             match left()
-                .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::NodeInfo))
+                .run_call(|machine, now, deadline| {
+                    machine.start_request(now, deadline, RequestBody::NodeInfo)
+                })
                 .await?
             {
-                Answer::NodeInfo(about) => match about.limits {
+                ResponseBody::NodeInfo(about) => match about.limits {
                     Some(limits) => return Ok(limits),
                     None => tokio::time::sleep(POLL_INTERVAL).await,
                 },
@@ -339,10 +343,10 @@ impl Clerk {
     /// The cluster id that the server of the last call reports. Versions up to 0.2.0 report none.
     pub(crate) async fn reported_cluster_id(&self) -> Result<Option<ClusterUuid>> {
         match self
-            .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::ClusterInfo))
+            .run_call(|machine, now, deadline| machine.start_request(now, deadline, RequestBody::ClusterInfo))
             .await
         {
-            Ok(Answer::ClusterInfo(info)) => Ok(info.cluster_id),
+            Ok(ResponseBody::ClusterInfo(info)) => Ok(info.cluster_id),
             Ok(other) => Err(unexpected_response(&other)),
             Err(Error::Unsupported(_)) => Ok(None),
             Err(error) => Err(error),
@@ -357,11 +361,11 @@ impl Clerk {
     /// Sends an admin request to the leader once. Returns why it is not fulfilled yet; `None`: it is.
     pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
         let (id, ending) = self.start_call(|machine, now, deadline| {
-            machine.start_request(now, deadline, Ask::AdminRequest(admin_request))
+            machine.start_request(now, deadline, RequestBody::AdminRequest(admin_request))
         });
         let _guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
         match ending.await.map_err(|_| self.shutdown_error())? {
-            CallOutcome::Done(Answer::Granted) => Ok(None),
+            CallOutcome::Done(ResponseBody::Granted) => Ok(None),
             CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
                 Ok(Some(AdminError::UnderWay { waits_for: "the disk".into() }))
             }

@@ -67,7 +67,7 @@ pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, WINDOW_MIN};
-use crate::wire::client::{Answer, Refusal, ServerTiming};
+use crate::wire::client::{Refusal, ResponseBody, ServerTiming};
 
 /// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
@@ -218,7 +218,7 @@ impl Clerk {
     async fn run_call(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
-    ) -> Result<Answer> {
+    ) -> Result<ResponseBody> {
         let (id, ending) = self.start_call(begin);
         let guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
         let ending = ending.await.map_err(|_| self.shutdown_error())?;
@@ -263,7 +263,7 @@ impl Clerk {
 
 impl CallOutcome {
     /// Converts to the call's result. `deadline` is the call's deadline, for error messages.
-    fn into_result(self, deadline: Duration) -> Result<Answer> {
+    fn into_result(self, deadline: Duration) -> Result<ResponseBody> {
         Err(match self {
             Self::Done(answer) => return Ok(answer),
             Self::NotDone(refusal) => refusal.into(),

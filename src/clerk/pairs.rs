@@ -9,7 +9,7 @@ use futures_core::Stream;
 use super::error::Result;
 use super::{Clerk, Snapshot, unexpected_response};
 use crate::kv::{Keys, PAGE_PAIRS, Page, Pair, Scan, SnapshotRead, SnapshotResponse};
-use crate::wire::client::Answer;
+use crate::wire::client::ResponseBody;
 
 /// The size of the first page. Each later page may be four times as large, so a reader that stops early has fetched little.
 const FIRST_PAGE_PAIRS: u32 = 16;
@@ -75,7 +75,7 @@ impl Clerk {
             .await?
             .and_then(|loan| self.read_page_from_loan(&loan, SnapshotRead::PageBack, scan.clone()));
         match lent {
-            Some(Answer::Snapshot { response: SnapshotResponse::Page(page), .. }) => Ok(page),
+            Some(ResponseBody::Snapshot { response: SnapshotResponse::Page(page), .. }) => Ok(page),
             Some(other) => Err(unexpected_response(&other)),
             None => self.snapshot().await?.read_page(SnapshotRead::PageBack(scan)).await,
         }

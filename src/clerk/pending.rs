@@ -8,7 +8,7 @@ use super::error::{Error, Result};
 use super::machine::{CallId, CallOutcome};
 use super::writes::{Written, into_written};
 use super::{Clerk, ForgetOnDrop};
-use crate::wire::client::Answer;
+use crate::wire::client::ResponseBody;
 
 /// A write whose outcome is unknown. It keeps its sequence number, so resolving it can never execute it twice. Dropping it
 /// abandons the number: the write may still be executed later, but at most once.
@@ -84,7 +84,7 @@ impl Pending {
         self.retry(deadline).await.and_then(into_written)
     }
 
-    pub(super) async fn retry(mut self, deadline: Duration) -> Result<Answer> {
+    pub(super) async fn retry(mut self, deadline: Duration) -> Result<ResponseBody> {
         let Some(id) = self.id.take() else { return Err(Error::Stopped) };
         let clerk = self.clerk.with_deadline(deadline).resolving(Duration::ZERO);
         clerk.finish_write((id, clerk.resume_call(id, deadline))).await
@@ -137,7 +137,7 @@ impl Clerk {
     pub(super) async fn finish_write(
         &self,
         (id, ending): (CallId, oneshot::Receiver<CallOutcome>),
-    ) -> Result<Answer> {
+    ) -> Result<ResponseBody> {
         let guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
         let mut ending = ending.await;
         if matches!(ending, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {

@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes};
 use super::Clerk;
 use super::error::Result;
 use crate::kv::{Page, Scan, Selected, SnapshotResponse};
-use crate::wire::client::Answer;
+use crate::wire::client::ResponseBody;
 
 impl Clerk {
     /// A handle to the same client that prepends `prefix` to all keys, including those of transactions, mirrors and locks. Keys
@@ -26,17 +26,18 @@ impl Clerk {
         Self { prefix: [&self.prefix[..], prefix.as_ref()].concat().into(), ..self.clone() }
     }
 
-    pub(super) fn strip_prefix(&self, answer: &mut Answer) {
+    pub(super) fn strip_prefix(&self, answer: &mut ResponseBody) {
         let strip = |key: &mut Bytes| key.advance(self.prefix.len().min(key.len()));
         let strip_all = |page: &mut Page| page.pairs.iter_mut().for_each(|pair| strip(&mut pair.key));
-        if let Answer::Page { page, .. }
-        | Answer::Selected { selected: Selected::Page(page), .. }
-        | Answer::Snapshot { response: SnapshotResponse::Page(page), .. } = answer
+        if let ResponseBody::Page { page, .. }
+        | ResponseBody::Selected { selected: Selected::Page(page), .. }
+        | ResponseBody::Snapshot { response: SnapshotResponse::Page(page), .. } = answer
         {
             strip_all(page);
-        } else if let Answer::Snapshot { response: SnapshotResponse::Counted { last, .. }, .. } = answer {
+        } else if let ResponseBody::Snapshot { response: SnapshotResponse::Counted { last, .. }, .. } = answer
+        {
             last.iter_mut().for_each(strip);
-        } else if let Answer::WatchResponse(followed) = answer {
+        } else if let ResponseBody::WatchResponse(followed) = answer {
             followed.changes.iter_mut().for_each(|change| strip(&mut change.key));
             followed.page.iter_mut().for_each(strip_all);
         }

@@ -3,7 +3,7 @@
 use super::deadline::Countdown;
 use super::error::Result;
 use super::{Clerk, MemberError, unexpected_response};
-use crate::wire::client::{Answer, Ask, Metrics};
+use crate::wire::client::{Metrics, RequestBody, ResponseBody};
 use crate::wire::members::AdminRequest;
 use crate::wire::quota::{Quota, QuotaSource};
 
@@ -24,10 +24,10 @@ impl Clerk {
         self.read_index().await?;
         let left = self.with_deadline(end.remaining());
         let mut quota = match left
-            .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::Quota))
+            .run_call(|machine, now, deadline| machine.start_request(now, deadline, RequestBody::Quota))
             .await?
         {
-            Answer::Quota(quota) => quota,
+            ResponseBody::Quota(quota) => quota,
             other => return Err(unexpected_response(&other)),
         };
         quota.set_by = match quota.set {
@@ -43,10 +43,10 @@ impl Clerk {
     #[doc(hidden)]
     pub async fn server_metrics(&self) -> Result<Metrics> {
         match self
-            .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::Metrics))
+            .run_call(|machine, now, deadline| machine.start_request(now, deadline, RequestBody::Metrics))
             .await?
         {
-            Answer::Metrics(metrics) => Ok(metrics),
+            ResponseBody::Metrics(metrics) => Ok(metrics),
             other => Err(unexpected_response(&other)),
         }
     }

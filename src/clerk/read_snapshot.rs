@@ -12,7 +12,7 @@ use super::{Clerk, Reads, copy, random_u64, unexpected_response};
 use crate::kv::{
     Keys, Page, ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, SnapshotResponse, Versioned, WantedKey,
 };
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::{Query, ResponseBody};
 
 /// The map at one point in time: see [`Clerk::snapshot`]. Cheap to clone. Dropping the last clone releases the state.
 ///
@@ -58,11 +58,11 @@ impl Clerk {
         let (clerk, token) = (self.with_one_cluster(), random_u64());
         let mut opening = OpeningGuard { clerk: self, token, taken: None };
         match clerk.run_query(Query::Snapshot(SnapshotRequest::Open { token }.into()), self.reads).await? {
-            Answer::Snapshot { index, response: SnapshotResponse::Opened } => {
+            ResponseBody::Snapshot { index, response: SnapshotResponse::Opened } => {
                 let id = *opening.taken.insert(ReadSnapshotId { index, token });
                 Ok(Snapshot { open: Arc::new(OpenReadSnapshot { clerk, id }), prefix: self.prefix.clone() })
             }
-            Answer::Snapshot { response: SnapshotResponse::TooMany, .. } => {
+            ResponseBody::Snapshot { response: SnapshotResponse::TooMany, .. } => {
                 Err(Error::busy(Limit::Snapshots))
             }
             other => Err(unexpected_response(&other)),
@@ -118,8 +118,10 @@ impl Snapshot {
             .read(SnapshotRead::Keys(keys.into_iter().map(|key| WantedKey(copy(key))).collect()))
             .await?
         {
-            Answer::Snapshot { response: SnapshotResponse::Values(values), .. } => Ok(values),
-            Answer::Snapshot { response: SnapshotResponse::TooLong, .. } => Err(values_too_long_error()),
+            ResponseBody::Snapshot { response: SnapshotResponse::Values(values), .. } => Ok(values),
+            ResponseBody::Snapshot { response: SnapshotResponse::TooLong, .. } => {
+                Err(values_too_long_error())
+            }
             other => Err(unexpected_response(&other)),
         }
     }
@@ -155,35 +157,34 @@ impl Snapshot {
 
     pub(super) async fn read_page(&self, read: SnapshotRead) -> Result<Page> {
         match self.read(read).await? {
-            Answer::Snapshot { response: SnapshotResponse::Page(page), .. } => Ok(page),
+            ResponseBody::Snapshot { response: SnapshotResponse::Page(page), .. } => Ok(page),
             other => Err(unexpected_response(&other)),
         }
     }
 
-    async fn read(&self, read: SnapshotRead) -> Result<Answer> {
+    async fn read(&self, read: SnapshotRead) -> Result<ResponseBody> {
         let clerk = Clerk { prefix: self.prefix.clone(), ..self.open.clerk.clone() };
         let request = SnapshotRequest::Read(self.open.id, read);
         let keys = request.keys_and_scan().0.len();
         check_read_size(keys, request.memory_bytes() + keys * clerk.prefix.len())?;
         match clerk.run_query(Query::Snapshot(request.into()), clerk.reads).await {
             // A member that is too old for read snapshots is asked only once the holder is disconnected.
-            Ok(Answer::Snapshot { response: SnapshotResponse::Gone, .. }) | Err(Error::Unsupported(_)) => {
-                Err(Error::SnapshotExpired)
-            }
+            Ok(ResponseBody::Snapshot { response: SnapshotResponse::Gone, .. })
+            | Err(Error::Unsupported(_)) => Err(Error::SnapshotExpired),
             result => result,
         }
     }
 }
 
 /// Adds up the parts of a count, which must all come from one state.
-async fn count_in_parts<F: Future<Output = Result<Answer>>>(
+async fn count_in_parts<F: Future<Output = Result<ResponseBody>>>(
     keys: Keys,
     part: impl Fn(Scan) -> F,
 ) -> Result<u64> {
     let (mut scan, mut count) = (Scan { keys, after: None, limit: u32::MAX }, 0_u64);
     loop {
         match part(scan.clone()).await? {
-            Answer::Snapshot { response: SnapshotResponse::Counted { pairs, last }, .. } => {
+            ResponseBody::Snapshot { response: SnapshotResponse::Counted { pairs, last }, .. } => {
                 (count, scan.after) = (count.saturating_add(pairs), last)
             }
             other => return Err(unexpected_response(&other)),

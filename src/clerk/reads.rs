@@ -10,7 +10,7 @@ use super::connection::shelf::Loan;
 use super::error::Result;
 use super::{Clerk, Reads, copy, too_large_error, unexpected_response};
 use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, SnapshotRead, Versioned};
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::{Query, ResponseBody};
 
 impl Clerk {
     /// A handle to the same client whose reads, snapshots, watches and mirrors use the consistency level
@@ -135,7 +135,7 @@ impl Clerk {
     /// As [`get`](Self::get).
     pub async fn scan(&self, scan: Scan) -> Result<Page> {
         match self.run_query(Query::Scan(scan), self.reads).await? {
-            Answer::Page { page, .. } => Ok(page),
+            ResponseBody::Page { page, .. } => Ok(page),
             other => Err(unexpected_response(&other)),
         }
     }
@@ -158,7 +158,7 @@ impl Clerk {
             return self.count_by_scan().await;
         }
         match self.run_query(Query::Len, self.reads).await? {
-            Answer::Len { pairs, .. } => Ok(pairs),
+            ResponseBody::Len { pairs, .. } => Ok(pairs),
             other => Err(unexpected_response(&other)),
         }
     }
@@ -173,7 +173,7 @@ impl Clerk {
             .run_call(|machine, now, deadline| machine.start_read(now, deadline, Query::Len, Reads::Newest))
             .await?
         {
-            Answer::Len { index, .. } => Ok(index.0),
+            ResponseBody::Len { index, .. } => Ok(index.0),
             other => Err(unexpected_response(&other)),
         }
     }
@@ -181,7 +181,7 @@ impl Clerk {
     /// The index of a state that is as fresh as `reads` requires.
     pub(super) async fn applied_index_for(&self, reads: Reads) -> Result<u64> {
         match self.run_query(Query::Len, reads).await? {
-            Answer::Len { index, .. } => Ok(index.0),
+            ResponseBody::Len { index, .. } => Ok(index.0),
             other => Err(unexpected_response(&other)),
         }
     }
@@ -214,16 +214,16 @@ impl Clerk {
         let query = Query::Get { key: copy(key) };
         Box::pin(async move {
             match self.run_query(query, reads).await? {
-                Answer::Got { index, found } => Ok((index.0, found)),
+                ResponseBody::Got { index, found } => Ok((index.0, found)),
                 other => Err(unexpected_response(&other)),
             }
         })
     }
 
     /// Reads on this thread if the in-process node has lent its map, and otherwise asks a server.
-    pub(super) async fn run_query(&self, mut query: Query, reads: Reads) -> Result<Answer> {
+    pub(super) async fn run_query(&self, mut query: Query, reads: Reads) -> Result<ResponseBody> {
         query.prepend_prefix(&self.prefix);
-        check_key_length(query.longest_key())?;
+        check_key_length(query.longest_key_len())?;
         // A task that only reads a lent map would otherwise never yield to the other tasks of its thread.
         consume_budget().await;
         // The state of a read snapshot is fixed, so it needs no quorum.
@@ -254,20 +254,20 @@ impl Clerk {
         loan: &Loan,
         read: fn(Scan) -> SnapshotRead,
         mut scan: Scan,
-    ) -> Option<Answer> {
+    ) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);
         let (map, read) = (&loan.lent.map, read(scan));
         let response = map
             .read(&read)
             .ok()
             .or_else(|| self.may_read_tables().then(|| map.blocking_clone().read(&read).ok())?)?;
-        let mut answer = Answer::Snapshot { index: map.applied_index(), response };
+        let mut answer = ResponseBody::Snapshot { index: map.applied_index(), response };
         self.strip_prefix(&mut answer);
         Some(answer)
     }
 
     /// The answer of a lent map. `None`: the node must give it, which also deals with any error of a table.
-    pub(super) fn query_lent_map(&self, loan: &Loan, query: &Query) -> Option<Answer> {
+    pub(super) fn query_lent_map(&self, loan: &Loan, query: &Query) -> Option<ResponseBody> {
         let age = || loan.since.elapsed();
         match loan.lent.serve_query(query, age) {
             Err(_) if self.may_read_tables() => {

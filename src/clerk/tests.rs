@@ -30,7 +30,7 @@ use super::machine::{
     UnsentReason,
 };
 use crate::kv::{Command, LimitError, Reply, RequestId, SessionId, Transaction, Write};
-use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
+use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::AdminError;
 
 const A: ServerId = ServerId(0);
@@ -63,19 +63,25 @@ fn client_with_session() -> ClientMachine {
     assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
     machine.on_link_up(ms(1), A);
     let open = take_only_request(&mut machine, A);
-    assert_eq!(open.body, Ask::Open);
-    respond(&mut machine, 2, A, open.id, Ok(Answer::Opened { session: SessionId(7) }));
+    assert_eq!(open.body, RequestBody::Open);
+    respond(&mut machine, 2, A, open.id, Ok(ResponseBody::Opened { session: SessionId(7) }));
     let first = take_only_request(&mut machine, A);
     respond_written(&mut machine, 3, A, first.id);
     assert_eq!(machine.take_outputs(), vec![Output::Finish(call, CallOutcome::Done(put_response()))]);
     machine
 }
 
-fn put_response() -> Answer {
-    Answer::Written { index: Index(9), reply: Reply::Put { version: 9 } }
+fn put_response() -> ResponseBody {
+    ResponseBody::Written { index: Index(9), reply: Reply::Put { version: 9 } }
 }
 
-fn respond(machine: &mut ClientMachine, at: u64, server: ServerId, id: u64, body: Result<Answer, Refusal>) {
+fn respond(
+    machine: &mut ClientMachine,
+    at: u64,
+    server: ServerId,
+    id: u64,
+    body: Result<ResponseBody, Refusal>,
+) {
     machine.on_response(ms(at), server, Response { id, body });
 }
 
@@ -96,7 +102,7 @@ fn take_only_request(machine: &mut ClientMachine, server: ServerId) -> Request {
 #[track_caller]
 fn session_sequence_and_ack(request: &Request) -> (u64, u64, u64) {
     match &request.body {
-        Ask::Write(Write { id: RequestId { session, sequence, acked_below }, .. }) => {
+        RequestBody::Write(Write { id: RequestId { session, sequence, acked_below }, .. }) => {
             (session.0, *sequence, *acked_below)
         }
         other => panic!("{other:?}"),
@@ -249,7 +255,7 @@ fn a_lease_renewal_overtakes_writes_that_wait_for_a_sequence_number() {
     machine.take_outputs();
     respond_written(&mut machine, 20, A, first.id);
     let outputs = machine.take_outputs();
-    let is_renewal = |request: &Request| matches!(request.body, Ask::Transact(_));
+    let is_renewal = |request: &Request| matches!(request.body, RequestBody::Transact(_));
     assert!(
         matches!(&outputs[..], [Output::Finish(..), Output::Send(_, next)] if is_renewal(next)),
         "{outputs:?}"
@@ -280,7 +286,7 @@ fn a_response_is_cheap_to_handle_while_many_writes_wait_for_a_sequence_number() 
 fn a_transaction_that_an_old_server_cannot_decode_fails_at_once() {
     let mut machine = client_with_session();
     let call = machine.start_transaction(ms(10), ms(1_000), Transaction::new().add("k", 1));
-    assert!(matches!(take_only_request(&mut machine, A).body, Ask::Transact(_)));
+    assert!(matches!(take_only_request(&mut machine, A).body, RequestBody::Transact(_)));
     let older = Refusal::AdminRequest(AdminError::Older { ids: Vec::new() });
     respond(&mut machine, 11, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(older));
@@ -375,7 +381,7 @@ fn a_send_failure_of_an_earlier_attempt_does_not_affect_the_attempt_in_flight() 
     machine.on_request_unsent(ms(4), first.id, UnsentReason::NoLink);
     machine.tick(ms(5));
     assert!(machine.take_outputs().is_empty(), "the attempt at B is still in flight");
-    respond(&mut machine, 6, B, second.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
+    respond(&mut machine, 6, B, second.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
     assert!(matches!(machine.take_outputs().as_slice(), [Output::Finish(_, CallOutcome::Done(_))]));
 }
 
@@ -390,8 +396,8 @@ fn a_write_that_was_unsent_for_lack_of_a_connection_fails_definitely() {
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NoAnswer);
 }
 
-fn len_response(index: u64) -> Answer {
-    Answer::Len { index: Index(index), pairs: index }
+fn len_response(index: u64) -> ResponseBody {
+    ResponseBody::Len { index: Index(index), pairs: index }
 }
 
 #[test]
@@ -428,7 +434,7 @@ fn a_window_full_of_writes_in_flight_reports_the_writes_limit_and_not_the_unreso
     let calls: Vec<CallId> = (0..3).map(|_| machine.start_write(ms(30), ms(200), put_command("x"))).collect();
     let read = machine.start_read(ms(30), ms(1_000), Query::Len, Reads::Newest);
     let Some(Output::Send(A, request)) = machine.take_outputs().pop() else { panic!("the read is sent") };
-    respond(&mut machine, 190, A, request.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
+    respond(&mut machine, 190, A, request.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
     take_outcome_of(&mut machine, read);
     machine.tick(ms(200));
     assert_eq!(

@@ -6,7 +6,7 @@ use super::error::{Error, Result};
 use super::machine::{BATCHED_BYTES_MAX, CallId, CallOutcome};
 use super::{Clerk, copy, too_large_error, unexpected_response};
 use crate::kv::{Command, CommandRef, CommandVerb, Limits, Prefixed, Reply, Transacted, UnencodedWrite};
-use crate::wire::client::Answer;
+use crate::wire::client::ResponseBody;
 
 impl Clerk {
     /// Stores `value` under `key`, and returns its version once a quorum has it on disk.
@@ -226,11 +226,13 @@ impl Written {
     }
 }
 
-pub(super) fn into_written(answer: Answer) -> Result<Written> {
+pub(super) fn into_written(answer: ResponseBody) -> Result<Written> {
     let (index, reply) = match answer {
-        Answer::Written { reply: Reply::OutsideLimits(limit), .. } => return Err(too_large_error(&limit)),
-        Answer::Written { index, reply } => (index, reply),
-        Answer::Transacted { index, result } => match result.map_err(Error::Undone)? {
+        ResponseBody::Written { reply: Reply::OutsideLimits(limit), .. } => {
+            return Err(too_large_error(&limit));
+        }
+        ResponseBody::Written { index, reply } => (index, reply),
+        ResponseBody::Transacted { index, result } => match result.map_err(Error::Undone)? {
             Transacted::Done { version, .. } => (index, Reply::Put { version }),
             Transacted::Unmet { current, .. } => (index, Reply::Mismatch { current }),
         },

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::Monitor;
-use crate::node::host::Timed;
+use crate::node::host::LatencyKind;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// One more than the intervals that are shown.
@@ -28,9 +28,9 @@ impl Sample {
     pub(super) async fn take(monitor: &Monitor) -> Option<Self> {
         let status = monitor.status().await.ok()?;
         let (applied, leader, term) = (status.applied.0, status.leader.map(|leader| leader.0), status.term.0);
-        let timed = [Timed::Write, Timed::Read, Timed::Sync].map(|timed| {
+        let timed = [LatencyKind::Write, LatencyKind::Read, LatencyKind::Sync].map(|timed| {
             let histogram = monitor.shared.latencies(timed);
-            (histogram.cumulative().last().map_or(0, |(_, count)| count), histogram.seconds())
+            (histogram.cumulative_buckets().last().map_or(0, |(_, count)| count), histogram.sum_seconds())
         });
         Some(Self { at: Instant::now(), applied, leader, term, timed })
     }
@@ -38,8 +38,8 @@ impl Sample {
     /// The interval that ends with this sample. A counter that has started over with its node counts as unchanged.
     fn rates_since(&self, before: &Self) -> Value {
         let seconds = (self.at - before.at).as_secs_f64();
-        let count = |of: Timed| self.timed[of as usize].0.saturating_sub(before.timed[of as usize].0);
-        let mean_ms = |of: Timed| {
+        let count = |of: LatencyKind| self.timed[of as usize].0.saturating_sub(before.timed[of as usize].0);
+        let mean_ms = |of: LatencyKind| {
             let took = self.timed[of as usize].1 - before.timed[of as usize].1;
             (count(of) > 0).then(|| 1e3 * took.max(0.0) / count(of) as f64)
         };
@@ -48,10 +48,10 @@ impl Sample {
             "leader": self.leader,
             "is_new_leader": self.leader.is_some() && (self.leader, self.term) != (before.leader, before.term),
             "writes_per_s": self.applied.saturating_sub(before.applied) as f64 / seconds,
-            "reads_per_s": count(Timed::Read) as f64 / seconds,
-            "write_ms": mean_ms(Timed::Write),
-            "read_ms": mean_ms(Timed::Read),
-            "sync_ms": mean_ms(Timed::Sync),
+            "reads_per_s": count(LatencyKind::Read) as f64 / seconds,
+            "write_ms": mean_ms(LatencyKind::Write),
+            "read_ms": mean_ms(LatencyKind::Read),
+            "sync_ms": mean_ms(LatencyKind::Sync),
         })
     }
 }

@@ -12,21 +12,26 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 
 /// The format that a cluster version needs, if it is later than what storage sees to.
-fn needed_by(version: Version) -> Option<Format> {
+fn format_for_version(version: Version) -> Option<Format> {
     if version >= Version::V4 { Some(Format::Fourth) } else { version.has_spans().then_some(Format::Spans) }
 }
 
 /// The format that this entry needs, if it is a configuration.
-pub(super) fn announced_by(payload: &[u8]) -> Format {
-    Configuration::decode(payload).ok().and_then(|it| needed_by(it.cluster_version)).unwrap_or(Format::First)
+pub(super) fn format_required_by_entry(payload: &[u8]) -> Format {
+    Configuration::decode(payload)
+        .ok()
+        .and_then(|it| format_for_version(it.cluster_version))
+        .unwrap_or(Format::First)
 }
 
 /// Upgrades the directory to the format that `configuration` needs.
-pub(super) fn require<F: Fs>(
+pub(super) fn require_format_for<F: Fs>(
     directory: Option<&DirGuard<F>>,
     configuration: &Configuration,
 ) -> Result<(), SnapshotError> {
-    directory.zip(needed_by(configuration.cluster_version)).map_or(Ok(()), |(it, format)| it.require(format))
+    directory
+        .zip(format_for_version(configuration.cluster_version))
+        .map_or(Ok(()), |(it, format)| it.require(format))
 }
 
 #[cfg(test)]
@@ -40,29 +45,29 @@ mod tests {
     use super::*;
     use crate::config::NodeConfig;
     use crate::kv::{Limits, StateMachine};
-    use crate::node::snapshot::receive::Arrivals;
+    use crate::node::snapshot::receive::SnapshotReceiver;
     use crate::node::snapshot::save;
-    use crate::node::start::open::{self, Opened};
+    use crate::node::start::open::{self, OpenedNode};
     use crate::raft::membership::configuration::{Member, Role};
-    use crate::wire::peer::Announcement;
+    use crate::wire::peer::SnapshotAnnouncement;
 
     const CLUSTER: ClusterId = ClusterId([1; 16]);
     const DIR: &str = "/ours";
     const NODE: &str = "/ours/NODE";
 
-    fn open(fs: &ModelFs) -> Opened<ModelFs> {
+    fn open(fs: &ModelFs) -> OpenedNode<ModelFs> {
         let config = NodeConfig::new(1, DIR, ([127, 0, 0, 1], 7001).into());
         let config = NodeConfig { max_raft_state: Some(1 << 20), ..config };
         open::open(fs, &config.into(), CLUSTER).unwrap()
     }
 
-    fn at(cluster_version: Version, disk: DiskId) -> Configuration {
+    fn configuration_at_version(cluster_version: Version, disk: DiskId) -> Configuration {
         let member = Member { disk, role: Role::Voter, address: "a:1".parse().ok() };
         let first = Configuration::first(&[].into());
         Configuration { cluster_version, members: [(NodeId(1), member)].into(), ..first }
     }
 
-    fn format(fs: &ModelFs) -> u32 {
+    fn stored_format(fs: &ModelFs) -> u32 {
         fs.peek(Path::new(NODE)).unwrap()[8].into()
     }
 
@@ -72,17 +77,17 @@ mod tests {
         let (mut wal, mut before) = (open(&fs).wal, Vec::new());
         for version in [Version::V2, Version::V3, Version::V4] {
             before = fs.peek(Path::new(NODE)).unwrap();
-            let payload = at(version, wal.disk_id()).encode().unwrap();
+            let payload = configuration_at_version(version, wal.disk_id()).encode().unwrap();
             let entries = vec![Entry::new(Position::new(version.0.into(), 1), payload)];
             wal.push(version.0.into(), Batch { entries, ..Batch::default() }).unwrap();
-            assert_eq!(format(&fs), version.0);
-            open::settle(&mut wal).unwrap();
+            assert_eq!(stored_format(&fs), version.0);
+            open::sync_all_queued(&mut wal).unwrap();
         }
         drop(wal);
         // As a full disk leaves it, and release 0.3.0 at version 3.
         fs.put(Path::new(NODE), before);
         drop(open(&fs));
-        assert_eq!(format(&fs), 4);
+        assert_eq!(stored_format(&fs), 4);
     }
 
     /// A restore writes its snapshot in the same way.
@@ -92,19 +97,26 @@ mod tests {
             let (writer, receiver, dir) = (ModelFs::new(1), ModelFs::new(2), Path::new(DIR));
             let (theirs, ours) = (open(&writer).wal, open(&receiver).wal);
             let (mut map, configuration) =
-                (StateMachine::new(Limits::default()), at(version, ours.disk_id()));
+                (StateMachine::new(Limits::default()), configuration_at_version(version, ours.disk_id()));
             map.skip_entry(Position::new(1, 1));
-            let snapshot =
-                save::write(&writer, dir, CLUSTER, &map.image(), &configuration, Some(&theirs.guard()))
-                    .unwrap();
+            let snapshot = save::write_snapshot(
+                &writer,
+                dir,
+                CLUSTER,
+                &map.image(),
+                &configuration,
+                Some(&theirs.guard()),
+            )
+            .unwrap();
             let announcement =
-                Announcement { term: Term(2), snapshot, membership: configuration.membership() };
-            let arrivals = Arrivals::new(receiver.clone(), dir.into(), CLUSTER).guarded(ours.guard());
+                SnapshotAnnouncement { term: Term(2), snapshot, membership: configuration.membership() };
+            let arrivals =
+                SnapshotReceiver::new(receiver.clone(), dir.into(), CLUSTER).with_guard(ours.guard());
             let mut arriving =
                 arrivals.accept(NodeId(2), &announcement.encode().unwrap(), snapshot.length).unwrap();
-            arriving.chunk(&Reader::open(&writer, dir, &snapshot).unwrap().raw()).unwrap();
+            arriving.write_chunk(&Reader::open(&writer, dir, &snapshot).unwrap().raw()).unwrap();
             arriving.finish().unwrap();
-            assert_eq!([format(&writer), format(&receiver)], [version.0; 2]);
+            assert_eq!([stored_format(&writer), stored_format(&receiver)], [version.0; 2]);
         }
     }
 }

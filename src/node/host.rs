@@ -8,12 +8,12 @@ use raftmap_storage::table::Table;
 use raftmap_storage::types::{Batch, Entry, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, Reclaim, Reclaimed, SealedSegment};
 
-use super::log::evicted::ReadJob;
-use super::membership::files::{NotStored, StateFile};
-use super::membership::{Admission, LeaderAnswer, PeerEvent, Question, Responder};
+use super::log::evicted::SegmentJob;
+use super::membership::files::{StateFile, StateFileError};
+use super::membership::{Admission, LeaderRequest, LeaderResponse, PeerEvent, ProbeResult};
 use super::monitor::ClusterView;
-use super::replica::Anchor;
-use super::snapshot::stream::Outgoing;
+use super::replica::ClockAnchor;
+use super::snapshot::stream::OutgoingStream;
 use super::stop::StopReason;
 use super::tables::jobs::{TableEvent, TableJob};
 use crate::clerk::machine::LentMap;
@@ -21,7 +21,7 @@ use crate::kv::{Image, Owner, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Incarnation, Message, Outbound, ReadError, SoftState};
 use crate::wire::client::{Request, Response};
-use crate::wire::handshake::Note;
+use crate::wire::handshake::PeerNote;
 use crate::wire::members::NodeInfo;
 
 /// A client's connection, numbered by the host.
@@ -30,7 +30,7 @@ pub struct ClientId(pub u64);
 
 /// Identifies a client request, so that code outside the replica can respond to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asker {
+pub struct Requester {
     /// The connection for the response.
     pub client: ClientId,
     /// The request's id.
@@ -50,11 +50,11 @@ pub enum Input {
         message: Message,
     },
     /// The network reports a handshake, the end of a connection, or a note.
-    Link(PeerEvent),
-    /// The leader's response to [`MembershipEffects::ask_leader`].
-    Answered(LeaderAnswer),
-    /// Who answers at an address: the result of [`MembershipEffects::probe`], or of the probe that precedes a join request.
-    Probed(Address, Responder),
+    Connection(PeerEvent),
+    /// The leader's response to [`MembershipEffects::send_to_leader`].
+    LeaderResponded(LeaderResponse),
+    /// Who answers at an address: the result of [`MembershipEffects::probe_address`], or of the probe that precedes a join request.
+    ProbeFinished(Address, ProbeResult),
     /// A client request.
     Client {
         /// The connection for the response.
@@ -65,29 +65,29 @@ pub enum Input {
         request: Request,
     },
     /// The log writer made everything up to this batch durable.
-    Durable(Durable),
+    Durable(SyncReport),
     /// The node's own handle asks for a compaction. The response is the node's status afterwards.
     Compact {
         /// The request.
-        asker: Asker,
+        requester: Requester,
         /// When it is wanted.
-        condition: Compact,
+        condition: CompactCondition,
     },
-    /// The log writer has ended the step of [`Effects::reclaim`].
+    /// The log writer has ended the step of [`Effects::reclaim_log_space`].
     Reclaimed {
         /// How it ended.
         outcome: Reclaimed,
         /// As [`Input::NoSpace`].
         no_space: bool,
         /// The state of the log's files.
-        disk: Box<Durable>,
+        disk: Box<SyncReport>,
     },
     /// Evicted log entries were read back from disk.
     EvictedRead(Result<Vec<Entry>, ReadError>),
     /// Our own snapshot is published, or could not be written.
     SnapshotWritten(Result<SnapshotId, SnapshotError>),
     /// A leader's snapshot has arrived, is published under its name and has been read into a map.
-    SnapshotArrived(Box<Arrived>),
+    SnapshotArrived(Box<ReceivedSnapshot>),
     /// The transfer of a snapshot to a member ended.
     SnapshotSent {
         /// The member.
@@ -96,7 +96,7 @@ pub enum Input {
         result: Result<SnapshotId, ()>,
     },
     /// A transfer found the file of our own snapshot damaged or missing.
-    SnapshotSpoiled(SnapshotId),
+    SnapshotDamaged(SnapshotId),
     /// A job on the tables has ended.
     Tables(TableEvent),
     /// `true`: the disk has no room for more log. `false`: it has room again.
@@ -104,15 +104,15 @@ pub enum Input {
     /// A component outside the replica has failed permanently: the node must stop.
     Failed(StopReason),
     /// The node is asked to stop. A leader transfers leadership first: see
-    /// [`Replica::may_leave`](super::replica::Replica::may_leave).
-    Leave,
+    /// [`Replica::is_ready_to_stop`](super::replica::Replica::is_ready_to_stop).
+    BeginShutdown,
     /// The node stops: every pending request gets a response.
     Stop,
 }
 
 /// The condition of a requested compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compact {
+pub enum CompactCondition {
     /// None.
     Always,
     /// The directory is several times as large as the map needs. Otherwise only unused files are deleted.
@@ -121,19 +121,19 @@ pub enum Compact {
 
 /// What the log writer reports after a sync.
 #[derive(Debug, Default)]
-pub struct Durable {
+pub struct SyncReport {
     /// The newest fully durable batch, if this sync advanced it.
     pub through: Option<BatchNumber>,
     /// A segment that this sync sealed.
     pub sealed: Option<Arc<SealedSegment>>,
     /// How long the sync took.
-    pub took: Duration,
+    pub sync_duration: Duration,
     /// Size of the data directory in bytes.
     pub disk_bytes: u64,
     /// Bytes of the frames that recovery would read, hard states and truncations among them.
     pub log_bytes: u64,
     /// On a nearly full disk, the bytes of frames that the log's existing files can still take. `None`: more files fit.
-    pub places: Option<u64>,
+    pub log_capacity_bytes: Option<u64>,
     /// Whether the log's next file is ready, or is expected to find space.
     pub expects_spare: bool,
     /// Bytes that were free on the disk when the log made its latest file; 0: not known.
@@ -144,7 +144,7 @@ pub struct Durable {
 
 /// A snapshot from a leader, ready to replace the map.
 #[derive(Debug)]
-pub struct Arrived {
+pub struct ReceivedSnapshot {
     /// The leader that sent it.
     pub from: NodeId,
     /// The leader's term.
@@ -180,33 +180,33 @@ pub enum Job {
         /// The tables that it may need, unless it is streamed.
         tables: Vec<Table>,
         /// What is sent with the file. `None`: one file with all pairs is sent.
-        stream: Option<Arc<Outgoing>>,
+        stream: Option<Arc<OutgoingStream>>,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
     /// Work on the tables of a large map.
     Tables(TableJob),
     /// Drop a map, which is slow for a large one.
-    Discard {
+    DropMap {
         /// The map that was replaced.
         map: StateMachine,
     },
     /// Any access to sealed segments. Never queued after other jobs: a snapshot may take minutes, and followers wait for the
     /// entries.
-    ReadEvicted(ReadJob),
+    ReadEvicted(SegmentJob),
     /// Hold an image for a client's backup.
     HoldImage {
         /// The request.
-        asker: Asker,
+        requester: Requester,
         /// The image to hold.
         image: Image,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
     /// Respond with a part of a held image.
-    GivePart {
+    SendImagePart {
         /// The request.
-        asker: Asker,
+        requester: Requester,
         /// Which image.
         image: u64,
         /// Where in its content.
@@ -225,7 +225,7 @@ pub enum Job {
 
 /// What a latency was measured of.
 #[derive(Clone, Copy, Debug)]
-pub enum Timed {
+pub enum LatencyKind {
     /// A write or a transaction, from its arrival at the replica until its entry is applied.
     Write,
     /// A read other than a watch, from its arrival at the replica until it is answered.
@@ -239,21 +239,21 @@ pub trait Host: Effects + MembershipEffects + Observation {}
 
 impl<H: Effects + MembershipEffects + Observation> Host for H {}
 
-/// The replica's side effects. No method may block, except [`submit_at_once`](Self::submit_at_once), and
-/// [`store_anchor`](Self::store_anchor) for the file that it makes durable.
+/// The replica's side effects. No method may block, except [`submit_batch_inline`](Self::submit_batch_inline), and
+/// [`store_clock_anchor`](Self::store_clock_anchor) for the file that it makes durable.
 ///
 /// No effect does nothing by default, so a host cannot omit one unnoticed.
 pub trait Effects {
     /// Sends a message to a member, now. It may be lost.
     fn send(&mut self, outbound: Outbound);
     /// Gives a batch to the log writer, in order; answered by [`Input::Durable`].
-    fn submit(&mut self, number: BatchNumber, batch: Batch);
-    /// Like [`submit`](Self::submit), but may block for the sync on a fast disk, which saves two thread switches.
-    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
-        self.submit(number, batch);
+    fn submit_batch(&mut self, number: BatchNumber, batch: Batch);
+    /// Like [`submit_batch`](Self::submit_batch), but may block for the sync on a fast disk, which saves two thread switches.
+    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
+        self.submit_batch(number, batch);
     }
     /// Gives the log writer a step of a compaction; answered by [`Input::Reclaimed`].
-    fn reclaim(&mut self, step: Reclaim);
+    fn reclaim_log_space(&mut self, step: Reclaim);
     /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);
     /// As [`reply`](Self::reply) for each response, in order.
@@ -262,46 +262,46 @@ pub trait Effects {
     }
     /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
     /// may see it.
-    fn lend(&mut self, lent: Option<LentMap>);
+    fn lend_map(&mut self, lent: Option<LentMap>);
     /// Starts a background job.
-    fn start(&mut self, job: Job);
+    fn start_job(&mut self, job: Job);
     /// Lets the snapshot or the merge that is being written pause once, in favour of the log.
     fn pause_snapshot(&mut self);
     /// Role, term or leader changed.
-    fn changed(&mut self, state: SoftState);
+    fn publish_soft_state(&mut self, state: SoftState);
     /// A new configuration is in effect, committed or not: its revoked keys are refused from now on.
-    fn configuration(&mut self, configuration: &Arc<Configuration>);
+    fn publish_configuration(&mut self, configuration: &Arc<Configuration>);
     /// The leader or the configuration may have changed.
-    fn view(&mut self, view: ClusterView);
+    fn publish_view(&mut self, view: ClusterView);
     /// Makes the relation of log time to the wall clock durable. `false`: the disk is full.
     ///
     /// # Errors
     /// The disk has failed.
-    fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason>;
+    fn store_clock_anchor(&mut self, anchor: ClockAnchor) -> Result<bool, StopReason>;
     /// Records that this data directory has lost state that peers remember, so that the next start treats it as damaged.
-    fn forgot(&mut self, why: &str);
+    fn record_stale_directory(&mut self, why: &str);
 }
 
-/// The side effects of [`Membership`](super::membership::Membership). No method may block, except [`store`](Self::store) for
+/// The side effects of [`Membership`](super::membership::Membership). No method may block, except [`store_state_file`](Self::store_state_file) for
 /// the few files that it makes durable.
 pub trait MembershipEffects {
     /// Handshakes are answered from this admission from now on, and its addresses are dialled.
-    fn admission(&mut self, admission: &Arc<Admission>);
+    fn publish_admission(&mut self, admission: &Arc<Admission>);
     /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
-    fn note(&mut self, to: NodeId, note: Note);
+    fn send_note(&mut self, to: NodeId, note: PeerNote);
     /// Closes the connection to a member, and sends it the reason.
     fn disconnect(&mut self, peer: NodeId, why: &str);
     /// Ends all connections to members, so that each gets a new handshake.
-    fn reconnect(&mut self);
-    /// Sends a request to the current leader. The response, if any, arrives as [`Input::Answered`].
-    fn ask_leader(&mut self, question: Question);
-    /// Dials an address, to find out who answers there. The result arrives as [`Input::Probed`].
-    fn probe(&mut self, address: Address);
+    fn reconnect_peers(&mut self);
+    /// Sends a request to the current leader. The response, if any, arrives as [`Input::LeaderResponded`].
+    fn send_to_leader(&mut self, question: LeaderRequest);
+    /// Dials an address, to find out who answers there. The result arrives as [`Input::ProbeFinished`].
+    fn probe_address(&mut self, address: Address);
     /// Writes one of the files beside the log.
     ///
     /// # Errors
     /// A file that must be durable on return was not written.
-    fn store(&mut self, file: StateFile) -> Result<(), NotStored>;
+    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError>;
     /// Deletes the files that a repair has quarantined.
     fn delete_quarantine(&mut self);
 }
@@ -325,19 +325,19 @@ pub trait Observation {
         None
     }
     /// Whether this configuration keeps working once the key is revoked. The error says why not.
-    fn may_revoke(&self, _key: [u8; 32], _configuration: &Configuration) -> Result<(), String> {
+    fn check_revocation(&self, _key: [u8; 32], _configuration: &Configuration) -> Result<(), String> {
         Ok(())
     }
     /// Bytes of memory that this node may use now, if there is a limit. Polled every few seconds.
-    fn memory(&self) -> Option<u64> {
+    fn usable_memory(&self) -> Option<u64> {
         None
     }
     /// The host's monotonic clock, for metrics only.
-    fn time(&self) -> Duration {
+    fn monotonic_time(&self) -> Duration {
         Duration::ZERO
     }
     /// Records a latency, for metrics only.
-    fn timed(&mut self, _what: Timed, _took: Duration) {}
+    fn record_latency(&mut self, _what: LatencyKind, _took: Duration) {}
     /// The part of the node info that comes from outside the replica.
     fn node_info(&self) -> NodeInfo {
         NodeInfo::default()

@@ -45,18 +45,18 @@ use tokio::task::JoinError;
 pub use self::authority::authority_for;
 pub use self::error::StartError;
 use self::io::inbox::Lane;
-use self::io::renewal::Renewal;
-use self::io::runtime::{GOODBYE, OwnRuntime};
+use self::io::renewal::IdentityReloader;
+use self::io::runtime::{NodeRuntime, SHUTDOWN_FLUSH_DELAY};
 pub use self::monitor::{ClusterChanges, ClusterView, Monitor};
 pub use self::open_options::OpenOptions;
 pub use self::options::{NodeOptions, OptionsError, Repair};
 use self::replica::Input;
-use self::shared::{Shared, lock};
+use self::shared::{SharedState, lock};
 use self::start::assemble;
-use self::start::assemble::Network;
+use self::start::assemble::BoundNetwork;
 use self::start::directory;
 use self::start::open;
-use self::start::open::Opened;
+use self::start::open::OpenedNode;
 use self::start::preflight;
 use self::start::repair;
 use self::start::restored;
@@ -64,12 +64,12 @@ pub use self::stop::{Fault, StopReason};
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
 use crate::raft::SoftState;
-use crate::wire::client::{Answer, Ask, Metrics, NodeStatus};
+use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use crate::wire::cluster::BootstrapState;
 
 /// A start in progress. An `async fn` is compiled in the crate that awaits it, and with it the whole node; behind this type, the
 /// node is compiled once, in this crate.
-type Starting = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>>;
+type StartFuture = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>>;
 
 /// A member of a cluster, running in this process. It is also a client ([`Clerk`]): calls go to its own replica if that is the
 /// leader, and to the leader otherwise.
@@ -81,17 +81,17 @@ type Starting = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>>;
 pub struct Node {
     clerk: Clerk,
     monitor: Monitor,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// `None` once it stops, and for a private map.
     peers: Mutex<Option<Arc<Peers>>>,
-    renewal: Option<Renewal>,
-    ended: watch::Receiver<bool>,
-    soft: watch::Receiver<SoftState>,
+    identity_reloader: Option<IdentityReloader>,
+    has_stopped: watch::Receiver<bool>,
+    soft_state: watch::Receiver<SoftState>,
     /// The node is from [`open`](Self::open), and so the only server that its client will ever have.
-    is_offline: bool,
+    is_private: bool,
     options: Box<NodeOptions>,
     /// Dropped after all fields above.
-    _runtime: OwnRuntime,
+    _runtime: NodeRuntime,
 }
 
 impl Node {
@@ -121,20 +121,20 @@ impl Node {
     /// # Panics
     /// If the runtime was built without its time or I/O driver (`enable_all`), before anything is touched.
     pub fn start(options: impl Into<NodeOptions>) -> impl Future<Output = Result<Self, StartError>> {
-        Self::starting(options.into())
+        Self::start_boxed(options.into())
     }
 
     #[inline(never)]
-    fn starting(options: NodeOptions) -> Starting {
-        let first = directory::hold(options, Self::start_on);
+    fn start_boxed(options: NodeOptions) -> StartFuture {
+        let first = directory::start_in_directory(options, Self::start_on);
         Box::pin(async move {
             let node = first.await?;
-            if !restored::gives_way(&node).await {
+            if !restored::yields_to_sibling(&node).await {
                 return Ok(node);
             }
             let options = NodeOptions::clone(&node.options);
             drop(node);
-            directory::hold(options, Self::start_on).await
+            directory::start_in_directory(options, Self::start_on).await
         })
     }
 
@@ -143,37 +143,43 @@ impl Node {
     pub async fn start_on<F: Fs>(fs: F, options: impl Into<NodeOptions>) -> Result<Self, StartError> {
         let mut options = options.into();
         options.validate()?;
-        preflight::check_reach(&options)?;
+        preflight::check_peers_reachable(&options)?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
-        let identity = preflight::identity(&options)?;
-        let port = preflight::hold_port(&fs, &options.config).await?;
+        let identity = preflight::load_identity(&options)?;
+        let port = preflight::bind_port(&fs, &options.config).await?;
         if let Ok(listen) = port.local_addr() {
             // With port 0, advertise the port that was actually bound.
             options.config.listen.set_port(listen.port());
         }
         let mut forgot = None;
-        let opened =
-            match open_off_the_runtime(&fs, &options, preflight::cluster_name(&options, &identity)).await {
-                Ok(opened) => opened,
-                Err(error) => {
-                    let Some(members) = repair::who_fills(&fs, &error, &options, &identity).await else {
-                        return Err(error);
-                    };
-                    repair::set_aside(&fs, &options).await?;
-                    forgot = repair::damage(&error).map(ToString::to_string);
-                    options = options.join(members);
-                    open_off_the_runtime(&fs, &options, preflight::cluster_name(&options, &identity)).await?
-                }
-            };
+        let opened = match open_on_blocking_thread(
+            &fs,
+            &options,
+            preflight::cluster_name(&options, &identity),
+        )
+        .await
+        {
+            Ok(opened) => opened,
+            Err(error) => {
+                let Some(members) = repair::members_to_rebuild_from(&fs, &error, &options, &identity).await
+                else {
+                    return Err(error);
+                };
+                repair::quarantine_files(&fs, &options).await?;
+                forgot = repair::as_damage(&error).map(ToString::to_string);
+                options = options.join(members);
+                open_on_blocking_thread(&fs, &options, preflight::cluster_name(&options, &identity)).await?
+            }
+        };
         preflight::record_cluster_name(&options, &identity, opened.hello.cluster);
-        let network = Network { port, identity };
-        let awaits_peers =
-            opened.replica.membership().info(opened.replica.raft()).state == BootstrapState::AwaitsPeers;
+        let network = BoundNetwork { port, identity };
+        let awaits_peers = opened.replica.membership().cluster_info(opened.replica.raft()).state
+            == BootstrapState::AwaitsPeers;
         let listens_alone = awaits_peers && options.members().len() == 1;
-        let node = assemble::run(fs, options, Some(network), opened)?;
+        let node = assemble::start_node(fs, options, Some(network), opened)?;
         lock(&node.shared.node_info).forgot = forgot;
         if listens_alone {
-            preflight::lead_alone(node.soft.clone()).await;
+            preflight::wait_for_leader(node.soft_state.clone()).await;
         }
         Ok(node)
     }
@@ -204,7 +210,7 @@ impl Node {
         };
         match tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline })) {
             Err(late @ (Error::NoAnswer { .. } | Error::NoLeader)) if !self.clerk.is_private() => {
-                Err(self.monitor.why_not_ready().await.unwrap_or(late))
+                Err(self.monitor.not_ready_error().await.unwrap_or(late))
             }
             ended => ended,
         }
@@ -245,8 +251,8 @@ impl Node {
     /// # Errors
     /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
     pub async fn metrics(&self) -> Result<Metrics> {
-        match self.monitor.ask(Ask::Metrics).await? {
-            Answer::Metrics(metrics) => Ok(metrics),
+        match self.monitor.request(RequestBody::Metrics).await? {
+            ResponseBody::Metrics(metrics) => Ok(metrics),
             other => Err(Error::Protocol(format!("unexpected response to a metrics request: {other:?}"))),
         }
     }
@@ -271,8 +277,8 @@ impl Node {
     /// # Errors
     /// The node has stopped, or [`Error::Busy`]: too many requests, or 16 digests, are queued.
     pub async fn digest(&self) -> Result<(u64, [u8; 32])> {
-        match self.monitor.ask(Ask::Digest).await? {
-            Answer::Digest { applied, digest } => Ok((applied.0, digest)),
+        match self.monitor.request(RequestBody::Digest).await? {
+            ResponseBody::Digest { applied, digest } => Ok((applied.0, digest)),
             other => Err(Error::Protocol(format!("unexpected response to a digest request: {other:?}"))),
         }
     }
@@ -299,8 +305,8 @@ impl Node {
             return Ok(false);
         }
         let peers = lock(&self.peers).clone();
-        match peers.zip(self.renewal.as_ref()) {
-            Some((peers, renewal)) => renewal.look(&peers).await,
+        match peers.zip(self.identity_reloader.as_ref()) {
+            Some((peers, renewal)) => renewal.reload(&peers).await,
             None => Ok(false),
         }
     }
@@ -315,7 +321,7 @@ impl Node {
     /// ```
     pub fn leader(&self) -> Option<u64> {
         self.check_usable().ok()?;
-        self.soft.borrow().leader.map(|leader| leader.0)
+        self.soft_state.borrow().leader.map(|leader| leader.0)
     }
 
     /// The options with which [`start`](Self::start) runs this node again, with the port that it has bound. `None` for a private
@@ -393,17 +399,17 @@ impl Node {
             return Err(StopReason::Forked.into());
         }
         self.announce_stop();
-        if self.is_offline {
+        if self.is_private {
             // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
             let _expires_otherwise = self.clerk.close_session().await;
             self.compact_if_wasteful().await;
         }
         let peers = lock(&self.peers).take();
-        let _ended_already = self.shared.inbox.push(Lane::Own, Input::Leave);
+        let _ended_already = self.shared.inbox.push(Lane::Internal, Input::BeginShutdown);
         let fault = self.stopped().await;
         if let Some(peers) = peers {
             // Closing a connection drops its send queue, so give the last responses time to leave.
-            tokio::time::sleep(GOODBYE).await;
+            tokio::time::sleep(SHUTDOWN_FLUSH_DELAY).await;
             peers.shutdown().await;
         }
         fault.map_or(Ok(()), Err)
@@ -425,7 +431,7 @@ impl Node {
     /// # Ok(()) }
     /// ```
     pub fn crash(self) {
-        self.stop_at_once();
+        self.stop_abruptly();
         while !self.monitor.has_stopped() {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -433,12 +439,12 @@ impl Node {
 
     /// From now on another open in this process waits for the directory.
     pub(crate) fn announce_stop(&self) {
-        self.shared.leaves.store(true, Ordering::Release);
+        self.shared.is_stopping.store(true, Ordering::Release);
     }
 
-    pub(crate) fn stop_at_once(&self) {
+    pub(crate) fn stop_abruptly(&self) {
         // After a graceful shutdown there is nothing left to stop.
-        if self.is_forked() || *self.ended.borrow() {
+        if self.is_forked() || *self.has_stopped.borrow() {
             return;
         }
         self.shared.crashed.store(true, Ordering::Release);
@@ -460,28 +466,33 @@ impl Drop for Node {
         if self.is_forked() {
             // One leaked reference to each keeps the parent's sockets and threads from being ended.
             let peers = self.peers.get_mut().map(Option::take).ok();
-            return std::mem::forget((peers, self.monitor.clone(), self.soft.clone(), self._runtime.clone()));
+            return std::mem::forget((
+                peers,
+                self.monitor.clone(),
+                self.soft_state.clone(),
+                self._runtime.clone(),
+            ));
         }
-        if !self.is_offline {
-            return self.stop_at_once();
+        if !self.is_private {
+            return self.stop_abruptly();
         }
         // Other handles may have writes in flight, and no other member could tell their outcome.
         self.clerk.refuse_new_calls();
-        let _ended_already = self.shared.inbox.push(Lane::Own, Input::Leave);
+        let _ended_already = self.shared.inbox.push(Lane::Internal, Input::BeginShutdown);
     }
 }
 
-async fn open_off_the_runtime<F: Fs>(
+async fn open_on_blocking_thread<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
-) -> Result<Opened<F>, StartError> {
+) -> Result<OpenedNode<F>, StartError> {
     let (fs, options) = (fs.clone(), options.clone());
-    tokio::task::spawn_blocking(move || open::open(&fs, &options, cluster)).await.map_err(not_opened)?
+    tokio::task::spawn_blocking(move || open::open(&fs, &options, cluster)).await.map_err(open_task_error)?
 }
 
 /// The error for a task that panicked or was cancelled while it opened the directory.
-fn not_opened(error: JoinError) -> StartError {
+fn open_task_error(error: JoinError) -> StartError {
     match error.is_panic() {
         true => StartError::Panicked(error),
         false => StartError::NoRuntime,

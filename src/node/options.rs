@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::OpenOptions;
-use super::io::worker::Threading;
+use super::io::worker::ThreadPolicy;
 use super::replica::LogGrowth;
 use crate::config::{MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MEMORY_MIN, ticks};
 use crate::raft::Version;
@@ -33,9 +33,9 @@ const SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// ```
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// Its `peers` are empty where [`named`](Self::named) has them.
+    /// Its `peers` are empty where [`named_peers`](Self::named_peers) has them.
     pub(crate) config: NodeConfig,
-    named: BTreeMap<u64, Address>,
+    named_peers: BTreeMap<u64, Address>,
     pub(crate) join: Vec<Address>,
     pub(super) advertise: Option<Address>,
     pub(crate) wanted_role: WantedRole,
@@ -115,15 +115,15 @@ impl From<NodeConfig> for NodeOptions {
 
 impl NodeOptions {
     /// When the node's background threads exist.
-    pub(super) fn threading(&self) -> Threading {
-        if self.private.is_some() { Threading::OnDemand } else { Threading::Permanent }
+    pub(super) fn thread_policy(&self) -> ThreadPolicy {
+        if self.private.is_some() { ThreadPolicy::OnDemand } else { ThreadPolicy::Permanent }
     }
 
     /// A node with these settings, and everything else at its default.
     pub fn of(config: NodeConfig) -> Self {
         Self {
             config,
-            named: BTreeMap::new(),
+            named_peers: BTreeMap::new(),
             join: Vec::new(),
             advertise: None,
             wanted_role: WantedRole::Vote { replacing: None },
@@ -143,7 +143,7 @@ impl NodeOptions {
     #[must_use]
     pub fn peers(mut self, peers: impl IntoIterator<Item = (u64, Address)>) -> Self {
         self.config.peers.clear();
-        self.named = peers.into_iter().collect();
+        self.named_peers = peers.into_iter().collect();
         self
     }
 
@@ -246,13 +246,13 @@ impl NodeOptions {
     /// The first invalid setting.
     pub fn validate(&self) -> Result<(), super::StartError> {
         self.config.validate()?;
-        crate::config::check_peer_ids(self.config.id, self.named.keys().copied().collect())?;
-        Ok(self.check()?)
+        crate::config::check_peer_ids(self.config.id, self.named_peers.keys().copied().collect())?;
+        Ok(self.validate_own_options()?)
     }
 
-    fn check(&self) -> Result<(), OptionsError> {
+    fn validate_own_options(&self) -> Result<(), OptionsError> {
         let mut by_address = BTreeMap::new();
-        for (id, address) in &self.named {
+        for (id, address) in &self.named_peers {
             if let Some(other) = by_address.insert(address, *id) {
                 return Err(OptionsError::SameAddress { address: address.clone(), ids: (other, *id) });
             }
@@ -263,10 +263,10 @@ impl NodeOptions {
         if !self.join.is_empty() && self.max_protocol.has_static_membership() {
             return Err(OptionsError::JoinsByTwo);
         }
-        if let Some(bytes) = self.memory.filter(|bytes| *bytes < self.least_memory()) {
-            return Err(OptionsError::Memory { bytes, least: self.least_memory() });
+        if let Some(bytes) = self.memory.filter(|bytes| *bytes < self.memory_min()) {
+            return Err(OptionsError::Memory { bytes, least: self.memory_min() });
         }
-        match self.address().socket() {
+        match self.advertised_address().socket() {
             Some(address)
                 if !self.join.is_empty() && (address.ip().is_unspecified() || address.port() == 0) =>
             {
@@ -276,7 +276,7 @@ impl NodeOptions {
         }
     }
 
-    fn least_memory(&self) -> u64 {
+    fn memory_min(&self) -> u64 {
         if self.private.is_some() { PRIVATE_MEMORY_MIN } else { MEMBER_MEMORY_MIN }
     }
 
@@ -288,7 +288,7 @@ impl NodeOptions {
     /// The members by id, this one included, with their addresses.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Address> {
         let numbered = self.config.peers.iter().map(|(id, address)| (NodeId(*id), Address::from(*address)));
-        let named = self.named.iter().map(|(id, address)| (NodeId(*id), address.clone()));
+        let named = self.named_peers.iter().map(|(id, address)| (NodeId(*id), address.clone()));
         let mut members: BTreeMap<_, _> = numbered.chain(named).collect();
         members.entry(NodeId(self.config.id)).or_insert_with(|| self.config.listen.into());
         members
@@ -300,18 +300,19 @@ impl NodeOptions {
     }
 
     /// Whether the peers or the join addresses name another node.
-    pub(crate) fn names_peers(&self) -> bool {
-        let own = [self.address(), self.config.listen.into()];
+    pub(crate) fn lists_other_nodes(&self) -> bool {
+        let own = [self.advertised_address(), self.config.listen.into()];
         self.members().len() > 1 || self.join.iter().any(|address| !own.contains(address))
     }
 
     /// Whether members on other machines could have joined this node.
-    pub(crate) fn is_open_to_others(&self) -> bool {
-        self.config.identity.is_some() && !self.address().socket().is_some_and(raftmap_net::is_loopback)
+    pub(crate) fn is_reachable_from_other_hosts(&self) -> bool {
+        self.config.identity.is_some()
+            && !self.advertised_address().socket().is_some_and(raftmap_net::is_loopback)
     }
 
     /// The advertised address.
-    pub(crate) fn address(&self) -> Address {
+    pub(crate) fn advertised_address(&self) -> Address {
         let own = || self.members().remove(&NodeId(self.config.id));
         self.advertise.clone().or_else(own).unwrap_or_else(|| self.config.listen.into())
     }
@@ -326,47 +327,47 @@ mod tests {
         NodeConfig::new(4, "unused", ([0, 0, 0, 0], 7001).into()).into()
     }
 
-    fn address(words: &str) -> Address {
-        words.parse().expect(words)
+    fn address(text: &str) -> Address {
+        text.parse().expect(text)
     }
 
     #[track_caller]
-    fn refuse(options: NodeOptions, words: &str) {
+    fn check_invalid(options: NodeOptions, text: &str) {
         let message = options.validate().expect_err("refused").to_string();
-        assert!(message.contains(words), "{message}");
+        assert!(message.contains(text), "{message}");
     }
 
     #[test]
     fn every_option_is_checked_against_its_neighbours() {
         assert!(options().validate().is_ok());
-        refuse(options().max_protocol(0), "protocol 0 is not supported: use 1 to 4");
-        refuse(options().max_protocol(5), "protocol 5");
-        refuse(options().memory(0), "0 bytes is below the minimum of 16 MiB");
-        refuse(options().memory(4_096), "4096 bytes");
+        check_invalid(options().max_protocol(0), "protocol 0 is not supported: use 1 to 4");
+        check_invalid(options().max_protocol(5), "protocol 5");
+        check_invalid(options().memory(0), "0 bytes is below the minimum of 16 MiB");
+        check_invalid(options().memory(4_096), "4096 bytes");
         assert!(options().memory(16 << 20).validate().is_ok());
-        refuse(options().peers([(0, address("a:1")), (4, address("b:1"))]), "begin at 1");
-        refuse(options().peers([(3, address("a:1"))]), "not among its own peers [3]");
-        refuse(
+        check_invalid(options().peers([(0, address("a:1")), (4, address("b:1"))]), "begin at 1");
+        check_invalid(options().peers([(3, address("a:1"))]), "not among its own peers [3]");
+        check_invalid(
             options().peers([(3, address("a:1")), (4, address("a:1"))]),
             "nodes 3 and 4 have the same address a:1",
         );
         let joining = options().join([address("a:1")]).max_protocol(2);
-        refuse(joining.clone(), "cannot connect to this node at 0.0.0.0:7001");
-        refuse(joining.clone().max_protocol(1), "needs protocol 2");
+        check_invalid(joining.clone(), "cannot connect to this node at 0.0.0.0:7001");
+        check_invalid(joining.clone().max_protocol(1), "needs protocol 2");
         assert!(joining.advertise(address("b:1")).validate().is_ok());
         let many = (1..=65).map(|id| (id, address(&format!("node-{id}:1"))));
-        refuse(options().peers(many), "the configuration lists 65 members: at most 64 are supported");
+        check_invalid(options().peers(many), "the configuration lists 65 members: at most 64 are supported");
         let refused = options().max_protocol(0).validate();
         assert!(matches!(refused, Err(StartError::Options(OptionsError::Protocol { .. }))));
     }
 
     #[test]
     fn a_node_says_where_it_is_reached() {
-        let said = |options: NodeOptions| options.address().to_string();
-        assert_eq!(said(options()), "0.0.0.0:7001");
+        let advertised = |options: NodeOptions| options.advertised_address().to_string();
+        assert_eq!(advertised(options()), "0.0.0.0:7001");
         let listed = options().peers([(3, address("a:1")), (4, address("b:1"))]);
-        assert_eq!(said(listed.clone()), "b:1");
-        assert_eq!(said(listed.advertise(address("c:1"))), "c:1");
+        assert_eq!(advertised(listed.clone()), "b:1");
+        assert_eq!(advertised(listed.advertise(address("c:1"))), "c:1");
     }
 
     #[test]

@@ -29,40 +29,42 @@ use std::time::Duration;
 use raftmap_storage::types::{HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
-use self::apply::Backlog;
-pub use self::apply::batch::{AppliedBatch, ApplyBatch, BatchError};
-use self::earlier_runs::Cleanup;
-use self::expiry::Expiry;
+use self::apply::ApplyBacklog;
+pub use self::apply::batch::{AppliedBatch, ApplyBatch, ApplyBatchError};
+use self::earlier_runs::StartupCleanup;
+use self::expiry::LogClock;
 pub use self::idle::SLEEP_TICKS_MAX;
-use self::leaving::Leaving;
-use self::members::MemberRequests;
-use self::no_lead::NoLead;
-use self::pending::Waiting;
+use self::leaving::ShutdownTimers;
+use self::members::MemberListRequests;
+use self::no_lead::NoLeadTransfers;
+use self::pending::PendingRequests;
 use self::private_time::PrivateTime;
-pub use self::private_time::{Anchor, WallClock};
+pub use self::private_time::{ClockAnchor, WallClock};
 use self::reads::cold_reads::ColdReads;
-use self::reads::lending::Loan;
+use self::reads::lending::MapLoan;
 use self::reads::watches::Watches;
-pub use self::ready::Advanced;
+pub use self::ready::AdvanceOutcome;
 use self::snapshots::SnapshotState;
 use self::snapshots::compaction::Compaction;
 pub use self::snapshots::log_growth::LogGrowth;
-use self::snapshots::transfers::Transfers;
-use self::status::Counts;
-use self::tables::Tables;
-use self::tables::repair::Repair;
+use self::snapshots::transfers::SnapshotTransfers;
+use self::status::ReplicaCounters;
+use self::tables::TableState;
+use self::tables::repair::RepairState;
 use self::tables::repair_requests::RepairRequests;
 use self::tables::scrub::Scrub;
 pub use self::tables::scrub::ScrubProgress;
-use self::turns::Turns;
-use self::writes::quota::Accounting;
+use self::turns::TurnQueue;
+use self::writes::quota::QuotaAccounting;
 pub use self::writes::quota::automatic_quota;
-use self::writes::rounds::Rounds;
+use self::writes::rounds::WriteRounds;
 use self::writes::spans::OpenSpan;
-use self::writes::stages::Stages;
+use self::writes::stages::WriteLatencies;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
-pub use crate::node::host::{Arrived, Asker, ClientId, Compact, Durable, Host, Input, Job, Timed};
-use crate::node::log::evicted::Evicted;
+pub use crate::node::host::{
+    ClientId, CompactCondition, Host, Input, Job, LatencyKind, ReceivedSnapshot, Requester, SyncReport,
+};
+use crate::node::log::evicted::EvictedLog;
 use crate::node::log::sync_times::SyncTimes;
 use crate::node::membership::Membership;
 use crate::node::stop::StopReason;
@@ -81,15 +83,15 @@ pub struct ReplicaConfig {
     /// frames too, and a log may grow by them alone.
     pub log_bytes_max: u64,
     /// Bytes by which the map must shrink, and by half, before that alone starts a compaction.
-    pub shrunk_bytes: u64,
+    pub shrink_threshold_bytes: u64,
     /// The size of the smallest segment, if the log's segments grow.
     pub first_segment_bytes: Option<u64>,
     /// Where members are reached, for hints to clients.
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     /// Maximum of pending writes, and of pending reads. Overflow gets [`Refusal::Busy`].
-    pub waiting_max: usize,
+    pub pending_max: usize,
     /// Pending writes from which on further ones wait for the next replication round. Fewer leave the processors idle anyway.
-    pub round_writes: usize,
+    pub writes_before_batching: usize,
     /// Bytes of recent changes that are kept for watches. A quarter of that until the first watch request.
     pub history_bytes: usize,
     /// The bounds of the read snapshots that are held for clients.
@@ -101,59 +103,59 @@ pub struct ReplicaConfig {
     /// The time in which the scrub reads all tables; `None`: there is no scrub.
     pub scrub_period: Option<Duration>,
     /// Whether a damaged map is replaced by a leader's. If not, the node stops when it needs the lost bytes.
-    pub repairs: bool,
+    pub repair_enabled: bool,
 }
 
 /// The Raft core, the map and the pending requests of one member.
 pub struct Replica {
     raft: Raft,
     map: StateMachine,
-    backlog: Backlog,
-    tables: Tables,
-    transfers: Transfers,
+    backlog: ApplyBacklog,
+    tables: TableState,
+    transfers: SnapshotTransfers,
     cold_reads: ColdReads,
     scrub: Scrub,
-    repair: Repair,
+    repair: RepairState,
     repair_requests: RepairRequests,
     membership: Membership,
-    evicted: Evicted,
+    evicted: EvictedLog,
     config: ReplicaConfig,
-    expiry: Expiry,
+    expiry: LogClock,
     /// `Some` in a private map.
     private_time: Option<PrivateTime>,
     /// `Some` while a private map removes what earlier runs have left.
-    cleanup: Option<Cleanup>,
-    no_lead: NoLead,
-    rounds: Rounds,
-    span: OpenSpan,
-    waiting: Waiting,
-    turns: Turns,
+    cleanup: Option<StartupCleanup>,
+    no_lead: NoLeadTransfers,
+    rounds: WriteRounds,
+    open_span: OpenSpan,
+    pending: PendingRequests,
+    turns: TurnQueue,
     watches: Watches,
     read_snapshots: ReadSnapshots,
     /// `Some` while the map is lent.
-    loan: Option<Loan>,
-    member_requests: MemberRequests,
-    accounting: Accounting,
+    map_loan: Option<MapLoan>,
+    member_requests: MemberListRequests,
+    quota_accounting: QuotaAccounting,
     snapshot: SnapshotState,
     compaction: Compaction,
     /// Snapshots that arrived since the last `advance`, or while there is no leader. The core installs at most one.
-    arrived: Vec<Arrived>,
+    received_snapshots: Vec<ReceivedSnapshot>,
     disk: DiskStats,
-    stages: Stages,
-    counts: Counts,
+    write_latencies: WriteLatencies,
+    counters: ReplicaCounters,
     fault: Option<StopReason>,
-    soft: SoftState,
+    soft_state: SoftState,
     /// The leader's address, for redirects.
-    leader_at: Option<SocketAddr>,
+    leader_address: Option<SocketAddr>,
     /// The last log index recovered at startup, lowered by truncations. Only a leader can tell which of these entries are
     /// committed: until they are applied, the map lacks acknowledged writes that are on this node's own disk.
-    found: Index,
+    recovered_last_index: Index,
     /// The latest term in which this node has proposed the cluster id.
-    proposed_id_in: Term,
+    cluster_id_proposed_term: Term,
     /// The node is asked to stop.
-    leaving: Option<Leaving>,
+    shutdown: Option<ShutdownTimers>,
     /// The voids that this node has appended since its disk filled up.
-    voids: u32,
+    voids_on_full_disk: u32,
     /// Members that lost acknowledged entries: how many since the start, and the latest.
     regressions: (u64, Option<Regression>),
 }
@@ -170,13 +172,13 @@ struct DiskStats {
 
 /// How many requests and snapshots a replica currently holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct HeldCounts {
     /// Requests of clients that wait for the log.
-    pub waiting: usize,
+    pub pending_requests: usize,
     /// Turns, and the writes that they hold back.
     pub turns: usize,
     /// Snapshots that arrived and were neither installed nor discarded.
-    pub arrived: usize,
+    pub received_snapshots: usize,
 }
 
 impl Replica {
@@ -189,52 +191,52 @@ impl Replica {
         latest: Option<SnapshotId>,
         config: ReplicaConfig,
     ) -> Self {
-        let expiry = Expiry::new(map.log_time());
-        let (soft, found) = (raft.soft_state(), raft.status().last.index);
+        let expiry = LogClock::new(map.log_time());
+        let (soft_state, recovered_last_index) = (raft.soft_state(), raft.status().last.index);
         let watches = Watches::new(config.history_bytes, map.applied().index.0);
         let mut replica = Self {
             raft,
-            backlog: Backlog::default(),
-            tables: Tables::new(config.tables, &map),
-            transfers: Transfers::default(),
+            backlog: ApplyBacklog::default(),
+            tables: TableState::new(config.tables, &map),
+            transfers: SnapshotTransfers::default(),
             cold_reads: ColdReads::default(),
             scrub: Scrub::default(),
-            repair: Repair::default(),
+            repair: RepairState::default(),
             repair_requests: RepairRequests::default(),
             map,
             membership,
             watches,
             read_snapshots: ReadSnapshots::new(config.read_snapshots),
-            loan: None,
-            member_requests: MemberRequests::default(),
-            accounting: Accounting::new(config.tables),
-            evicted: Evicted::new(sealed),
-            no_lead: NoLead::default(),
-            rounds: Rounds::default(),
-            span: OpenSpan::default(),
-            waiting: Waiting::new(config.waiting_max),
-            turns: Turns::default(),
+            map_loan: None,
+            member_requests: MemberListRequests::default(),
+            quota_accounting: QuotaAccounting::new(config.tables),
+            evicted: EvictedLog::new(sealed),
+            no_lead: NoLeadTransfers::default(),
+            rounds: WriteRounds::default(),
+            open_span: OpenSpan::default(),
+            pending: PendingRequests::new(config.pending_max),
+            turns: TurnQueue::default(),
             config,
             expiry,
             private_time: None,
             cleanup: None,
             snapshot: SnapshotState::new(latest),
             compaction: Compaction::default(),
-            arrived: Vec::new(),
+            received_snapshots: Vec::new(),
             disk: DiskStats { free_bytes: u64::MAX, ..DiskStats::default() },
-            stages: Stages::default(),
-            counts: Counts::default(),
+            write_latencies: WriteLatencies::default(),
+            counters: ReplicaCounters::default(),
             fault: None,
-            soft,
-            leader_at: None,
-            found,
-            proposed_id_in: Term(0),
-            leaving: None,
-            voids: 0,
+            soft_state,
+            leader_address: None,
+            recovered_last_index,
+            cluster_id_proposed_term: Term(0),
+            shutdown: None,
+            voids_on_full_disk: 0,
             regressions: (0, None),
         };
-        replica.let_log_follow_map();
-        replica.note_map_size();
+        replica.update_log_bound();
+        replica.update_peak_map_size();
         replica
     }
 
@@ -242,9 +244,9 @@ impl Replica {
         self.fault.as_ref().or(self.membership.fault()).map_or(Ok(()), |fault| Err(fault.clone()))
     }
 
-    fn not_leader(&self) -> Refusal {
-        let leader = self.soft.leader.filter(|_| self.soft.role != RoleKind::Leader);
-        Refusal::NotLeader { leader: leader.and_then(|id| Some((id, self.leader_at?))) }
+    fn not_leader_refusal(&self) -> Refusal {
+        let leader = self.soft_state.leader.filter(|_| self.soft_state.role != RoleKind::Leader);
+        Refusal::NotLeader { leader: leader.and_then(|id| Some((id, self.leader_address?))) }
     }
 
     /// Whether the disk lacks room for more log, or for the snapshot that would allow compaction.
@@ -253,11 +255,11 @@ impl Replica {
     }
 
     /// How many requests and snapshots this replica holds. None is held forever.
-    pub fn held(&self) -> Held {
-        Held {
-            waiting: self.waiting.count() + self.rounds.waiting() + self.cold_reads.count(),
+    pub fn held_counts(&self) -> HeldCounts {
+        HeldCounts {
+            pending_requests: self.pending.count() + self.rounds.queued_writes() + self.cold_reads.count(),
             turns: self.turns.count(),
-            arrived: self.arrived.len(),
+            received_snapshots: self.received_snapshots.len(),
         }
     }
 
@@ -268,7 +270,7 @@ impl Replica {
 
     /// Role, term and leader, as far as this node knows.
     pub fn soft_state(&self) -> SoftState {
-        self.soft
+        self.soft_state
     }
 
     /// The map as this node has applied it.

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::io::clients::Clients;
-use super::io::inbox::{Bounds, Inbox};
+use super::io::inbox::{Inbox, InboxLimits};
 use super::membership::Admission;
-use super::monitor::timings::Timings;
+use super::monitor::timings::LatencyHistograms;
 use super::stop::StopReason;
 use crate::clerk::connection::shelf::LentMapCell;
 use crate::raft::Version;
@@ -18,21 +18,21 @@ use crate::wire::members::NodeInfo;
 
 /// The state that the replica, the network and the background threads share.
 #[derive(Debug, Default)]
-pub struct Shared {
+pub struct SharedState {
     /// The replica's inputs.
     pub inbox: Inbox,
     /// The connected clients.
     pub clients: Clients,
     /// The connected peers. The network's threads need them before the replica has processed the handshake.
-    pub members: Mutex<BTreeMap<NodeId, Connected>>,
+    pub connected_peers: Mutex<BTreeMap<NodeId, ConnectedPeer>>,
     /// The node must end as if killed: nothing is flushed, and no peer or client is notified.
     pub crashed: AtomicBool,
     /// A graceful stop has begun.
-    pub leaves: AtomicBool,
+    pub is_stopping: AtomicBool,
     /// Why this start quarantined the log.
     pub node_info: Mutex<NodeInfo>,
     /// The latencies that the replica has recorded.
-    pub timings: Timings,
+    pub latency_histograms: LatencyHistograms,
     /// The map, while it is lent to the in-process client.
     pub(crate) shelf: Arc<LentMapCell>,
     fault: Mutex<Option<StopReason>>,
@@ -41,29 +41,33 @@ pub struct Shared {
 
 /// A connected member, as its hello describes it.
 #[derive(Clone, Copy, Debug)]
-pub struct Connected {
+pub struct ConnectedPeer {
     /// Its disk id.
     pub disk: DiskId,
     /// The newest protocol version that it supports.
     pub max_protocol: Version,
 }
 
-impl Shared {
+impl SharedState {
     /// With an inbox of these bounds.
-    pub fn new(bounds: Bounds) -> Self {
+    pub fn new(bounds: InboxLimits) -> Self {
         Self { inbox: Inbox::new(bounds), ..Self::default() }
     }
 
     /// The latencies so far. A read of the lent map has waited for nothing.
     #[cfg(feature = "metrics")]
-    pub(crate) fn latencies(&self, timed: super::host::Timed) -> super::monitor::timings::Histogram {
-        let is_read = matches!(timed, super::host::Timed::Read);
-        self.timings.of(timed).plus_immediate(if is_read { self.shelf.reads_served() } else { 0 })
+    pub(crate) fn latencies(&self, timed: super::host::LatencyKind) -> super::monitor::timings::Histogram {
+        let is_read = matches!(timed, super::host::LatencyKind::Read);
+        self.latency_histograms.histogram_for(timed).with_zero_latencies(if is_read {
+            self.shelf.reads_served()
+        } else {
+            0
+        })
     }
 
     /// The member that is connected under this id.
-    pub fn connected(&self, member: NodeId) -> Option<Connected> {
-        lock(&self.members).get(&member).copied()
+    pub fn connected_peer(&self, member: NodeId) -> Option<ConnectedPeer> {
+        lock(&self.connected_peers).get(&member).copied()
     }
 
     /// Remembers why the node stops by itself. The first reason counts.
@@ -72,7 +76,7 @@ impl Shared {
     }
 
     /// Stops the node for this reason, after responding to all pending requests.
-    pub fn stop_for(&self, fault: StopReason) {
+    pub fn stop_with_fault(&self, fault: StopReason) {
         self.set_fault(fault);
         self.close();
     }
@@ -110,7 +114,7 @@ impl Shared {
 }
 
 /// Stops the node when the owning thread ends, for any reason: a panic must not leave a leader that receives nothing.
-pub struct CloseOnDrop(pub Arc<Shared>);
+pub struct CloseOnDrop(pub Arc<SharedState>);
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {

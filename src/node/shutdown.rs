@@ -7,28 +7,28 @@ use raftmap_storage::fs::Fs;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle as Task};
 
-use super::io::runtime::{GOODBYE, OwnRuntime};
-use super::io::worker::{self, Threading, WorkerEnd};
+use super::io::runtime::{NodeRuntime, SHUTDOWN_FLUSH_DELAY};
+use super::io::worker::{self, ThreadPolicy, WorkerJoinHandle};
 use super::log::threads::WriterThreads;
-use super::shared::Shared;
+use super::shared::SharedState;
 use super::stop::StopReason;
 
-pub(super) struct Threads<F: Fs> {
+pub(super) struct NodeThreads<F: Fs> {
     pub(super) replica: Task<Result<(), StopReason>>,
     pub(super) writer: WriterThreads<F>,
-    pub(super) jobs: [WorkerEnd; 3],
+    pub(super) jobs: [WorkerJoinHandle; 3],
 }
 
 /// Stops the node's threads in order when the replica's task ends, for any reason. The returned channel then turns `true`.
-pub(super) fn watch_over<F: Fs>(
-    threads: Threads<F>,
+pub(super) fn supervise_threads<F: Fs>(
+    threads: NodeThreads<F>,
     peers: Option<Arc<Peers>>,
-    shared: Arc<Shared>,
-    runtime: OwnRuntime,
-    threading: Threading,
+    shared: Arc<SharedState>,
+    runtime: NodeRuntime,
+    threading: ThreadPolicy,
 ) -> std::io::Result<watch::Receiver<bool>> {
     let (ended, receiver) = watch::channel(false);
-    let (Threads { replica, writer, jobs }, handle) = (threads, runtime.handle().clone());
+    let (NodeThreads { replica, writer, jobs }, handle) = (threads, runtime.handle().clone());
     let mut stop = Some(move |replica: Result<Result<(), StopReason>, JoinError>| {
         let _runtime = runtime;
         let thread = |name: &str| Some(StopReason::Thread(name.into()));
@@ -37,7 +37,7 @@ pub(super) fn watch_over<F: Fs>(
         drop(stop);
         let writer = writer.join().unwrap_or_else(|_| thread("the log writer"));
         let chores = thread("the segment maintenance thread").filter(|_| chores.join());
-        let jobs = thread("the snapshot writer").filter(|_| jobs.map(WorkerEnd::join).contains(&true));
+        let jobs = thread("the snapshot writer").filter(|_| jobs.map(WorkerJoinHandle::join).contains(&true));
         // The log writer's error takes precedence, because it says what to do.
         if let Some(found) = writer.or(replica).or(chores).or(jobs) {
             tracing::error!(fault = %found, "the node has stopped by itself");
@@ -48,7 +48,7 @@ pub(super) fn watch_over<F: Fs>(
         ended.send_replace(true);
         // Dropping a node does not wait, so keep the runtime alive until its connections have been notified.
         if has_network {
-            std::thread::sleep(GOODBYE);
+            std::thread::sleep(SHUTDOWN_FLUSH_DELAY);
         }
     });
     let run = move |replica| stop.take().into_iter().zip([replica]).for_each(|(stop, replica)| stop(replica));
@@ -58,9 +58,12 @@ pub(super) fn watch_over<F: Fs>(
 }
 
 /// Stops the node when the runtime that started it ends: the node's client runs there too, and would wait forever.
-pub(super) fn outlive(shared: Arc<Shared>, mut ended: watch::Receiver<bool>) -> impl Future<Output = ()> {
+pub(super) fn stop_node_with_runtime(
+    shared: Arc<SharedState>,
+    mut ended: watch::Receiver<bool>,
+) -> impl Future<Output = ()> {
     // Created outside the future: a runtime may end before it first polls the task.
-    let stop = StopOnDrop(Some(shared));
+    let stop = StopNodeOnDrop(Some(shared));
     async move {
         // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
         let _gone = ended.wait_for(|ended| *ended).await;
@@ -68,18 +71,18 @@ pub(super) fn outlive(shared: Arc<Shared>, mut ended: watch::Receiver<bool>) -> 
     }
 }
 
-struct StopOnDrop(Option<Arc<Shared>>);
+struct StopNodeOnDrop(Option<Arc<SharedState>>);
 
-impl StopOnDrop {
+impl StopNodeOnDrop {
     fn disarm(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for StopOnDrop {
+impl Drop for StopNodeOnDrop {
     fn drop(&mut self) {
         let runtime_ended =
             || StopReason::Network("the tokio runtime on which the node was started has ended".into());
-        self.0.take().into_iter().for_each(|shared| shared.stop_for(runtime_ended()));
+        self.0.take().into_iter().for_each(|shared| shared.stop_with_fault(runtime_ended()));
     }
 }

@@ -13,11 +13,13 @@ use raftmap_storage::types::{
 };
 
 use super::host::{Effects, MembershipEffects, Observation};
-use super::membership::files::{NotStored, StateFile};
-use super::membership::tests::Plan;
-use super::membership::{Admission, PeerEvent, Question};
+use super::membership::files::{StateFile, StateFileError};
+use super::membership::tests::NodeSetup;
+use super::membership::{Admission, LeaderRequest, PeerEvent};
 use super::monitor::ClusterView;
-use super::replica::{Advanced, Anchor, ClientId, Durable, Input, Job, LogGrowth, Replica, ReplicaConfig};
+use super::replica::{
+    AdvanceOutcome, ClientId, ClockAnchor, Input, Job, LogGrowth, Replica, ReplicaConfig, SyncReport,
+};
 use super::stop::StopReason;
 use crate::clerk::machine::LentMap;
 use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
@@ -27,8 +29,8 @@ use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use crate::raft::{
     BatchNumber, Body, Config, Incarnation, Message, Outbound, Raft, Restored, RoleKind, SoftState, Start,
 };
-use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
-use crate::wire::handshake::Note;
+use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
+use crate::wire::handshake::PeerNote;
 
 mod batches;
 mod calls;
@@ -52,7 +54,7 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// What one replica did.
 #[derive(Default)]
-pub(super) struct Tray {
+pub(super) struct RecordingHost {
     /// From which disk it speaks; any, unless a test is about that.
     disk: DiskId,
     sent: VecDeque<Outbound>,
@@ -61,27 +63,27 @@ pub(super) struct Tray {
     pub(super) replies: Vec<Response>,
     jobs: Vec<Job>,
     /// The snapshot that was written last.
-    written: Option<(Image, Arc<Configuration>)>,
+    last_snapshot: Option<(Image, Arc<Configuration>)>,
     /// How often it has asked for new handshakes.
     reconnects: u32,
     /// How often it has let a snapshot pause.
     pauses: u32,
     memory: Option<u64>,
     /// Notes that have not arrived yet.
-    notes: Vec<(NodeId, Note)>,
+    notes: Vec<(NodeId, PeerNote)>,
     wall_ms: Option<u64>,
     /// Each anchor that was stored.
-    anchors: Vec<Anchor>,
+    anchors: Vec<ClockAnchor>,
     /// The content of `SCRUB`.
     scrub_mark: super::tables::damage::ScrubMark,
 }
 
-impl Effects for Tray {
+impl Effects for RecordingHost {
     fn send(&mut self, outbound: Outbound) {
         self.sent.push_back(outbound);
     }
 
-    fn submit(&mut self, number: BatchNumber, _batch: Batch) {
+    fn submit_batch(&mut self, number: BatchNumber, _batch: Batch) {
         self.submitted.push_back(number);
     }
 
@@ -89,7 +91,7 @@ impl Effects for Tray {
         self.replies.push(response);
     }
 
-    fn start(&mut self, job: Job) {
+    fn start_job(&mut self, job: Job) {
         self.jobs.push(job);
     }
 
@@ -97,34 +99,34 @@ impl Effects for Tray {
         self.pauses += 1;
     }
 
-    fn changed(&mut self, _state: SoftState) {}
+    fn publish_soft_state(&mut self, _state: SoftState) {}
 
-    fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason> {
+    fn store_clock_anchor(&mut self, anchor: ClockAnchor) -> Result<bool, StopReason> {
         self.anchors.push(anchor);
         Ok(true)
     }
 
-    fn reclaim(&mut self, _step: Reclaim) {}
-    fn lend(&mut self, _lent: Option<LentMap>) {}
-    fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
-    fn view(&mut self, _view: ClusterView) {}
-    fn forgot(&mut self, _why: &str) {}
+    fn reclaim_log_space(&mut self, _step: Reclaim) {}
+    fn lend_map(&mut self, _lent: Option<LentMap>) {}
+    fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
+    fn publish_view(&mut self, _view: ClusterView) {}
+    fn record_stale_directory(&mut self, _why: &str) {}
 }
 
-impl MembershipEffects for Tray {
-    fn note(&mut self, to: NodeId, note: Note) {
+impl MembershipEffects for RecordingHost {
+    fn send_note(&mut self, to: NodeId, note: PeerNote) {
         self.notes.push((to, note));
     }
 
-    fn reconnect(&mut self) {
+    fn reconnect_peers(&mut self) {
         self.reconnects += 1;
     }
 
-    fn admission(&mut self, _admission: &Arc<Admission>) {}
+    fn publish_admission(&mut self, _admission: &Arc<Admission>) {}
     fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
-    fn ask_leader(&mut self, _question: Question) {}
-    fn probe(&mut self, _address: Address) {}
-    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
+    fn send_to_leader(&mut self, _question: LeaderRequest) {}
+    fn probe_address(&mut self, _address: Address) {}
+    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
         if let StateFile::Scrub(mark) = file {
             self.scrub_mark = mark;
         }
@@ -133,75 +135,78 @@ impl MembershipEffects for Tray {
     fn delete_quarantine(&mut self) {}
 }
 
-impl Observation for Tray {
+impl Observation for RecordingHost {
     fn wall_clock_ms(&self) -> Option<u64> {
         self.wall_ms
     }
 
-    fn memory(&self) -> Option<u64> {
+    fn usable_memory(&self) -> Option<u64> {
         self.memory
     }
 }
 
-struct World {
-    nodes: Vec<(Replica, Tray)>,
+struct TestCluster {
+    nodes: Vec<(Replica, RecordingHost)>,
     now: Duration,
     /// Nodes whose messages are lost.
-    cut: Vec<usize>,
+    partitioned: Vec<usize>,
     /// Nodes whose syncs do not finish.
-    stuck: Vec<usize>,
+    stalled_disks: Vec<usize>,
     /// What each disk has free.
     free_bytes: u64,
-    next: u64,
+    next_request_id: u64,
 }
 
-impl World {
+impl TestCluster {
     fn new(count: u64, limits: Limits, max_raft_state: Option<u64>) -> Self {
         let membership = Membership { voters: (1..=count).map(NodeId).collect() };
-        Self::of((1..=count).map(|id| replica(id, &membership, limits, max_raft_state)).collect())
+        Self::from_replicas((1..=count).map(|id| replica(id, &membership, limits, max_raft_state)).collect())
     }
 
-    fn of(replicas: Vec<Replica>) -> Self {
-        let mut world = Self::still(replicas.into_iter().map(|replica| (replica, Tray::default())).collect());
-        world.run(200);
-        world
+    fn from_replicas(replicas: Vec<Replica>) -> Self {
+        let mut cluster = Self::unstarted(
+            replicas.into_iter().map(|replica| (replica, RecordingHost::default())).collect(),
+        );
+        cluster.run_ticks(200);
+        cluster
     }
 
     /// Before anything has happened.
-    fn still(nodes: Vec<(Replica, Tray)>) -> Self {
-        let (cut, stuck, free_bytes) = (vec![], vec![], u64::MAX);
-        Self { nodes, now: Duration::ZERO, cut, stuck, free_bytes, next: 1 }
+    fn unstarted(nodes: Vec<(Replica, RecordingHost)>) -> Self {
+        let (partitioned, stalled_disks, free_bytes) = (vec![], vec![], u64::MAX);
+        Self { nodes, now: Duration::ZERO, partitioned, stalled_disks, free_bytes, next_request_id: 1 }
     }
 
-    fn three() -> Self {
+    fn of_three() -> Self {
         Self::new(3, Limits::default(), None)
     }
 
     /// Lets `ticks` pass.
-    fn run(&mut self, ticks: u32) {
+    fn run_ticks(&mut self, ticks: u32) {
         for _ in 0..ticks {
             self.now += TICK;
             for at in 0..self.nodes.len() {
                 self.step(at, Input::Tick);
             }
-            self.settle();
+            self.run_until_idle();
         }
     }
 
     fn step(&mut self, at: usize, input: Input) {
-        let (replica, tray) = &mut self.nodes[at];
-        replica.step(self.now, input, tray);
-        while replica.advance(self.now, tray).expect("nothing is read from a disk here") == Advanced::Partly {
-        }
+        let (replica, host) = &mut self.nodes[at];
+        replica.step(self.now, input, host);
+        while replica.advance(self.now, host).expect("nothing is read from a disk here")
+            == AdvanceOutcome::MoreWork
+        {}
         replica.raft().check_invariants();
     }
 
     /// Syncs and messages, until nothing moves.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             let mut moved = false;
             for at in 0..self.nodes.len() {
-                moved |= self.sync(at) | self.deliver(at);
+                moved |= self.complete_sync(at) | self.deliver_message(at);
             }
             if !moved {
                 return;
@@ -209,106 +214,112 @@ impl World {
         }
     }
 
-    fn sync(&mut self, at: usize) -> bool {
-        if self.stuck.contains(&at) {
+    fn complete_sync(&mut self, at: usize) -> bool {
+        if self.stalled_disks.contains(&at) {
             return false;
         }
         let Some(number) = self.nodes[at].1.submitted.pop_front() else { return false };
         let (through, free_bytes) = (Some(number), self.free_bytes);
-        self.step(at, Input::Durable(Durable { through, free_bytes, ..Durable::default() }));
+        self.step(at, Input::Durable(SyncReport { through, free_bytes, ..SyncReport::default() }));
         true
     }
 
-    fn deliver(&mut self, at: usize) -> bool {
+    fn deliver_message(&mut self, at: usize) -> bool {
         let Some(Outbound { to, message }) = self.nodes[at].1.sent.pop_front() else { return false };
         let target = usize::try_from(to.0).expect("small") - 1;
-        if !self.cut.contains(&at) && !self.cut.contains(&target) {
-            let from = Incarnation { disk: self.nodes[at].1.disk, ..member(at) };
+        if !self.partitioned.contains(&at) && !self.partitioned.contains(&target) {
+            let from = Incarnation { disk: self.nodes[at].1.disk, ..member_at(at) };
             self.step(target, Input::Peer { from, message });
         }
         true
     }
 
     /// What the network reports at `to` when `from` has connected.
-    fn handshake(&self, from: usize, to: usize) -> Input {
+    fn handshake_input(&self, from: usize, to: usize) -> Input {
         let admission = |at: usize| self.nodes[at].0.membership().admission();
         let (id, handshake) =
-            (member(from).id, admission(from).handshake(member(to).id, address(member(to).id)));
-        Input::Link(PeerEvent::Connected(admission(to).contact(id, address(id), None, handshake)))
+            (member_at(from).id, admission(from).handshake_for(member_at(to).id, address(member_at(to).id)));
+        Input::Connection(PeerEvent::Connected(admission(to).new_contact(id, address(id), None, handshake)))
     }
 
     #[track_caller]
     fn leader(&self) -> usize {
-        let leads =
-            |at: &usize| !self.cut.contains(at) && self.nodes[*at].0.soft_state().role == RoleKind::Leader;
+        let leads = |at: &usize| {
+            !self.partitioned.contains(at) && self.nodes[*at].0.soft_state().role == RoleKind::Leader
+        };
         (0..self.nodes.len()).find(leads).expect("somebody leads")
     }
 
     /// Sends a request to a node and returns its id; nothing moves yet.
-    fn ask(&mut self, at: usize, body: Ask) -> u64 {
-        let id = self.next;
-        self.next += 1;
+    fn send_request(&mut self, at: usize, body: RequestBody) -> u64 {
+        let id = self.next_request_id;
+        self.next_request_id += 1;
         let request = Request { id, body };
         self.step(at, Input::Client { client: CLIENT, owner: OWNER, request });
         id
     }
 
-    fn answer(&mut self, at: usize, id: u64) -> Option<Result<Answer, Refusal>> {
+    fn take_response(&mut self, at: usize, id: u64) -> Option<Result<ResponseBody, Refusal>> {
         let replies = &mut self.nodes[at].1.replies;
         let found = replies.iter().position(|response| response.id == id)?;
         Some(replies.remove(found).body)
     }
 
     #[track_caller]
-    fn call(&mut self, at: usize, body: Ask) -> Result<Answer, Refusal> {
-        let id = self.ask(at, body);
-        self.settle();
-        self.answer(at, id).expect("it is answered")
+    fn call(&mut self, at: usize, body: RequestBody) -> Result<ResponseBody, Refusal> {
+        let id = self.send_request(at, body);
+        self.run_until_idle();
+        self.take_response(at, id).expect("it is answered")
     }
 
     #[track_caller]
-    fn open(&mut self, at: usize) -> SessionId {
-        match self.call(at, Ask::Open) {
-            Ok(Answer::Opened { session }) => session,
+    fn open_session(&mut self, at: usize) -> SessionId {
+        match self.call(at, RequestBody::Open) {
+            Ok(ResponseBody::Opened { session }) => session,
             other => panic!("{other:?}"),
         }
     }
 }
 
 fn replica(id: u64, membership: &Membership, limits: Limits, max_raft_state: Option<u64>) -> Replica {
-    replica_that_found((1, 0), id, membership, limits, max_raft_state)
+    replica_with_log((1, 0), id, membership, limits, max_raft_state)
 }
 
 /// A replica whose disk had a log of no-ops up to `last`. Entries up to `sealed` must be read back.
-fn replica_that_found(
+fn replica_with_log(
     (last, sealed): (u64, usize),
     id: u64,
     membership: &Membership,
     limits: Limits,
     max_raft_state: Option<u64>,
 ) -> Replica {
-    let raft = raft_that_found((last, sealed), id, membership, limits, max_raft_state);
-    replica_of(&Plan::empty(id).on(0).speaking(1), raft, limits, replica_config(membership, max_raft_state))
+    let raft = raft_with_log((last, sealed), id, membership, limits, max_raft_state);
+    replica_from_setup(
+        &NodeSetup::empty(id).on_disk(0).with_max_protocol(1),
+        raft,
+        limits,
+        replica_config(membership, max_raft_state),
+    )
 }
 
-fn replica_of(plan: &Plan, mut raft: Raft, limits: Limits, config: ReplicaConfig) -> Replica {
+fn replica_from_setup(setup: &NodeSetup, mut raft: Raft, limits: Limits, config: ReplicaConfig) -> Replica {
     let map = StateMachine::new(limits);
-    let membership = plan.membership(&mut raft, &map);
+    let membership = setup.new_membership(&mut raft, &map);
     Replica::new(raft, map, membership, vec![], None, config)
 }
 
-fn raft_that_found(
+fn raft_with_log(
     (last, sealed): (u64, usize),
     id: u64,
     membership: &Membership,
     limits: Limits,
     max_raft_state: Option<u64>,
 ) -> Raft {
-    Raft::new(raft_config(id, max_raft_state), log_that_was_found((last, sealed), membership, limits))
+    Raft::new(raft_config(id, max_raft_state), recovered_log((last, sealed), membership, limits))
         .expect("valid")
 }
 
-fn log_that_was_found((last, sealed): (u64, usize), membership: &Membership, limits: Limits) -> Restored {
+fn recovered_log((last, sealed): (u64, usize), membership: &Membership, limits: Limits) -> Restored {
     let bootstrap = Bootstrap {
         cluster: ClusterId([9; 16]),
         voters: membership.voters.clone(),
@@ -358,7 +369,7 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
 
 fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> ReplicaConfig {
     ReplicaConfig {
-        shrunk_bytes: u64::MAX,
+        shrink_threshold_bytes: u64::MAX,
         first_segment_bytes: None,
         history_bytes: 4_096,
         read_snapshots: crate::kv::ReadSnapshotLimits::default(),
@@ -366,12 +377,12 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         log_growth: LogGrowth::Fixed,
         log_bytes_max: 1 << 20,
         addresses: membership.voters.iter().map(|id| (*id, address(*id))).collect(),
-        waiting_max: 8,
-        round_writes: 1,
+        pending_max: 8,
+        writes_before_batching: 1,
         tables: super::tables::sizes::TableSizes::for_memory(None),
         no_lead: false,
         scrub_period: None,
-        repairs: true,
+        repair_enabled: true,
     }
 }
 
@@ -379,25 +390,25 @@ fn address(id: NodeId) -> SocketAddr {
     ([127, 0, 0, 1], 7000 + id.0 as u16).into()
 }
 
-fn append(session: SessionId, sequence: u64, value: &'static str) -> Ask {
+fn append_request(session: SessionId, sequence: u64, value: &'static str) -> RequestBody {
     let command =
         Command::Append { key: Bytes::from_static(b"k"), value: Bytes::from_static(value.as_bytes()) };
-    Ask::Write(Write { id: RequestId { session, sequence, acked_below: 1 }, command })
+    RequestBody::Write(Write { id: RequestId { session, sequence, acked_below: 1 }, command })
 }
 
 /// The member at this place of a world, on whatever disk.
-fn member(at: usize) -> Incarnation {
+fn member_at(at: usize) -> Incarnation {
     Incarnation { id: NodeId(at as u64 + 1), disk: ANY_DISK }
 }
 
-fn get() -> Query {
+fn get_query() -> Query {
     Query::Get { key: Bytes::from_static(b"k") }
 }
 
 #[track_caller]
-fn value(answer: Result<Answer, Refusal>) -> String {
-    match answer {
-        Ok(Answer::Got { found, .. }) => {
+fn value_of(response: Result<ResponseBody, Refusal>) -> String {
+    match response {
+        Ok(ResponseBody::Got { found, .. }) => {
             found.map_or(String::new(), |found| String::from_utf8_lossy(&found.value).into_owned())
         }
         other => panic!("{other:?}"),
@@ -405,9 +416,9 @@ fn value(answer: Result<Answer, Refusal>) -> String {
 }
 
 /// Node 1 of three, whose disk had a log up to 5, and what node 2 says to it as the leader of term 2.
-fn restarted() -> (Replica, Tray, impl Fn(Body) -> Input) {
+fn restarted_follower() -> (Replica, RecordingHost, impl Fn(Body) -> Input) {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
-    let replica = replica_that_found((5, 0), 1, &membership, Limits::default(), None);
-    let says = |body| Input::Peer { from: member(1), message: Message { term: Term(2), body } };
-    (replica, Tray::default(), says)
+    let replica = replica_with_log((5, 0), 1, &membership, Limits::default(), None);
+    let from_leader = |body| Input::Peer { from: member_at(1), message: Message { term: Term(2), body } };
+    (replica, RecordingHost::default(), from_leader)
 }

@@ -13,7 +13,7 @@ use super::recovered::RecoveredState;
 use super::{Found, RestoreError, Restored, target};
 use crate::config::NodeConfig;
 use crate::node::io::state_files::StateFiles;
-use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
+use crate::node::membership::files::{ClusterRecord, StateFile, StateFileError};
 use crate::node::membership::lineage::Lineage;
 use crate::node::snapshot::save;
 use crate::node::start::{open, sizes};
@@ -32,7 +32,7 @@ impl<F: Fs> Found<F> {
         let Self(left, fs) = self;
         let (dir, node) = (&anchored(&config.dir), NodeId(config.id));
         let identity = Identity { cluster: left.cluster, node };
-        let payload_max = u32::try_from(sizes::payload_max(left.map.limits())).unwrap_or(u32::MAX);
+        let payload_max = u32::try_from(sizes::entry_payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
         target::check_target_directory(&fs, &left, dir)?;
@@ -54,8 +54,9 @@ impl<F: Fs> Found<F> {
             (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
         let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
-        record_id(&files, cluster_id, Lineage::restored(&configuration, base), dir)?;
-        let target = save::Target { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
+        record_id(&files, cluster_id, Lineage::for_restore(&configuration, base), dir)?;
+        let target =
+            save::SnapshotTarget { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
         let (header, writing) =
             ((map.applied(), &configuration), |bytes| progress.byte_counter(Step::Writing, bytes));
         let written = match &in_file {
@@ -72,7 +73,7 @@ impl<F: Fs> Found<F> {
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
-        open::settle(&mut wal)?;
+        open::sync_all_queued(&mut wal)?;
         wal.idle()?;
         Ok(Restored {
             era: configuration.era,
@@ -97,8 +98,8 @@ fn record_id<F: Fs>(
         .try_for_each(|file| files.store(file))
         .map_err(|error| {
             let source = match error {
-                NotStored::NoSpace => io::ErrorKind::StorageFull.into(),
-                NotStored::Failed(why) => io::Error::other(why),
+                StateFileError::NoSpace => io::ErrorKind::StorageFull.into(),
+                StateFileError::Failed(why) => io::Error::other(why),
             };
             OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
         })
@@ -107,7 +108,7 @@ fn record_id<F: Fs>(
 /// The address at which peers will reach the new member.
 pub(super) fn address(options: &NodeOptions) -> Result<Address, StartError> {
     options.validate()?;
-    let address = options.address();
+    let address = options.advertised_address();
     let nowhere = |address: &SocketAddr| address.ip().is_unspecified() || address.port() == 0;
     match address.socket().filter(nowhere) {
         Some(address) => Err(OptionsError::Unreachable { address }.into()),

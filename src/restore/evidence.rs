@@ -20,7 +20,7 @@ use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 use super::RestoreError;
 use super::source::OpenedSource;
 use crate::kv::{Limits, Proposal, Request, StateMachine};
-use crate::node::io::state_files::cluster_id_of;
+use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{FILE_BYTES_MAX, decode_commit};
 use crate::node::membership::id_entry;
 use crate::raft::entry::{self, Kind};
@@ -98,7 +98,7 @@ impl Evidence {
         };
         let (mut recorded, mut in_entry) = (None, None);
         if let Some(log) = &mut source.log {
-            (recorded, in_entry) = (cluster_id_of(fs, &source.path), id_in_entry(log));
+            (recorded, in_entry) = (read_cluster_id(fs, &source.path), id_in_entry(log));
             evidence.read_entries(log);
             evidence.read_commit_mark(fs, &source.path);
         }
@@ -193,7 +193,7 @@ fn check_snapshots<F: Fs>(
 fn id_in_entry<F: Fs>(log: &mut Salvaged<F>) -> Option<(Position, ClusterUuid)> {
     let mut entries = (1..).map_while(|index| log.entry(Index(index)));
     let (position, body) = entries.find_map(|it| Some((it.position, entry::command_body(&it.payload)?)))?;
-    Some((position, id_entry::cluster_id(&StateMachine::new(Limits::default()), &body)?))
+    Some((position, id_entry::cluster_id_in_command(&StateMachine::new(Limits::default()), &body)?))
 }
 
 /// A client's write has a random sequence number.

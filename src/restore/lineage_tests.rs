@@ -16,7 +16,7 @@ use crate::config::NodeConfig;
 use crate::kv::{
     Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
 };
-use crate::node::io::state_files::cluster_id_of;
+use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{self, ClusterRecord};
 use crate::node::membership::id_entry;
 use crate::node::snapshot::save;
@@ -65,7 +65,7 @@ impl Log {
     }
 
     fn id_entry(self, id: ClusterUuid) -> Self {
-        self.command(id_entry::proposal(id))
+        self.command(id_entry::cluster_id_proposal(id))
     }
 
     /// A configuration of cluster version 2 that names one data directory.
@@ -108,7 +108,7 @@ impl Log {
         let mut map = StateMachine::new(Limits::default());
         let newest = self.0.iter().filter_map(|entry| source::apply(&mut map, entry).unwrap()).last();
         let configuration = newest.unwrap_or_else(|| Configuration::first(&[1, 2, 3].map(NodeId).into()));
-        save::write(&OsFs, dir, AUTHORITY, &map.image(), &configuration, None).unwrap()
+        save::write_snapshot(&OsFs, dir, AUTHORITY, &map.image(), &configuration, None).unwrap()
     }
 }
 
@@ -132,7 +132,7 @@ impl Sources {
         let Batch { snapshot, entries, .. } = batch(&dir);
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() }).unwrap();
         wal.push(2, Batch { hard_state, entries, ..Batch::default() }).unwrap();
-        open::settle(&mut wal).unwrap();
+        open::sync_all_queued(&mut wal).unwrap();
         wal.idle().unwrap();
         wal.disk_id()
     }
@@ -454,7 +454,7 @@ fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
     };
     let restored = restore("new");
     assert_eq!((restored.source_cluster_id, restored.pairs), (Some(X), 3));
-    assert_eq!(cluster_id_of(&OsFs, &sources.path("new")), Some(restored.cluster_id));
+    assert_eq!(read_cluster_id(&OsFs, &sources.path("new")), Some(restored.cluster_id));
     assert_eq!(sources.look(&["new"]).unwrap().0.configuration.origin, restored.cluster_id.origin(Some(X)));
     assert!(![X, restored.cluster_id].contains(&restore("again").cluster_id));
     sources.check(&["old", "new"], OtherCluster);

@@ -11,8 +11,8 @@ use raftmap_storage::types::{DiskId, Position};
 use super::RestoreError;
 use super::unnamed::UnnamedFileFs;
 use crate::kv::{SnapshotDecoder, StateMachine};
-use crate::node::snapshot::load::{self, LoadError};
-use crate::node::snapshot::tables::{self, Spilling};
+use crate::node::snapshot::load::{self, SnapshotLoadError};
+use crate::node::snapshot::tables::{self, SnapshotToTable};
 use crate::node::start::memory;
 use crate::node::tables::sizes::TableSizes;
 use crate::progress::{Reporter, Step};
@@ -46,7 +46,7 @@ impl ReadOptions {
 
 /// The rule that a node in this process would follow.
 fn fits_in_memory(bytes: u64) -> bool {
-    bytes <= SMALL_BYTES || bytes <= TableSizes::for_memory(memory::usable(None)).map_bytes
+    bytes <= SMALL_BYTES || bytes <= TableSizes::for_memory(memory::usable_memory(None)).map_bytes
 }
 
 /// An intact snapshot file, with intact tables if it needs any.
@@ -135,37 +135,39 @@ impl Snapshot {
     /// `None`: the content is no valid map.
     pub(super) fn map(&mut self) -> Result<Option<StateMachine>, RestoreError> {
         let loaded = match &self.pairs {
-            Pairs::Small => load::map_of(&self.reader),
+            Pairs::Small => load::read_map(&self.reader),
             Pairs::Large => match self.copy_to_table() {
                 Err(RestoreError::Source(_)) if fits_in_memory(self.reader.id().length) => {
                     self.pairs = Pairs::Small;
-                    load::map_of(&self.reader)
+                    load::read_map(&self.reader)
                 }
                 copied => copied?.inspect(|map| self.pairs = Pairs::Copied(map.clone().into())),
             },
-            Pairs::InTables(tables) => tables::map_on(&self.reader, tables.clone()),
+            Pairs::InTables(tables) => tables::read_map_on_tables(&self.reader, tables.clone()),
             Pairs::Copied(map) => Ok((**map).clone()),
         };
         match loaded {
             Ok(map) => Ok(Some(map.blocking_clone())),
-            Err(LoadError::File(error @ SnapshotError::Io { .. })) => Err(RestoreError::Snapshot(error)),
+            Err(SnapshotLoadError::File(error @ SnapshotError::Io { .. })) => {
+                Err(RestoreError::Snapshot(error))
+            }
             Err(_) => Ok(None),
         }
     }
 
     /// The outer error is that of the temporary file, which says nothing about the snapshot.
-    fn copy_to_table(&self) -> Result<Result<StateMachine, LoadError>, RestoreError> {
+    fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
         let dir = std::env::temp_dir();
         let tables = TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(CACHE_BYTES));
-        let mut spilling = Spilling::new(&tables, self.position().index.0);
+        let mut spilling = SnapshotToTable::new(&tables, self.position().index.0);
         if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
             return Ok(Err(error.into()));
         }
         match spilling.finish(&self.reader) {
-            Err(LoadError::File(
+            Err(SnapshotLoadError::File(
                 SnapshotError::NoSpace { source, .. } | SnapshotError::Io { source, .. },
             )) => Err(RestoreError::Source(SourceError::Spool { path: self.source.clone(), dir, source })),
-            Err(LoadError::File(error)) => Err(RestoreError::Snapshot(error)),
+            Err(SnapshotLoadError::File(error)) => Err(RestoreError::Snapshot(error)),
             loaded => Ok(loaded),
         }
     }

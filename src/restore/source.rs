@@ -176,7 +176,7 @@ impl SnapshotHeader {
 fn reject_later_format(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
     let first = snapshot.content().next().transpose().map_err(RestoreError::Snapshot)?.unwrap_or_default();
     let content = kv::SnapshotDecoder::new().feed(first.get(..1).unwrap_or_default());
-    let what = match (load::configuration_of(snapshot), content) {
+    let what = match (load::read_configuration(snapshot), content) {
         (Err(ConfigurationError::Version(_)), _) => "a configuration format",
         (_, Err(kv::RestoreError::Version { .. })) => "a content format",
         _ => return Ok(()),

@@ -41,8 +41,8 @@ fn member(parent: &Path, id: u64) -> PathBuf {
             source::apply(&mut map, &committed_entry(index)).unwrap();
         }
         map.freeze();
-        let target = save::Target { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
-        save::write_own(target, &tables, (map.image(), &first()), drop, |input| {
+        let target = save::SnapshotTarget { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
+        save::run_snapshot_job(target, &tables, (map.image(), &first()), drop, |input| {
             if let Input::Tables(TableEvent::Flushed(table)) = &input {
                 map.replace_frozen(table).unwrap();
             } else if let Input::SnapshotWritten(written) = input {
@@ -50,7 +50,7 @@ fn member(parent: &Path, id: u64) -> PathBuf {
                 wal.push(number, Batch { snapshot, ..Batch::default() }).unwrap();
             }
         });
-        open::settle(&mut wal).unwrap();
+        open::sync_all_queued(&mut wal).unwrap();
     }
     wal.idle().unwrap();
     drop((wal, tables, map));
@@ -72,7 +72,7 @@ fn flip(table: &Path) {
 }
 
 fn backup(dir: &Path, map: &StateMachine) -> PathBuf {
-    let snapshot = save::write(&OsFs, dir, CLUSTER, &map.image(), &first(), None).unwrap();
+    let snapshot = save::write_snapshot(&OsFs, dir, CLUSTER, &map.image(), &first(), None).unwrap();
     dir.join(raftmap_storage::snapshot::file_name(snapshot.position))
 }
 

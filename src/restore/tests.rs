@@ -74,7 +74,7 @@ pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
         term = entries.last().map_or(term, |entry| term.max(entry.position.term));
         let hard_state = Some(HardState { term, vote: None });
         wal.push(number, Batch { hard_state, truncate, entries, snapshot: None }).unwrap();
-        open::settle(wal).unwrap();
+        open::sync_all_queued(wal).unwrap();
     };
     while at < last {
         let next = last.min(at + 1 + random.below(20));
@@ -98,10 +98,10 @@ fn member(dir: &Path, id: u64, random: &mut Random, last: u64, maps: &BTreeMap<u
     if random.below(2) == 0 {
         let image = maps[&(1 + random.below(last))].image();
         let configuration = Configuration::first(&[NodeId(1), NodeId(2), NodeId(3)].into());
-        let snapshot = save::write(&OsFs, dir, CLUSTER, &image, &configuration, None).unwrap();
+        let snapshot = save::write_snapshot(&OsFs, dir, CLUSTER, &image, &configuration, None).unwrap();
         let snapshot = Some(SnapshotMark { snapshot, reset: false });
         wal.push(10_000, Batch { snapshot, ..Batch::default() }).unwrap();
-        open::settle(&mut wal).unwrap();
+        open::sync_all_queued(&mut wal).unwrap();
     }
     wal.idle().unwrap();
 }
@@ -175,7 +175,7 @@ fn a_restore_ignores_overwritten_entries_whose_truncation_record_is_lost() {
         let (truncate, entries) =
             (Some(committed_entry(5).position), (6..=20).map(committed_entry).collect());
         wal.push(2, Batch { truncate, entries, ..Batch::default() }).unwrap();
-        open::settle(&mut wal).unwrap();
+        open::sync_all_queued(&mut wal).unwrap();
     }
     let (mut places, mut path) = (BTreeMap::new(), PathBuf::new());
     raftmap_storage::dump(OsFs, &dirs[0], |line| match line {
@@ -219,7 +219,7 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
         let entries = (1..=2).map(committed_entry).chain(spans).collect();
         let hard_state = Some(HardState { term: Term(20), vote: None });
         wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
-        open::settle(&mut wal).unwrap();
+        open::sync_all_queued(&mut wal).unwrap();
         let path = dir.join("seg-0000000000000001.wal");
         let mut bytes = fs::read(&path).unwrap();
         let value = bytes.windows(60).position(|window| window == [corrupt; 60]).unwrap();
@@ -248,7 +248,7 @@ fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
         let entries = (1..=2).map(committed_entry).chain(spans).collect();
         let hard_state = Some(HardState { term: Term(20), vote: None });
         wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
-        open::settle(&mut wal).unwrap();
+        open::sync_all_queued(&mut wal).unwrap();
         wal.idle().unwrap();
         drop(wal);
         let path = temp.path().join("seg-0000000000000001.wal");

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 use crate::codec::at_most;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 
-/// The metric that counts [`Addresses::wrong`]. A node that lacks it cannot read the request for its addresses.
-pub const WRONG_ADDRESSES: &str = "node_wrong_addresses_now";
+/// The metric that counts [`NodeAddresses::wrong`]. A node that lacks it cannot read the request for its addresses.
+pub const WRONG_ADDRESSES_GAUGE: &str = "node_wrong_addresses_now";
 
 /// A node's addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Addresses {
+pub struct NodeAddresses {
     /// The address that it advertises.
     pub advertised: Address,
     /// It has found itself there.

@@ -9,13 +9,13 @@ use raftmap_storage::types::{ClusterId, Index, Membership, NodeId, Position};
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
-use super::addresses::Addresses;
-use super::cluster::{ClusterInfo, Init};
+use super::addresses::NodeAddresses;
+use super::cluster::{ClusterInfo, InitRequest};
 use super::members::{Members, NodeInfo};
 use super::quota::{Quota, QuotaSource};
 pub use super::status::{Metrics, NodeStatus};
 use super::turn::TurnRequest;
-pub use super::welcome::{ClientHello, NodeCluster, ServerHello, ServerTiming, Welcome};
+pub use super::welcome::{ClientHello, ReportedClusterId, ServerHello, ServerTiming, Welcome};
 use crate::codec::{self, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
@@ -26,12 +26,19 @@ use crate::kv::{
 use crate::raft::membership::request::{AdminError, AdminRequest};
 
 /// Maximum size of a request in bytes: the largest key and value that any limits allow, plus overhead.
-pub const REQUEST_MAX: usize = 2 << 20;
+pub const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of a response in bytes: a page of a scan with one pair of the largest size.
-pub const RESPONSE_MAX: usize = 4 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// A part of an image ends with the record that fills it to this many bytes.
-pub const PART_BYTES: usize = 1 << 20;
+pub const IMAGE_PART_BYTES: usize = 1 << 20;
+
+/// The name of [`RequestBody`] in the releases up to 0.3.0.
+#[doc(hidden)]
+pub type Ask = RequestBody;
+/// The name of [`ResponseBody`] in the releases up to 0.3.0.
+#[doc(hidden)]
+pub type Answer = ResponseBody;
 
 /// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,64 +46,64 @@ pub struct Request {
     /// Chosen by the client; comes back with the response.
     pub id: u64,
     /// The operation.
-    pub body: Ask,
+    pub body: RequestBody,
 }
 
 impl Request {
     /// The number of single requests that it stands for.
-    pub fn count(&self) -> usize {
-        if let Ask::WriteBatch(batch) = &self.body { batch.count() } else { 1 }
+    pub fn single_request_count(&self) -> usize {
+        if let RequestBody::WriteBatch(batch) = &self.body { batch.count() } else { 1 }
     }
 
     /// The ids that get a response: its own, and the following ones for the further writes of a batch.
-    pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
-        (self.id..=u64::MAX).take(self.count())
+    pub fn response_ids(&self) -> impl Iterator<Item = u64> + use<> {
+        (self.id..=u64::MAX).take(self.single_request_count())
     }
 
-    /// The single requests that this one stands for: itself, unless it is an [`Ask::WriteBatch`].
-    pub fn singles(self) -> Vec<Self> {
-        let Ask::WriteBatch(batch) = &self.body else { return vec![self] };
-        let asks = batch.operations().map(|(id, operation)| match operation {
-            Operation::Command(change) => Ask::Write(Write { id, command: change.into() }),
+    /// The single requests that this one stands for: itself, unless it is an [`RequestBody::WriteBatch`].
+    pub fn into_singles(self) -> Vec<Self> {
+        let RequestBody::WriteBatch(batch) = &self.body else { return vec![self] };
+        let bodies = batch.operations().map(|(id, operation)| match operation {
+            Operation::Command(change) => RequestBody::Write(Write { id, command: change.into() }),
             Operation::Transaction(transaction) => {
-                Ask::Transact(Transact { id, transaction: transaction.into() })
+                RequestBody::Transact(Transact { id, transaction: transaction.into() })
             }
         });
-        self.ids().zip(asks).map(|(id, body)| Self { id, body }).collect()
+        self.response_ids().zip(bodies).map(|(id, body)| Self { id, body }).collect()
     }
 
     /// Its approximate size in memory, in bytes.
     pub fn approximate_len(&self) -> usize {
         64 + match &self.body {
-            Ask::Write(Write { command, .. }) => command.key().len() + command.value_len(),
-            Ask::WriteBatch(batch) => batch.encoded_bytes(),
-            Ask::Read(query)
-            | Ask::Stale(query)
-            | Ask::ReadAt { query, .. }
-            | Ask::ReadAtLeader { query, .. } => query.memory(),
-            Ask::Turn(request) => request.memory(),
-            Ask::Transact(Transact { transaction, .. }) => transaction.memory_bytes(),
-            Ask::Open
-            | Ask::Close { .. }
-            | Ask::Status
-            | Ask::Digest
-            | Ask::Metrics
-            | Ask::NodeInfo
-            | Ask::ClusterInfo
-            | Ask::Quota
-            | Ask::Addresses
-            | Ask::Init(_)
-            | Ask::Image { .. }
-            | Ask::Part { .. }
-            | Ask::Members
-            | Ask::AdminRequest(_) => 0,
+            RequestBody::Write(Write { command, .. }) => command.key().len() + command.value_len(),
+            RequestBody::WriteBatch(batch) => batch.encoded_bytes(),
+            RequestBody::Read(query)
+            | RequestBody::Stale(query)
+            | RequestBody::ReadAt { query, .. }
+            | RequestBody::ReadAtLeader { query, .. } => query.memory_bytes(),
+            RequestBody::Turn(request) => request.memory_bytes(),
+            RequestBody::Transact(Transact { transaction, .. }) => transaction.memory_bytes(),
+            RequestBody::Open
+            | RequestBody::Close { .. }
+            | RequestBody::Status
+            | RequestBody::Digest
+            | RequestBody::Metrics
+            | RequestBody::NodeInfo
+            | RequestBody::ClusterInfo
+            | RequestBody::Quota
+            | RequestBody::Addresses
+            | RequestBody::Init(_)
+            | RequestBody::Image { .. }
+            | RequestBody::Part { .. }
+            | RequestBody::Members
+            | RequestBody::AdminRequest(_) => 0,
         }
     }
 }
 
 /// The operation that a client requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
+pub enum RequestBody {
     /// Opens a session for writes (thesis 6.3).
     Open,
     /// Closes a session.
@@ -134,7 +141,7 @@ pub enum Ask {
     AdminRequest(AdminRequest),
     /// A transaction, executed once however often it is retried.
     Transact(Transact),
-    /// A read at any member that has applied `at_least`. A member that has not treats it as [`Ask::Read`].
+    /// A read at any member that has applied `at_least`. A member that has not treats it as [`RequestBody::Read`].
     ReadAt {
         /// The state that is read must include all entries up to this index.
         at_least: Index,
@@ -146,17 +153,17 @@ pub enum Ask {
     /// Which cluster this node belongs to. Nodes of 0.2.0 reject this and all later variants as not understood.
     ClusterInfo,
     /// Bootstrap a cluster on this node.
-    Init(Init),
+    Init(InitRequest),
     /// The quota of the map, and its use.
     Quota,
-    /// The same as one [`Ask::Write`] or [`Ask::Transact`] for each write of the batch, with consecutive ids from this request's id
+    /// The same as one [`RequestBody::Write`] or [`RequestBody::Transact`] for each write of the batch, with consecutive ids from this request's id
     /// on. Only a server of client protocol 4 reads a batch with a transaction.
     WriteBatch(WriteBatch),
-    /// This node's [`Addresses`]. Only for a node whose metrics have [`WRONG_ADDRESSES`](super::addresses::WRONG_ADDRESSES).
+    /// This node's [`NodeAddresses`]. Only for a node whose metrics have [`WRONG_ADDRESSES_GAUGE`](super::addresses::WRONG_ADDRESSES_GAUGE).
     Addresses,
     /// A read of the leader's applied state, which no quorum confirms: a deposed leader may answer it.
     ReadAtLeader {
-        /// A leader that has not applied this index treats it as [`Ask::Read`].
+        /// A leader that has not applied this index treats it as [`RequestBody::Read`].
         at_least: Index,
         /// The query.
         query: Query,
@@ -165,14 +172,14 @@ pub enum Ask {
     Turn(Box<TurnRequest>),
 }
 
-impl Ask {
+impl RequestBody {
     /// Whether servers of version 0.3.0 and earlier cannot read it.
-    pub fn is_since_0_4(&self) -> bool {
+    pub fn needs_release_0_4(&self) -> bool {
         matches!(self, Self::ReadAtLeader { .. } | Self::Turn(_))
     }
 
     /// Whether servers of version 0.2.0 and earlier cannot read it.
-    pub fn is_since_0_3(&self) -> bool {
+    pub fn needs_release_0_3(&self) -> bool {
         if let Self::Read(query) | Self::Stale(query) | Self::ReadAt { query, .. } = self {
             return matches!(query, Query::Entry { .. } | Query::Snapshot(_));
         }
@@ -231,7 +238,7 @@ impl Prefixed for Query {
 
 impl Query {
     /// Bytes of the longest key it names.
-    pub fn longest_key(&self) -> usize {
+    pub fn longest_key_len(&self) -> usize {
         match self {
             Self::Get { key } => key.len(),
             Self::Scan(scan) => scan.longest_key(),
@@ -243,11 +250,13 @@ impl Query {
     }
 
     /// Its approximate size in memory, in bytes.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         match self {
             Self::Get { key } => key.len(),
             // Each has three keys at most.
-            Self::Scan(_) | Self::WatchRequest(_) | Self::Entry { .. } | Self::Len => 3 * self.longest_key(),
+            Self::Scan(_) | Self::WatchRequest(_) | Self::Entry { .. } | Self::Len => {
+                3 * self.longest_key_len()
+            }
             Self::Select(select) => select.memory_bytes(),
             Self::Snapshot(request) => request.memory_bytes(),
         }
@@ -260,50 +269,52 @@ pub struct Response {
     /// The request's id.
     pub id: u64,
     /// The result, or why the request was refused.
-    pub body: Result<Answer, Refusal>,
+    pub body: Result<ResponseBody, Refusal>,
 }
 
 impl Response {
-    /// The single responses that this one stands for: itself, unless it is an [`Answer::WrittenBatch`] or an
-    /// [`Answer::TransactedBatch`].
-    pub fn singles(self) -> impl Iterator<Item = Self> {
+    /// The single responses that this one stands for: itself, unless it is an [`ResponseBody::WrittenBatch`] or an
+    /// [`ResponseBody::TransactedBatch`].
+    pub fn into_singles(self) -> impl Iterator<Item = Self> {
         let (written, transacted, single) = match self.body {
-            Ok(Answer::WrittenBatch(batch)) => (batch, Vec::new(), None),
-            Ok(Answer::TransactedBatch(batch)) => (Vec::new(), batch, None),
+            Ok(ResponseBody::WrittenBatch(batch)) => (batch, Vec::new(), None),
+            Ok(ResponseBody::TransactedBatch(batch)) => (Vec::new(), batch, None),
             body => (Vec::new(), Vec::new(), Some(body)),
         };
-        let written = written.into_iter().map(|(index, reply)| Ok(Answer::Written { index, reply }));
+        let written = written.into_iter().map(|(index, reply)| Ok(ResponseBody::Written { index, reply }));
         let transacted =
-            transacted.into_iter().map(|(index, result)| Ok(Answer::Transacted { index, result }));
+            transacted.into_iter().map(|(index, result)| Ok(ResponseBody::Transacted { index, result }));
         (self.id..=u64::MAX).zip(written.chain(transacted).chain(single)).map(|(id, body)| Self { id, body })
     }
 
     /// Whether this is the result of a write or of a read of some keys, and short enough for a pack. Other responses are rare or long.
-    pub fn suits_a_pack(&self) -> bool {
+    pub fn is_packable(&self) -> bool {
         match &self.body {
-            Ok(Answer::Got { found: Some(found), .. }) => found.value.len() < super::pack::MESSAGE_MAX,
-            Ok(Answer::Got { found: None, .. }) => true,
-            Ok(Answer::Selected { selected, .. }) => selected.bytes() < super::pack::MESSAGE_MAX,
-            _ => self.proves_session(),
+            Ok(ResponseBody::Got { found: Some(found), .. }) => {
+                found.value.len() < super::pack::MESSAGE_BYTES_MAX
+            }
+            Ok(ResponseBody::Got { found: None, .. }) => true,
+            Ok(ResponseBody::Selected { selected, .. }) => selected.bytes() < super::pack::MESSAGE_BYTES_MAX,
+            _ => self.confirms_session(),
         }
     }
 
     /// Whether this responds to a write in the client's session. Only the cluster that opened the session can do so, so the
     /// client need not check the cluster id again.
-    pub fn proves_session(&self) -> bool {
+    pub fn confirms_session(&self) -> bool {
         matches!(
             self.body,
-            Ok(Answer::Written { .. }
-                | Answer::Transacted { .. }
-                | Answer::WrittenBatch(_)
-                | Answer::TransactedBatch(_))
+            Ok(ResponseBody::Written { .. }
+                | ResponseBody::Transacted { .. }
+                | ResponseBody::WrittenBatch(_)
+                | ResponseBody::TransactedBatch(_))
         )
     }
 }
 
-/// The result of an [`Ask`]. The variants are in the same order.
+/// The result of an [`RequestBody`]. The variants are in the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum ResponseBody {
     /// A new session.
     Opened {
         /// Its id.
@@ -366,7 +377,7 @@ pub enum Answer {
     },
     /// A part of an image.
     Part {
-        /// About [`PART_BYTES`].
+        /// About [`IMAGE_PART_BYTES`].
         #[serde(with = "octets")]
         bytes: Bytes,
         /// This is the last part.
@@ -398,7 +409,7 @@ pub enum Answer {
     ClusterInfo(ClusterInfo),
     /// The quota of the map, and its use.
     Quota(Quota),
-    /// The same as one [`Answer::Written`] for each element, with consecutive ids from this response's id on. Only writes that
+    /// The same as one [`ResponseBody::Written`] for each element, with consecutive ids from this response's id on. Only writes that
     /// came in a batch are answered so, but the responses need not be grouped as the requests were.
     WrittenBatch(#[serde(deserialize_with = "codec::at_most::<BATCH_WRITES_MAX, _, _>")] Vec<(Index, Reply)>),
     /// The result of a [`Query::Snapshot`].
@@ -408,9 +419,9 @@ pub enum Answer {
         /// What was done or found.
         response: SnapshotResponse,
     },
-    /// The node's [`Addresses`].
-    Addresses(Box<Addresses>),
-    /// As [`Answer::WrittenBatch`], with one [`Answer::Transacted`] for each element.
+    /// The node's [`NodeAddresses`].
+    Addresses(Box<NodeAddresses>),
+    /// As [`ResponseBody::WrittenBatch`], with one [`ResponseBody::Transacted`] for each element.
     TransactedBatch(
         #[serde(deserialize_with = "codec::at_most::<BATCH_WRITES_MAX, _, _>")]
         Vec<(Index, Result<Transacted, Aborted>)>,
@@ -419,7 +430,7 @@ pub enum Answer {
     Queued,
 }
 
-impl Answer {
+impl ResponseBody {
     /// The log index of the state that this result reflects, if there is one.
     pub fn index(&self) -> Option<Index> {
         match self {
@@ -432,7 +443,7 @@ impl Answer {
             | Self::Selected { index, .. } => Some(*index),
             Self::WrittenBatch(batch) => batch.iter().map(|(index, _)| *index).max(),
             Self::TransactedBatch(batch) => batch.iter().map(|(index, _)| *index).max(),
-            Self::WatchResponse(followed) => Some(Index(followed.index)),
+            Self::WatchResponse(watch_response) => Some(Index(watch_response.index)),
             Self::Digest { applied, .. } => Some(*applied),
             Self::Opened { .. }
             | Self::Closed
@@ -517,15 +528,15 @@ pub enum Refusal {
 }
 
 /// Converts the state machine's outcome into the response for the client.
-pub fn answer_to(outcome: Outcome) -> Result<Answer, Refusal> {
+pub fn response_for_outcome(outcome: Outcome) -> Result<ResponseBody, Refusal> {
     match outcome {
-        Outcome::Opened { session } => Ok(Answer::Opened { session }),
+        Outcome::Opened { session } => Ok(ResponseBody::Opened { session }),
         Outcome::TableFull => Err(Refusal::SessionTableFull),
-        Outcome::Closed | Outcome::Ticked => Ok(Answer::Closed),
+        Outcome::Closed | Outcome::Ticked => Ok(ResponseBody::Closed),
         Outcome::Executed { at, reply } | Outcome::Duplicate { at, reply } => {
-            Ok(Answer::Written { index: at, reply })
+            Ok(ResponseBody::Written { index: at, reply })
         }
-        Outcome::Transacted { at, result } => Ok(Answer::Transacted { index: at, result }),
+        Outcome::Transacted { at, result } => Ok(ResponseBody::Transacted { index: at, result }),
         // A session's own client never sends a sequence number that is refused, so this client does not have the session (any
         // more).
         Outcome::Refused {
@@ -541,24 +552,27 @@ pub fn answer_to(outcome: Outcome) -> Result<Answer, Refusal> {
 
 /// Encodes a request.
 pub fn encode_request(request: &Request) -> Result<Bytes, WireError> {
-    super::encode_in(Vec::with_capacity(request.approximate_len()), "request", request, REQUEST_MAX)
+    super::encode_into(Vec::with_capacity(request.approximate_len()), "request", request, REQUEST_BYTES_MAX)
 }
 
 /// Decodes a request.
 pub fn decode_request(bytes: &[u8]) -> Result<Request, WireError> {
-    codec::decode_non_canonical(bytes, REQUEST_MAX)
+    codec::decode_non_canonical(bytes, REQUEST_BYTES_MAX)
         .map_err(|_| WireError::Malformed { what: "request", length: bytes.len() })
 }
 
 /// Encodes a response.
 pub fn encode_response(response: &Response) -> Result<Bytes, WireError> {
-    let value =
-        if let Ok(Answer::Got { found: Some(found), .. }) = &response.body { found.value.len() } else { 0 };
-    super::encode_in(Vec::with_capacity(64 + value), "response", response, RESPONSE_MAX)
+    let value = if let Ok(ResponseBody::Got { found: Some(found), .. }) = &response.body {
+        found.value.len()
+    } else {
+        0
+    };
+    super::encode_into(Vec::with_capacity(64 + value), "response", response, RESPONSE_BYTES_MAX)
 }
 
 /// Decodes a response.
 pub fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {
-    codec::decode_non_canonical(bytes, RESPONSE_MAX)
+    codec::decode_non_canonical(bytes, RESPONSE_BYTES_MAX)
         .map_err(|_| WireError::Malformed { what: "response", length: bytes.len() })
 }

@@ -5,11 +5,11 @@ use serde::Serialize;
 use super::client::Metrics;
 
 /// The gauge with the memory that a node may use.
-pub(crate) const MEMORY: &str = "node_memory_bytes_now";
+pub(crate) const MEMORY_GAUGE: &str = "node_memory_bytes_now";
 /// The gauge with the memory that its process has.
-pub(crate) const RESIDENT: &str = "node_resident_bytes_now";
+pub(crate) const RESIDENT_GAUGE: &str = "node_resident_bytes_now";
 /// The gauge with the free space on its disk.
-pub(crate) const DISK_FREE: &str = "node_disk_free_bytes_now";
+pub(crate) const DISK_FREE_GAUGE: &str = "node_disk_free_bytes_now";
 
 /// A node's memory, from [`Metrics::memory`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -37,7 +37,7 @@ macro_rules! table_status {
             }
 
             fn from_counters(metrics: &Metrics) -> Self {
-                Self { $($field: metrics.get($name).unwrap_or(0)),* }
+                Self { $($field: metrics.counter($name).unwrap_or(0)),* }
             }
         }
     };
@@ -119,7 +119,7 @@ impl TableStatus {
 impl Metrics {
     /// The node's memory.
     pub fn memory(&self) -> MemoryStatus {
-        MemoryStatus { limit_bytes: self.get(MEMORY), resident_bytes: self.get(RESIDENT) }
+        MemoryStatus { limit_bytes: self.counter(MEMORY_GAUGE), resident_bytes: self.counter(RESIDENT_GAUGE) }
     }
 
     /// The node's tables, and the memory and the work that go with them. `None`: its map is in memory.
@@ -141,13 +141,13 @@ impl Metrics {
     pub fn disk_spare_bytes(&self) -> Option<u64> {
         let tables = self.tables().unwrap_or_default();
         Some(
-            self.get(DISK_FREE)?
+            self.counter(DISK_FREE_GAUGE)?
                 .saturating_add(tables.superseded_bytes)
                 .saturating_add(tables.transient_bytes),
         )
     }
 
-    fn get(&self, name: &str) -> Option<u64> {
+    fn counter(&self, name: &str) -> Option<u64> {
         self.counters.get(name).copied()
     }
 }

@@ -11,14 +11,14 @@ use raftmap_storage::types::{
 
 use super::WireError;
 use super::client::{
-    Answer, Ask, ClientHello, NodeCluster, NodeStatus, Query, Refusal, Request, Response, Welcome,
-    decode_request, decode_response, encode_request, encode_response,
+    ClientHello, NodeStatus, Query, Refusal, ReportedClusterId, Request, RequestBody, Response, ResponseBody,
+    Welcome, decode_request, decode_response, encode_request, encode_response,
 };
-use super::cluster::{BootstrapState, ClusterInfo, ClusterUuid, CommitMark, Init, InitialMember};
-use super::handshake::{Extension, Handshake, IdSource, Note, Process, Receiver};
+use super::cluster::{BootstrapState, ClusterInfo, ClusterUuid, CommitMark, InitRequest, InitialMember};
+use super::handshake::{ClusterIdSource, Handshake, HandshakeExtension, PeerNote, ProcessInfo, ReceiverInfo};
 use super::hello::Hello;
 use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
-use super::peer::{self, Announcement};
+use super::peer::{self, SnapshotAnnouncement};
 use crate::kv::{
     AbortReason, Aborted, Command, Condition, KeyChange, Keys, LoadedThrough, Page, Pair, ReadSnapshotId,
     Reply, RequestId, Scan, Select, Selected, SessionId, SnapshotRead, SnapshotRequest, SnapshotResponse,
@@ -49,7 +49,7 @@ fn check_message(body: Body, golden: &str) {
 }
 
 #[track_caller]
-fn check_request(body: Ask, golden: &str) {
+fn check_request(body: RequestBody, golden: &str) {
     let request = Request { id: 5, body };
     let bytes = encode_request(&request).expect("encodes");
     assert_eq!(hex(&bytes), golden);
@@ -60,7 +60,7 @@ fn check_request(body: Ask, golden: &str) {
 }
 
 #[track_caller]
-fn check_response(body: Result<Answer, Refusal>, golden: &str) {
+fn check_response(body: Result<ResponseBody, Refusal>, golden: &str) {
     let response = Response { id: 5, body };
     let bytes = encode_response(&response).expect("encodes");
     assert_eq!(hex(&bytes), golden);
@@ -70,7 +70,7 @@ fn check_response(body: Result<Answer, Refusal>, golden: &str) {
     }
 }
 
-fn append() -> Body {
+fn sample_append() -> Body {
     let entries = vec![
         Entry::new(Position::new(8, 2), Bytes::from_static(b"old")),
         Entry::new(Position::new(9, 3), Bytes::from_static(b"")),
@@ -84,7 +84,7 @@ fn messages() {
     check_message(Body::PreVoteReply { granted: true }, "03000000030101");
     check_message(Body::Vote { last: Position::new(9, 2), transfer: false }, "050000000302090200");
     check_message(Body::VoteReply { granted: false }, "03000000030300");
-    check_message(append(), "150000000304040702060202fcdc60d94b0303fc68424fbf006f6c64");
+    check_message(sample_append(), "150000000304040702060202fcdc60d94b0303fc68424fbf006f6c64");
     check_message(
         Body::AppendReply(AppendOutcome::Accepted { matched: Index(9), full: false }),
         "0400000003050900",
@@ -127,7 +127,8 @@ fn large_payloads_leave_uncopied_and_in_their_place() {
 
 #[test]
 fn an_entry_that_was_damaged_on_the_way_is_refused() {
-    let bytes = peer::encode(&Message { term: Term(3), body: append() }).expect("encodes").expect("is sent");
+    let bytes =
+        peer::encode(&Message { term: Term(3), body: sample_append() }).expect("encodes").expect("is sent");
     let mut damaged = bytes.to_vec();
     let at = damaged.len() - 1;
     damaged[at] ^= 1;
@@ -142,7 +143,7 @@ fn what_stays_in_a_node_is_not_sent() {
     assert_eq!(peer::encode(&Message { term: Term(1), body }), Ok(None));
 }
 
-fn hello() -> Hello {
+fn sample_hello() -> Hello {
     Hello {
         protocol_min: Version::V1,
         protocol_max: Version::V1,
@@ -153,20 +154,20 @@ fn hello() -> Hello {
         boot: 4,
         group: 0,
         bootstrap: [5; 32],
-        terms: "nodes 1".into(),
+        settings_text: "nodes 1".into(),
     }
 }
 
 #[test]
 fn hello_and_announcement() {
-    let hello = hello();
+    let hello = sample_hello();
     let bytes = hello.encode().expect("encodes");
     assert_eq!(
         hex(&bytes),
         "01010001010101010101010101010101010101020303030303030303030303030303030304000505050505050505050505050505050505050505050505050505050505050505076e6f6465732031"
     );
     assert_eq!(Hello::decode(&bytes), Ok(hello));
-    let announcement = Announcement {
+    let announcement = SnapshotAnnouncement {
         term: Term(3),
         snapshot: SnapshotId { position: Position::new(9, 2), length: 1_000, digest: [6; 32] },
         membership: Membership { voters: [NodeId(1), NodeId(2)].into() },
@@ -176,24 +177,24 @@ fn hello_and_announcement() {
         hex(&bytes),
         "030902fbe8030606060606060606060606060606060606060606060606060606060606060606020102"
     );
-    assert_eq!(Announcement::decode(&bytes), Ok(announcement.clone()));
+    assert_eq!(SnapshotAnnouncement::decode(&bytes), Ok(announcement.clone()));
     for (changes_after, more) in [(None, &[][..]), (Some(7), &[1, 7])] {
         let (offer, bytes) = (
-            super::peer::Offer { announcement: announcement.clone(), changes_after },
+            super::peer::TransferOffer { announcement: announcement.clone(), changes_after },
             [&bytes, more].concat(),
         );
         assert_eq!(offer.encode().expect("encodes"), bytes);
-        assert_eq!(super::peer::Offer::decode(&bytes), Ok(offer));
+        assert_eq!(super::peer::TransferOffer::decode(&bytes), Ok(offer));
     }
-    assert!(super::peer::Offer::decode(&[&bytes[..], &[2, 7]].concat()).is_err(), "a later version");
+    assert!(super::peer::TransferOffer::decode(&[&bytes[..], &[2, 7]].concat()).is_err(), "a later version");
 }
 
 /// Without an extension a handshake is the hello that released versions read, and an extension stands behind that.
 #[test]
 fn handshakes() {
-    let check = |extension: Option<Extension>, golden: &str| {
+    let check = |extension: Option<HandshakeExtension>, golden: &str| {
         let (handshake, plain) =
-            (Handshake { hello: hello(), extension }, hello().encode().expect("encodes"));
+            (Handshake { hello: sample_hello(), extension }, sample_hello().encode().expect("encodes"));
         let bytes = handshake.encode().expect("encodes");
         assert_eq!(hex(&bytes), hex(&plain) + golden);
         assert_eq!(Handshake::decode(&bytes), Ok(handshake));
@@ -203,24 +204,26 @@ fn handshakes() {
         assert!(Handshake::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
     };
     check(None, "");
-    check(Some(extension()), "0703613a3100000001000000000000");
+    check(Some(sample_extension()), "0703613a3100000001000000000000");
     let (id, parent, disk) = ("ab".repeat(16), "cd".repeat(16), "d3".repeat(16));
-    for (source, code) in [(IdSource::Entry, 0), (IdSource::Configuration, 1), (IdSource::Replacement, 2)] {
-        let connected = Process { id: 8, address: "c:3".parse().expect("an address") };
-        let full = Extension {
+    for (source, code) in
+        [(ClusterIdSource::Entry, 0), (ClusterIdSource::Configuration, 1), (ClusterIdSource::Replacement, 2)]
+    {
+        let connected = ProcessInfo { id: 8, address: "c:3".parse().expect("an address") };
+        let full = HandshakeExtension {
             cluster_id: Some((ClusterUuid::from_bytes([0xab; 16]), source)),
             parent_id: Some(ClusterUuid::from_bytes([0xcd; 16])),
             has_writes: true,
             awaits_leader: false,
-            configuration_of_several: Some(Position::new(9, 2)),
-            receiver: Receiver {
+            multi_voter_configuration: Some(Position::new(9, 2)),
+            receiver: ReceiverInfo {
                 is_in_command_line: true,
                 disk: Some(DiskId([0xd3; 16])),
                 address: Some("b:2".parse().expect("an address")),
                 connected: Some((connected, DiskId([0xd3; 16]))),
             },
             memory: Some(300),
-            ..extension()
+            ..sample_extension()
         };
         let receiver = format!("0101{disk}0103623a32010803633a33{disk}");
         check(Some(full), &format!("0703613a3101{id}0{code}01{parent}0100010902{receiver}01fb2c01"));
@@ -228,15 +231,15 @@ fn handshakes() {
 }
 
 /// The handshake extension of an empty node that has heard of a cluster.
-fn extension() -> Extension {
-    Extension {
-        process: Process { id: 7, address: "a:1".parse().expect("an address") },
+fn sample_extension() -> HandshakeExtension {
+    HandshakeExtension {
+        process: ProcessInfo { id: 7, address: "a:1".parse().expect("an address") },
         cluster_id: None,
         parent_id: None,
         has_writes: false,
         awaits_leader: true,
-        configuration_of_several: None,
-        receiver: Receiver::default(),
+        multi_voter_configuration: None,
+        receiver: ReceiverInfo::default(),
         memory: None,
     }
 }
@@ -246,42 +249,48 @@ fn write_batches() {
     let commands = [Command::Put { key: "k".into(), value: "v".into() }, Command::Delete { key: "d".into() }];
     let first = RequestId { session: SessionId(7), sequence: 2, acked_below: 1 };
     let batch = crate::kv::WriteBatch::from_commands(first, &commands).expect("two commands");
-    check_request(Ask::WriteBatch(batch), "05120702010800016b0176020164");
+    check_request(RequestBody::WriteBatch(batch), "05120702010800016b0176020164");
     let results = vec![(Index(8), Reply::Put { version: 8 }), (Index(9), Reply::Delete { existed: true })];
-    check_response(Ok(Answer::WrittenBatch(results)), "05001302080008090201");
+    check_response(Ok(ResponseBody::WrittenBatch(results)), "05001302080008090201");
 
     use crate::kv::{AbortReason, Aborted, Transacted, Transaction};
     let transactions = [Transaction::new().add("n", 1), Transaction::new()];
     let batch = crate::kv::WriteBatch::from_transactions(first, &transactions).expect("two transactions");
-    check_request(Ask::WriteBatch(batch), "05120702010b04000103016e0200040000");
+    check_request(RequestBody::WriteBatch(batch), "05120702010b04000103016e0200040000");
     let done = Ok(Transacted::Done { version: 8, number: 1 });
     let results = vec![(Index(8), done), (Index(9), Err(Aborted { step: 2, why: AbortReason::Overflow }))];
-    check_response(Ok(Answer::TransactedBatch(results)), "05001602080000080209010201");
+    check_response(Ok(ResponseBody::TransactedBatch(results)), "05001602080000080209010201");
 }
 
 #[test]
 fn turns() {
-    use super::turn::{Cover, Ticket, TurnRequest};
+    use super::turn::{TurnId, TurnKeys, TurnRequest};
     use crate::kv::{Keys, Transact, Transaction, WantedKey};
 
-    let (ticket, turn) = (Ticket(9), |request: TurnRequest| Ask::Turn(request.into()));
-    let cover = Cover { keys: vec![WantedKey("k".into())], ranges: vec![Keys::prefix("p")] };
+    let (ticket, turn) = (TurnId(9), |request: TurnRequest| RequestBody::Turn(request.into()));
+    let cover = TurnKeys { keys: vec![WantedKey("k".into())], ranges: vec![Keys::prefix("p")] };
     let id = crate::kv::RequestId { session: crate::kv::SessionId(1), sequence: 2, acked_below: 2 };
-    check_request(Ask::ReadAtLeader { at_least: Index(7), query: Query::Len }, "05140702");
-    check_request(turn(TurnRequest::Take { ticket, cover, length_ms: 100 }), "0515000901016b0100017064");
+    check_request(RequestBody::ReadAtLeader { at_least: Index(7), query: Query::Len }, "05140702");
     check_request(
-        turn(TurnRequest::Commit { ticket, transact: Transact { id, transaction: Transaction::new() } }),
+        turn(TurnRequest::Take { turn_id: ticket, keys: cover, length_ms: 100 }),
+        "0515000901016b0100017064",
+    );
+    check_request(
+        turn(TurnRequest::Commit {
+            turn_id: ticket,
+            transact: Transact { id, transaction: Transaction::new() },
+        }),
         "051501090102020000",
     );
     check_request(turn(TurnRequest::End(ticket)), "05150209");
-    check_response(Ok(Answer::Queued), "050017");
+    check_response(Ok(ResponseBody::Queued), "050017");
 }
 
 #[test]
 fn addresses() {
-    use super::addresses::{AddressFault, Addresses, WrongAddress};
+    use super::addresses::{AddressFault, NodeAddresses, WrongAddress};
 
-    check_request(Ask::Addresses, "0513");
+    check_request(RequestBody::Addresses, "0513");
     let at = || "a:1".parse().expect("an address");
     for (fault, golden) in [
         (AddressFault::OtherNode(7), "0007"),
@@ -290,19 +299,19 @@ fn addresses() {
         (AddressFault::Loopback, "03"),
     ] {
         let wrong = vec![WrongAddress { node: 2, address: at(), is_advertised: true, fault }];
-        let addresses = Addresses { advertised: at(), is_confirmed: false, join: vec![at()], wrong };
+        let addresses = NodeAddresses { advertised: at(), is_confirmed: false, join: vec![at()], wrong };
         let golden = format!("05001503613a31000103613a31010203613a3101{golden}");
-        check_response(Ok(Answer::Addresses(Box::new(addresses))), &golden);
+        check_response(Ok(ResponseBody::Addresses(Box::new(addresses))), &golden);
     }
 }
 
 #[test]
 fn quotas() {
-    check_request(Ask::Quota, "0511");
-    check_request(Ask::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");
-    check_request(Ask::AdminRequest(AdminRequest::Quota(None)), "050b0500");
+    check_request(RequestBody::Quota, "0511");
+    check_request(RequestBody::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");
+    check_request(RequestBody::AdminRequest(AdminRequest::Quota(None)), "050b0500");
     let quota = super::quota::Quota { used: 7, limit: Some(8), set: None, automatic: Some(8), set_by: None };
-    check_response(Ok(Answer::Quota(quota)), "050012070108000108");
+    check_response(Ok(ResponseBody::Quota(quota)), "050012070108000108");
     check_response(Err(Refusal::QuotaExceeded { used: 7, quota: 8 }), "05010b0708");
     let at_quota = |set_by| Refusal::AtQuota { used: 7, quota: 8, set_by };
     check_response(Err(at_quota(super::quota::QuotaSource::Setting)), "05010d070800");
@@ -319,7 +328,7 @@ fn quotas() {
         [(2, Refusal::NoSpace), (3, Refusal::QuotaExceeded { used: 7, quota: 8 }), (4, named.clone())]
     {
         let mut refusal = named.clone();
-        ClientHello { protocol_min: 1, protocol_max }.adapt(&mut refusal);
+        ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
         assert_eq!(refusal, expected);
     }
     let key = Bytes::from_static(b"k");
@@ -328,40 +337,43 @@ fn quotas() {
 
 #[test]
 fn notes() {
-    let check = |note: Note, golden: &str| {
+    let check = |note: PeerNote, golden: &str| {
         let bytes = note.encode().expect("encodes");
         assert_eq!(hex(&bytes), golden);
-        assert_eq!(Note::decode(&bytes), Ok(note));
-        assert!((0..bytes.len()).all(|cut| Note::decode(&bytes[..cut]).is_err()));
-        assert!(Note::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
+        assert_eq!(PeerNote::decode(&bytes), Ok(note));
+        assert!((0..bytes.len()).all(|cut| PeerNote::decode(&bytes[..cut]).is_err()));
+        assert!(PeerNote::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
     };
-    let plain = hex(&hello().encode().expect("encodes"));
-    let handshake = |extension| Note::Handshake(Box::new(Handshake { hello: hello(), extension }));
+    let plain = hex(&sample_hello().encode().expect("encodes"));
+    let handshake = |extension| PeerNote::Handshake(Box::new(Handshake { hello: sample_hello(), extension }));
     check(handshake(None), &format!("00{plain}00"));
-    check(handshake(Some(extension())), &format!("00{plain}010703613a3100000001000000000000"));
+    check(handshake(Some(sample_extension())), &format!("00{plain}010703613a3100000001000000000000"));
     let mark = CommitMark { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
     let report = super::table_report::TableReport {
         base: 5,
         map_bytes: Some(6),
         disk_space: Some(7),
-        is_short_of_room: true,
+        is_low_on_space: true,
         damaged_at: Some(8),
     };
-    check(Note::Tables(report), "030501060107010108");
-    check(Note::Compare(mark), "010902fc0d0c0b0a");
-    check(Note::Compared { mark, is_absent: false, leads: None }, "020902fc0d0c0b0a0000");
-    check(Note::Compared { mark, is_absent: true, leads: Some(Term(3)) }, "020902fc0d0c0b0a010103");
+    check(PeerNote::Tables(report), "030501060107010108");
+    check(PeerNote::CompareMark(mark), "010902fc0d0c0b0a");
+    check(PeerNote::MarkCompared { mark, is_absent: false, leader_term: None }, "020902fc0d0c0b0a0000");
+    check(
+        PeerNote::MarkCompared { mark, is_absent: true, leader_term: Some(Term(3)) },
+        "020902fc0d0c0b0a010103",
+    );
 }
 
 #[test]
 fn cluster_info_and_init() {
     let (disk, on) = (DiskId([0xd3; 16]), "d3".repeat(16));
-    check_request(Ask::ClusterInfo, "050f");
+    check_request(RequestBody::ClusterInfo, "050f");
     let member = InitialMember {
         incarnation: Incarnation { id: NodeId(3), disk },
         address: "a:1".parse().expect("an address"),
     };
-    let init = |count| Ask::Init(Init { members: vec![member.clone(); count] });
+    let init = |count| RequestBody::Init(InitRequest { members: vec![member.clone(); count] });
     check_request(init(1), &format!("05100103{on}03613a31"));
     for (count, is_read) in [(MEMBERS_MAX, true), (MEMBERS_MAX + 1, false)] {
         let bytes = encode_request(&Request { id: 5, body: init(count) }).expect("encodes");
@@ -381,36 +393,45 @@ fn cluster_info_and_init() {
         (BootstrapState::AwaitsLeader, 2),
         (BootstrapState::Initializing, 3),
     ] {
-        check_response(Ok(Answer::ClusterInfo(info(state))), &format!("05001103{on}000{code}0000"));
+        check_response(Ok(ResponseBody::ClusterInfo(info(state))), &format!("05001103{on}000{code}0000"));
     }
     let cluster_id = Some(ClusterUuid::from_bytes([0xab; 16]));
     let member =
         ClusterInfo { cluster_id, advises_join: true, is_learner: true, ..info(BootstrapState::HasLog) };
-    check_response(Ok(Answer::ClusterInfo(member)), &format!("05001103{on}01{}040101", "ab".repeat(16)));
+    check_response(
+        Ok(ResponseBody::ClusterInfo(member)),
+        &format!("05001103{on}01{}040101", "ab".repeat(16)),
+    );
 }
 
 #[test]
 fn hellos_of_clients_and_their_answers() {
-    let id = NodeCluster::Id(ClusterUuid::from_bytes([0xab; 16]));
+    let id = ReportedClusterId::Id(ClusterUuid::from_bytes([0xab; 16]));
     let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster, timing: None };
     let timing = Some(super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
     let newest = |cluster| Welcome { timing, ..welcome(3, cluster) };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));
     let of_newest = format!("04{}0a32", &with_id[2..]);
-    for (hello, cluster, said, answer, read) in [
-        (up_to(1), id, "0101", "0107", welcome(0, NodeCluster::Untold)),
-        (up_to(2), id, "0102", "020703", welcome(3, NodeCluster::Untold)),
-        (ClientHello::OURS, NodeCluster::NoId, "0104", "040703000a32", newest(NodeCluster::NoId)),
+    for (hello, cluster, client_hello, response, read) in [
+        (up_to(1), id, "0101", "0107", welcome(0, ReportedClusterId::NotReported)),
+        (up_to(2), id, "0102", "020703", welcome(3, ReportedClusterId::NotReported)),
+        (
+            ClientHello::CURRENT,
+            ReportedClusterId::NoId,
+            "0104",
+            "040703000a32",
+            newest(ReportedClusterId::NoId),
+        ),
         (up_to(3), id, "0103", &with_id, welcome(3, id)),
-        (ClientHello::OURS, id, "0104", &of_newest, newest(id)),
+        (ClientHello::CURRENT, id, "0104", &of_newest, newest(id)),
     ] {
         let bytes = newest(cluster).encode(&hello).expect("encodes");
-        assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [said, answer]);
+        assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [client_hello, response]);
         assert_eq!(Welcome::decode(&bytes), Ok(read));
     }
     assert_eq!(
-        hex(&newest(id).encode_notice(&ClientHello::OURS).expect("encodes")),
+        hex(&newest(id).encode_notice(&ClientHello::CURRENT).expect("encodes")),
         format!("0002{of_newest}")
     );
     let notice = newest(id).encode_notice(&up_to(3)).expect("encodes");
@@ -422,22 +443,24 @@ fn hellos_of_clients_and_their_answers() {
 
 #[test]
 fn requests() {
-    check_request(Ask::Open, "0500");
-    check_request(Ask::Close { session: SessionId(7) }, "050107");
+    check_request(RequestBody::Open, "0500");
+    check_request(RequestBody::Close { session: SessionId(7) }, "050107");
     let command = Command::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") };
-    let write =
-        Ask::Write(Write { id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 }, command });
+    let write = RequestBody::Write(Write {
+        id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 },
+        command,
+    });
     check_request(write, "050207020100016b0176");
-    check_request(Ask::Read(Query::Get { key: Bytes::from_static(b"k") }), "050300016b");
+    check_request(RequestBody::Read(Query::Get { key: Bytes::from_static(b"k") }), "050300016b");
     let scan = Scan { keys: Keys::Prefix(Bytes::from_static(b"k")), after: None, limit: 10 };
-    check_request(Ask::Stale(Query::Scan(scan)), "05040100016b000a");
-    check_request(Ask::Read(Query::Len), "050302");
-    check_request(Ask::Status, "0505");
-    check_request(Ask::Metrics, "0507");
-    check_request(Ask::Image { at_least: Index(9) }, "050809");
-    check_request(Ask::Part { image: 1, offset: 2 }, "05090102");
-    check_request(Ask::Digest, "0506");
-    check_request(Ask::Members, "050a");
+    check_request(RequestBody::Stale(Query::Scan(scan)), "05040100016b000a");
+    check_request(RequestBody::Read(Query::Len), "050302");
+    check_request(RequestBody::Status, "0505");
+    check_request(RequestBody::Metrics, "0507");
+    check_request(RequestBody::Image { at_least: Index(9) }, "050809");
+    check_request(RequestBody::Part { image: 1, offset: 2 }, "05090102");
+    check_request(RequestBody::Digest, "0506");
+    check_request(RequestBody::Members, "050a");
     let joiner = Joiner {
         incarnation: Incarnation { id: NodeId(3), disk: DiskId([0xd3; 16]) },
         max_protocol: Version::V2,
@@ -446,43 +469,52 @@ fn requests() {
         origin: None,
     };
     let golden = format!("050b0003{}0203613a31", "d3".repeat(16));
-    check_request(Ask::AdminRequest(AdminRequest::Join(joiner.clone())), &format!("{golden}00010100"));
+    check_request(
+        RequestBody::AdminRequest(AdminRequest::Join(joiner.clone())),
+        &format!("{golden}00010100"),
+    );
     let copy = Joiner { wanted_role: WantedRole::Copy, origin: Some([7; 32]), ..joiner };
-    check_request(Ask::AdminRequest(AdminRequest::Join(copy)), &format!("{golden}0101{}", "07".repeat(32)));
-    check_request(Ask::AdminRequest(AdminRequest::Remove(NodeId(3))), "050b0103");
-    check_request(Ask::AdminRequest(AdminRequest::Allow(NodeId(3))), "050b0203");
-    check_request(Ask::AdminRequest(AdminRequest::Lead(Some(NodeId(3)))), "050b030103");
-    check_request(Ask::AdminRequest(AdminRequest::Lead(None)), "050b0300");
-    check_request(Ask::AdminRequest(AdminRequest::Revoke([7; 32])), &format!("050b04{}", "07".repeat(32)));
+    check_request(
+        RequestBody::AdminRequest(AdminRequest::Join(copy)),
+        &format!("{golden}0101{}", "07".repeat(32)),
+    );
+    check_request(RequestBody::AdminRequest(AdminRequest::Remove(NodeId(3))), "050b0103");
+    check_request(RequestBody::AdminRequest(AdminRequest::Allow(NodeId(3))), "050b0203");
+    check_request(RequestBody::AdminRequest(AdminRequest::Lead(Some(NodeId(3)))), "050b030103");
+    check_request(RequestBody::AdminRequest(AdminRequest::Lead(None)), "050b0300");
+    check_request(
+        RequestBody::AdminRequest(AdminRequest::Revoke([7; 32])),
+        &format!("050b04{}", "07".repeat(32)),
+    );
 }
 
 #[test]
 fn responses() {
     let index = Index(9);
-    check_response(Ok(Answer::Opened { session: SessionId(7) }), "05000007");
-    check_response(Ok(Answer::Closed), "050001");
-    check_response(Ok(Answer::Written { index, reply: Reply::Put { version: 9 } }), "050002090009");
+    check_response(Ok(ResponseBody::Opened { session: SessionId(7) }), "05000007");
+    check_response(Ok(ResponseBody::Closed), "050001");
+    check_response(Ok(ResponseBody::Written { index, reply: Reply::Put { version: 9 } }), "050002090009");
     let found = Some(Versioned { value: Bytes::from_static(b"v"), version: 8 });
-    check_response(Ok(Answer::Got { index, found }), "0500030901017608");
+    check_response(Ok(ResponseBody::Got { index, found }), "0500030901017608");
     let pair = Pair { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v"), version: 8 };
     check_response(
-        Ok(Answer::Page { index, page: Page { pairs: vec![pair], more: true } }),
+        Ok(ResponseBody::Page { index, page: Page { pairs: vec![pair], more: true } }),
         "0500040901016b01760801",
     );
-    check_response(Ok(Answer::Len { index, pairs: 3 }), "0500050903");
+    check_response(Ok(ResponseBody::Len { index, pairs: 3 }), "0500050903");
     check_response(
-        Ok(Answer::Status(Box::new(status()))),
+        Ok(ResponseBody::Status(Box::new(sample_status()))),
         "05000601066c656164657202010103040506070108090a0b0c0d0e0f01",
     );
     check_response(
-        Ok(Answer::Digest { applied: index, digest: [7; 32] }),
+        Ok(ResponseBody::Digest { applied: index, digest: [7; 32] }),
         "050007090707070707070707070707070707070707070707070707070707070707070707",
     );
-    check_response(Ok(Answer::Metrics([("a", 7)].into_iter().collect())), "05000801016107");
+    check_response(Ok(ResponseBody::Metrics([("a", 7)].into_iter().collect())), "05000801016107");
     let membership = Membership { voters: [NodeId(1)].into() };
     let (position, cluster) = (Position::new(9, 2), ClusterId([7; 16]));
     check_response(
-        Ok(Answer::Image {
+        Ok(ResponseBody::Image {
             image: 1,
             position,
             cluster,
@@ -491,7 +523,7 @@ fn responses() {
         }),
         "0500090109020707070707070707070707070707070701010172",
     );
-    check_response(Ok(Answer::Part { bytes: Bytes::from_static(b"xy"), last: true }), "05000a02787901");
+    check_response(Ok(ResponseBody::Part { bytes: Bytes::from_static(b"xy"), last: true }), "05000a02787901");
     let leader = Some((NodeId(2), ([127, 0, 0, 1], 7002).into()));
     check_response(Err(Refusal::NotLeader { leader }), "0501000102007f000001fb5a1b");
     check_response(Err(Refusal::NotLeader { leader: None }), "05010000");
@@ -511,35 +543,35 @@ fn transactions_and_reads_of_one_state() {
     let transaction = Transaction::new().when(Condition::at("k", 9)).put("k", "v");
     let transact =
         Transact { id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 }, transaction };
-    check_request(Ask::Transact(transact), "050c0702010100016b090100016b017600");
+    check_request(RequestBody::Transact(transact), "050c0702010100016b090100016b017600");
     let conditions = vec![Condition::present("k")];
     let keys = Wanted::Keys(vec![WantedKey(Bytes::from_static(b"k"))]);
     let select = Select { conditions: conditions.clone(), wanted: keys };
-    check_request(Ask::Read(Query::Select(select)), "0503030101016b0001016b");
+    check_request(RequestBody::Read(Query::Select(select)), "0503030101016b0001016b");
     let page = Wanted::Page(Scan { limit: 9, ..Scan::prefix("k") });
     check_request(
-        Ask::Read(Query::Select(Select { conditions, wanted: page })),
+        RequestBody::Read(Query::Select(Select { conditions, wanted: page })),
         "0503030101016b0100016b0009",
     );
     let index = Index(9);
     let done = Ok(Transacted::Done { version: 9, number: 1 });
-    check_response(Ok(Answer::Transacted { index, result: done }), "05000d0900000902");
+    check_response(Ok(ResponseBody::Transacted { index, result: done }), "05000d0900000902");
     let undone = Err(Aborted { step: 1, why: AbortReason::NoNumber });
-    check_response(Ok(Answer::Transacted { index, result: undone }), "05000d09010100");
+    check_response(Ok(ResponseBody::Transacted { index, result: undone }), "05000d09010100");
     let found = Some(Versioned { value: Bytes::from_static(b"v"), version: 8 });
     let selected = Selected::Values(vec![found, None]);
-    check_response(Ok(Answer::Selected { index, selected }), "05000e0900020101760800");
+    check_response(Ok(ResponseBody::Selected { index, selected }), "05000e0900020101760800");
     check_response(
-        Ok(Answer::Selected { index, selected: Selected::Page(Page::default()) }),
+        Ok(ResponseBody::Selected { index, selected: Selected::Page(Page::default()) }),
         "05000e09010000",
     );
-    check_response(Ok(Answer::Selected { index, selected: Selected::Unmet }), "05000e0902");
-    check_response(Ok(Answer::Selected { index, selected: Selected::TooLong }), "05000e0903");
+    check_response(Ok(ResponseBody::Selected { index, selected: Selected::Unmet }), "05000e0902");
+    check_response(Ok(ResponseBody::Selected { index, selected: Selected::TooLong }), "05000e0903");
 }
 
 #[test]
 fn what_a_node_tells_about_itself() {
-    check_request(Ask::NodeInfo, "050e");
+    check_request(RequestBody::NodeInfo, "050e");
     let limits =
         crate::kv::Limits { key_bytes: 1, value_bytes: 2, sessions: 3, session_ttl_ms: 4, window: 5 };
     let (waits_for, forgot) = (Some("w".into()), Some("f".into()));
@@ -552,7 +584,7 @@ fn what_a_node_tells_about_itself() {
         disk: DiskId([0xd3; 16]),
     };
     check_response(
-        Ok(Answer::NodeInfo(Box::new(about))),
+        Ok(ResponseBody::NodeInfo(Box::new(about))),
         &format!("050010010177010166010301{}010102030405{}", "07".repeat(32), "d3".repeat(16)),
     );
 }
@@ -577,9 +609,9 @@ fn members_and_wishes_about_them() {
     };
     let (origin, disk) = ("07".repeat(32), "d3".repeat(16));
     let golden = format!("05000b0101010200{origin}090101020301{disk}020103613a31010405040003000000010177");
-    check_response(Ok(Answer::Members(Box::new(members))), &golden);
-    check_response(Ok(Answer::Members(Box::default())), &format!("05000b{}", "00".repeat(40)));
-    check_response(Ok(Answer::Granted), "05000c");
+    check_response(Ok(ResponseBody::Members(Box::new(members))), &golden);
+    check_response(Ok(ResponseBody::Members(Box::default())), &format!("05000b{}", "00".repeat(40)));
+    check_response(Ok(ResponseBody::Granted), "05000c");
     let (disk, address) = (DiskId([0xd3; 16]), "a".into());
     for (refusal, golden) in [
         (AdminError::NotLeader { leader: Some(NodeId(2)) }, "000102".into()),
@@ -606,29 +638,32 @@ fn following_and_reads_on_any_member() {
         wait_ms: 9,
     };
     check_request(
-        Ask::Read(Query::Entry { watch: watch.clone().into(), skip: 3 }),
+        RequestBody::Read(Query::Entry { watch: watch.clone().into(), skip: 3 }),
         "050305000170070101710903",
     );
     check_request(
-        Ask::ReadAt { at_least: Index(6), query: Query::WatchRequest(watch.into()) },
+        RequestBody::ReadAt { at_least: Index(6), query: Query::WatchRequest(watch.into()) },
         "050d06040001700701017109",
     );
     let changed = |value, expired| KeyChange { index: 8, key: "k".into(), value, expired };
     let changes = vec![changed(Some("v".into()), false), changed(None, true)];
-    let followed = WatchResponse { after: 7, index: 9, changes, page: Some(Page::default()) };
-    check_response(Ok(Answer::WatchResponse(followed.into())), "05000f07090208016b0101760008016b0001010000");
+    let watch_response = WatchResponse { after: 7, index: 9, changes, page: Some(Page::default()) };
+    check_response(
+        Ok(ResponseBody::WatchResponse(watch_response.into())),
+        "05000f07090208016b0101760008016b0001010000",
+    );
 
     let select = Select { conditions: Vec::new(), wanted: Wanted::Ttls(vec![WantedKey("k".into())]) };
-    check_request(Ask::Read(Query::Select(select)), "050303000201016b");
+    check_request(RequestBody::Read(Query::Select(select)), "050303000201016b");
     let living = WithTtl {
         found: Versioned { value: "v".into(), version: 2 },
         left: Some(std::time::Duration::from_secs(3)),
     };
     let selected = Selected::Ttls(vec![Some(living), None]);
-    check_response(Ok(Answer::Selected { index: Index(4), selected }), "05000e0404020101760201030000");
+    check_response(Ok(ResponseBody::Selected { index: Index(4), selected }), "05000e0404020101760201030000");
     let transaction = Transaction::new().replace("k", "v");
     check_request(
-        Ask::Transact(Transact {
+        RequestBody::Transact(Transact {
             id: RequestId { session: SessionId(2), sequence: 3, acked_below: 1 },
             transaction,
         }),
@@ -636,7 +671,7 @@ fn following_and_reads_on_any_member() {
     );
 }
 
-fn status() -> NodeStatus {
+fn sample_status() -> NodeStatus {
     NodeStatus {
         id: NodeId(1),
         role: "leader".into(),
@@ -671,9 +706,9 @@ fn read_snapshots() {
         (SnapshotRequest::Read(id, SnapshotRead::Count(scan())), "0106070300017001017109"),
         (SnapshotRequest::Close(id), "020607"),
     ] {
-        let ask = Ask::Read(Query::Snapshot(request.into()));
-        assert!(ask.is_since_0_3());
-        check_request(ask, &format!("050306{golden}"));
+        let body = RequestBody::Read(Query::Snapshot(request.into()));
+        assert!(body.needs_release_0_3());
+        check_request(body, &format!("050306{golden}"));
     }
     for (response, golden) in [
         (SnapshotResponse::Opened, "00"),
@@ -687,6 +722,9 @@ fn read_snapshots() {
         (SnapshotResponse::Page(Page::default()), "050000"),
         (SnapshotResponse::Counted { pairs: 3, last: Some("k".into()) }, "060301016b"),
     ] {
-        check_response(Ok(Answer::Snapshot { index: Index(6), response }), &format!("05001406{golden}"));
+        check_response(
+            Ok(ResponseBody::Snapshot { index: Index(6), response }),
+            &format!("05001406{golden}"),
+        );
     }
 }

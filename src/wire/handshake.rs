@@ -1,5 +1,5 @@
 //! The handshake between members: the [`Hello`] that every version reads, and an extension for members that announce
-//! `raftmap-peer/2` in their TLS handshake. Such members also send each other [`Note`]s.
+//! `raftmap-peer/2` in their TLS handshake. Such members also send each other [`PeerNote`]s.
 
 use bytes::Bytes;
 use raftmap_storage::types::{DiskId, Position, Term};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::WireError;
 use super::cluster::{ClusterUuid, CommitMark};
-use super::hello::{HELLO_MAX, Hello};
+use super::hello::{HELLO_BYTES_MAX, Hello};
 use super::table_report::TableReport;
 use crate::codec;
 use crate::raft::membership::configuration::Address;
@@ -18,16 +18,16 @@ pub struct Handshake {
     /// What every version reads.
     pub hello: Hello,
     /// `None` from a member of version 0.2.0 or earlier, or of protocol 1.
-    pub extension: Option<Extension>,
+    pub extension: Option<HandshakeExtension>,
 }
 
 /// What members of version 0.3.0 add to their hello.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Extension {
+pub struct HandshakeExtension {
     /// The sender's process.
-    pub process: Process,
+    pub process: ProcessInfo,
     /// The cluster id, once the sender knows that it is committed.
-    pub cluster_id: Option<(ClusterUuid, IdSource)>,
+    pub cluster_id: Option<(ClusterUuid, ClusterIdSource)>,
     /// The id of the cluster from which the sender's was restored.
     pub parent_id: Option<ClusterUuid>,
     /// The sender's log holds a client's command.
@@ -35,16 +35,16 @@ pub struct Extension {
     /// The sender's log is empty, and the sender has heard of a cluster.
     pub awaits_leader: bool,
     /// The position of the sender's newest committed configuration, if that has more than one voter.
-    pub configuration_of_several: Option<Position>,
+    pub multi_voter_configuration: Option<Position>,
     /// What the sender knows of the receiver.
-    pub receiver: Receiver,
+    pub receiver: ReceiverInfo,
     /// Bytes of memory that the sender may use, if it knows of a limit.
     pub memory: Option<u64>,
 }
 
 /// One run of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process {
+pub struct ProcessInfo {
     /// Drawn at random at each start: a copy of a data directory has the same id and boot counter as its original.
     pub id: u64,
     /// The address that it advertises.
@@ -53,7 +53,7 @@ pub struct Process {
 
 /// Where a log stores the cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum IdSource {
+pub enum ClusterIdSource {
     /// In an entry, at cluster version 1.
     Entry,
     /// In the configuration.
@@ -64,7 +64,7 @@ pub enum IdSource {
 
 /// What the sender of a handshake knows of its receiver's node id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Receiver {
+pub struct ReceiverInfo {
     /// The sender's command line lists it among the peers.
     pub is_in_command_line: bool,
     /// The receiver's data directory in the sender's newest configuration, if that names the receiver.
@@ -72,24 +72,24 @@ pub struct Receiver {
     /// The receiver's address in the sender's newest configuration.
     pub address: Option<Address>,
     /// The process that is connected to the sender under this node id from another socket address, and its data directory.
-    pub connected: Option<(Process, DiskId)>,
+    pub connected: Option<(ProcessInfo, DiskId)>,
 }
 
 /// What members tell each other outside of Raft, once they are connected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Note {
+pub enum PeerNote {
     /// The sender's current handshake: its cluster id may have changed.
     Handshake(Box<Handshake>),
     /// Does the receiver's log have this entry, which the sender knows to be committed?
-    Compare(CommitMark),
-    /// The response to [`Note::Compare`].
-    Compared {
+    CompareMark(CommitMark),
+    /// The response to [`PeerNote::CompareMark`].
+    MarkCompared {
         /// The entry.
         mark: CommitMark,
         /// The sender's log lacks it. False also where a snapshot has replaced it.
         is_absent: bool,
         /// The term in which the sender leads, if it does.
-        leads: Option<Term>,
+        leader_term: Option<Term>,
     },
     /// Only between members of protocol 4.
     Tables(TableReport),
@@ -99,14 +99,14 @@ impl Handshake {
     /// Encodes the hello, followed by the extension.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         match &self.extension {
-            Some(extension) => super::encode("handshake", &(&self.hello, extension), HELLO_MAX),
+            Some(extension) => super::encode("handshake", &(&self.hello, extension), HELLO_BYTES_MAX),
             None => self.hello.encode(),
         }
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        match codec::decode(bytes, HELLO_MAX) {
+        match codec::decode(bytes, HELLO_BYTES_MAX) {
             Ok((hello, extension)) => Ok(Self { hello, extension: Some(extension) }),
             Err(_) => Hello::decode(bytes).map(|hello| Self { hello, extension: None }),
         }
@@ -118,15 +118,15 @@ impl Handshake {
     }
 }
 
-impl Note {
+impl PeerNote {
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("note", self, HELLO_MAX)
+        super::encode("note", self, HELLO_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, HELLO_MAX)
+        codec::decode(bytes, HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "note", length: bytes.len() })
     }
 }

@@ -40,7 +40,7 @@ pub struct Members {
     #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<MemberStatus>,
     /// What the membership change in progress is waiting for, as text; `None`: no change is in progress.
-    #[serde(deserialize_with = "words")]
+    #[serde(deserialize_with = "deserialize_optional_text")]
     pub waits_for: Option<String>,
 }
 
@@ -49,10 +49,10 @@ pub struct Members {
 #[non_exhaustive]
 pub struct NodeInfo {
     /// What the node is waiting for before it can take part as a member, as in its log messages.
-    #[serde(deserialize_with = "words")]
+    #[serde(deserialize_with = "deserialize_optional_text")]
     pub waits_for: Option<String>,
     /// Why this run quarantined its data directory, to be rebuilt from the leader.
-    #[serde(deserialize_with = "words")]
+    #[serde(deserialize_with = "deserialize_optional_text")]
     pub forgot: Option<String>,
     /// Nodes that an operator removed. They cannot rejoin until an operator allows it.
     #[serde(deserialize_with = "at_most::<BARRED_MAX, _, _>")]
@@ -101,7 +101,7 @@ pub enum MemberRole {
 }
 
 impl Members {
-    pub(crate) fn version(&self) -> crate::raft::Version {
+    pub(crate) fn cluster_version(&self) -> crate::raft::Version {
         crate::raft::Version(self.level.into())
     }
 
@@ -117,6 +117,8 @@ impl Members {
 }
 
 /// Borrows the string, then copies it, so that a forged length cannot cause an allocation.
-fn words<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+fn deserialize_optional_text<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<String>, D::Error> {
     Ok(<Option<&'de str>>::deserialize(deserializer)?.map(str::to_owned))
 }

@@ -32,7 +32,7 @@ use crate::codec::{self, CodecError};
 pub const KIND_RAFT: u8 = 16;
 /// Frame kind of a call or a greeting, which have the same format: version 0.1.0 ignores it.
 pub const KIND_GREETING: u8 = 17;
-/// Frame kind of a [`handshake::Note`]. It goes only to members whose handshake had an extension.
+/// Frame kind of a [`handshake::PeerNote`]. It goes only to members whose handshake had an extension.
 pub const KIND_NOTE: u8 = 18;
 
 /// Why bytes from the network were refused. The connection they came on is closed.
@@ -65,17 +65,18 @@ pub enum WireError {
 }
 
 /// Encodes `value` in at most `limit` bytes.
-fn encode<T: Serialize>(what: &'static str, value: &T, limit: usize) -> Result<Bytes, WireError> {
-    codec::encode(value, limit).map(Bytes::from).map_err(|error| WireError::Unencodable { what, error })
+fn encode<T: Serialize>(kind: &'static str, value: &T, limit: usize) -> Result<Bytes, WireError> {
+    codec::encode(value, limit).map(Bytes::from).map_err(|error| WireError::Unencodable { what: kind, error })
 }
 
 /// Like `encode`, into a buffer that the caller has preallocated.
-fn encode_in<T: Serialize>(
+fn encode_into<T: Serialize>(
     mut room: Vec<u8>,
-    what: &'static str,
+    kind: &'static str,
     value: &T,
     limit: usize,
 ) -> Result<Bytes, WireError> {
-    codec::encode_into(value, &mut room, limit).map_err(|error| WireError::Unencodable { what, error })?;
+    codec::encode_into(value, &mut room, limit)
+        .map_err(|error| WireError::Unencodable { what: kind, error })?;
     Ok(room.into())
 }

@@ -12,25 +12,25 @@ use super::WireError;
 use crate::codec;
 
 /// The first bytes of a pack.
-pub const START: &[u8] = &[0, 250, 1];
+pub const PACK_PREFIX: &[u8] = &[0, 250, 1];
 /// A longer pack is refused, so that one frame cannot hold a great many messages.
 pub const BYTES_MAX: usize = 64 << 10;
 /// A longer message gets a frame of its own, which saves copying it.
-pub const MESSAGE_MAX: usize = 4_096;
+pub const MESSAGE_BYTES_MAX: usize = 4_096;
 
 /// Replaces the content of `out` with `message` as a pack holds it. Returns `false` if it is too long for a pack.
 pub fn encode(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
     out.clear();
     out.extend_from_slice(&[0, 0]);
-    let fits = codec::encode_into(message, out, MESSAGE_MAX).is_ok();
+    let fits = codec::encode_into(message, out, MESSAGE_BYTES_MAX).is_ok();
     let length = (out.len() - 2) as u16;
     out[..2].copy_from_slice(&length.to_le_bytes());
     fits
 }
 
 /// The encoded messages of a frame. `None`: the frame is not a pack. An error ends the list.
-pub fn messages(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
-    let mut rest = frame.strip_prefix(START)?;
+pub fn split_messages(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
+    let mut rest = frame.strip_prefix(PACK_PREFIX)?;
     Some(std::iter::from_fn(move || {
         let unread = Some(std::mem::take(&mut rest)).filter(|unread| !unread.is_empty())?;
         let split = unread.split_first_chunk().filter(|_| frame.len() <= BYTES_MAX);
@@ -47,18 +47,19 @@ pub fn messages(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireE
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::client::{Ask, Request, decode_request, decode_response};
+    use crate::wire::client::{Request, RequestBody, decode_request, decode_response};
 
     #[test]
     fn a_pack_has_its_golden_bytes_and_is_no_other_message() {
-        let requests = [(7, Ask::Open), (300, Ask::Status)].map(|(id, body)| Request { id, body });
-        let (mut frame, mut one) = (START.to_vec(), Vec::new());
+        let requests =
+            [(7, RequestBody::Open), (300, RequestBody::Status)].map(|(id, body)| Request { id, body });
+        let (mut frame, mut one) = (PACK_PREFIX.to_vec(), Vec::new());
         for request in &requests {
             assert!(encode(request, &mut one));
             frame.extend(&one);
         }
         assert_eq!(frame, [0, 250, 1, 2, 0, 7, 0, 4, 0, 251, 44, 1, 5]);
-        let read = messages(&frame).unwrap().map(|message| decode_request(message.unwrap()).unwrap());
+        let read = split_messages(&frame).unwrap().map(|message| decode_request(message.unwrap()).unwrap());
         assert!(read.eq(requests));
         assert!(decode_request(&frame).is_err() && decode_response(&frame).is_err());
     }
@@ -66,10 +67,10 @@ mod tests {
     #[test]
     fn a_pack_that_is_cut_or_too_long_ends_with_an_error() {
         let sound =
-            |frame: &[u8]| messages(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>();
+            |frame: &[u8]| split_messages(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>();
         assert_eq!(sound(&[0, 250, 1, 1, 0, 9, 2, 0, 9]), [true, false]);
         assert_eq!(sound(&[0, 250, 1, 1]), [false]);
-        assert_eq!(sound(&[START, &[0; BYTES_MAX]].concat()), [false]);
-        assert!(!encode(&vec![0_u8; MESSAGE_MAX], &mut Vec::new()));
+        assert_eq!(sound(&[PACK_PREFIX, &[0; BYTES_MAX]].concat()), [false]);
+        assert!(!encode(&vec![0_u8; MESSAGE_BYTES_MAX], &mut Vec::new()));
     }
 }

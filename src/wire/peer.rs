@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! u32 LE  length of the head
-//! head    bincode of `Head`: term and body; entries as (term, checksum, length) alone
+//! head    bincode of `MessageHead`: term and body; entries as (term, checksum, length) alone
 //! rest    the entries' payloads, one after another
 //! ```
 //! Payloads stay outside the head so that decoding slices them from the received buffer without copying.
@@ -18,22 +18,22 @@ use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start, entry};
 
 /// Maximum size of a head in bytes. A head with [`ENTRIES_MAX`] entries takes less than a tenth of it.
-const HEAD_MAX: usize = 1 << 20;
+const HEAD_BYTES_MAX: usize = 1 << 20;
 /// Typical size of a head with its length prefix, without entries. Kept small: a message may live as long as its entries.
-const HEAD_ROOM: usize = 32;
+const HEAD_BYTES_TYPICAL: usize = 32;
 /// Typical size of an entry's term, checksum and length.
-const ENTRY_HEAD: usize = 12;
+const ENTRY_HEAD_BYTES: usize = 12;
 /// Payloads up to this length are copied: that costs less than a part of their own.
-const COPY_MAX: usize = 4 * 1024;
+const COPIED_PAYLOAD_BYTES_MAX: usize = 4 * 1024;
 /// Maximum entries in one message: an empty entry takes 3 bytes on the wire, and about 70 in memory.
 pub const ENTRIES_MAX: usize = 4096;
 /// Maximum voters in a greeting: the incoming and the outgoing voters of a configuration.
 const VOTERS_MAX: usize = 2 * MEMBERS_MAX;
 /// Maximum size of an announcement in bytes. One with as many members as a snapshot's header holds takes about half.
-const ANNOUNCEMENT_MAX: usize = 8 * 1024;
+const ANNOUNCEMENT_BYTES_MAX: usize = 8 * 1024;
 
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct MessageHead {
     term: Term,
     body: WireBody,
 }
@@ -101,7 +101,7 @@ struct EntryHead {
 
 /// The first message of a snapshot stream: the sender's term, and the snapshot that follows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Announcement {
+pub struct SnapshotAnnouncement {
     /// The sending leader's term.
     pub term: Term,
     /// The file that follows, byte for byte.
@@ -110,45 +110,50 @@ pub struct Announcement {
     pub membership: Membership,
 }
 
-impl Announcement {
+impl SnapshotAnnouncement {
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("snapshot announcement", self, ANNOUNCEMENT_MAX)
+        super::encode("snapshot announcement", self, ANNOUNCEMENT_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, ANNOUNCEMENT_MAX)
+        codec::decode(bytes, ANNOUNCEMENT_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "snapshot announcement", length: bytes.len() })
     }
 }
 
 /// An announcement, and what follows the file that it names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Offer {
+pub struct TransferOffer {
     /// What every release sends.
-    pub announcement: Announcement,
+    pub announcement: SnapshotAnnouncement,
     /// Only to a member that has reported tables: the file has no pairs, and the records of the changes after this index follow it.
     pub changes_after: Option<u64>,
 }
 
-/// The version of the stream that follows an [`Offer`] of changes.
+/// The version of the stream that follows an [`TransferOffer`] of changes.
 const STREAM_VERSION: u8 = 1;
 
-impl Offer {
+impl TransferOffer {
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         let Some(after) = self.changes_after else { return self.announcement.encode() };
-        super::encode("snapshot announcement", &(&self.announcement, STREAM_VERSION, after), ANNOUNCEMENT_MAX)
+        super::encode(
+            "snapshot announcement",
+            &(&self.announcement, STREAM_VERSION, after),
+            ANNOUNCEMENT_BYTES_MAX,
+        )
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        match codec::decode(bytes, ANNOUNCEMENT_MAX) {
+        match codec::decode(bytes, ANNOUNCEMENT_BYTES_MAX) {
             Ok((announcement, STREAM_VERSION, after)) => {
                 Ok(Self { announcement, changes_after: Some(after) })
             }
-            _ => Announcement::decode(bytes).map(|announcement| Self { announcement, changes_after: None }),
+            _ => SnapshotAnnouncement::decode(bytes)
+                .map(|announcement| Self { announcement, changes_after: None }),
         }
     }
 }
@@ -161,17 +166,19 @@ pub fn encode(message: &Message) -> Result<Option<Bytes>, WireError> {
 
 /// Like [`encode`], but in consecutive parts, so that large payloads are not copied for each recipient.
 pub fn encode_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> {
-    let Some((body, entries)) = wire_body(&message.body) else { return Ok(None) };
-    let copied = entries.iter().map(|entry| entry.payload.len()).filter(|length| *length <= COPY_MAX);
-    let mut bytes = Vec::with_capacity(HEAD_ROOM + entries.len() * ENTRY_HEAD + copied.sum::<usize>());
+    let Some((body, entries)) = to_wire_body(&message.body) else { return Ok(None) };
+    let copied =
+        entries.iter().map(|entry| entry.payload.len()).filter(|length| *length <= COPIED_PAYLOAD_BYTES_MAX);
+    let mut bytes =
+        Vec::with_capacity(HEAD_BYTES_TYPICAL + entries.len() * ENTRY_HEAD_BYTES + copied.sum::<usize>());
     bytes.put_u32_le(0);
-    codec::encode_into(&Head { term: message.term, body }, &mut bytes, HEAD_MAX)
+    codec::encode_into(&MessageHead { term: message.term, body }, &mut bytes, HEAD_BYTES_MAX)
         .map_err(|error| WireError::Unencodable { what: "message", error })?;
     let head_len = (bytes.len() - 4) as u32;
     bytes[..4].copy_from_slice(&head_len.to_le_bytes());
     let mut parts = Vec::with_capacity(1);
     for Entry { payload, .. } in entries {
-        if payload.len() <= COPY_MAX {
+        if payload.len() <= COPIED_PAYLOAD_BYTES_MAX {
             bytes.put_slice(payload);
         } else {
             parts.extend([std::mem::take(&mut bytes).into(), payload.clone()]);
@@ -184,7 +191,7 @@ pub fn encode_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> 
 }
 
 /// Splits a body into its head and the entries whose payloads follow. `None` for messages that are never sent.
-fn wire_body(body: &Body) -> Option<(WireBody, &[Entry])> {
+fn to_wire_body(body: &Body) -> Option<(WireBody, &[Entry])> {
     let mut following = &[][..];
     let body = match *body {
         Body::PreVote { last } => WireBody::PreVote { last },
@@ -224,7 +231,7 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
     let (prefix, rest) = bytes.split_first_chunk::<4>().ok_or_else(malformed)?;
     let head_len = u32::from_le_bytes(*prefix) as usize;
     let head = rest.get(..head_len).ok_or_else(malformed)?;
-    let head: Head = codec::decode(head, HEAD_MAX).map_err(|_| malformed())?;
+    let head: MessageHead = codec::decode(head, HEAD_BYTES_MAX).map_err(|_| malformed())?;
     let mut payloads = bytes.slice(4 + head_len..);
     let body = match head.body {
         WireBody::PreVote { last } => Body::PreVote { last },
@@ -235,7 +242,7 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
             number,
             prev,
             commit,
-            entries: take_entries(prev.index, entries, &mut payloads, bytes.len())?,
+            entries: decode_entries(prev.index, entries, &mut payloads, bytes.len())?,
         }),
         WireBody::Accepted { matched, full } => Body::AppendReply(AppendOutcome::Accepted { matched, full }),
         WireBody::Rejected { number, prev, last, conflict } => {
@@ -255,7 +262,7 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
     Ok(Message { term: head.term, body })
 }
 
-fn take_entries(
+fn decode_entries(
     prev: Index,
     heads: Vec<EntryHead>,
     payloads: &mut Bytes,

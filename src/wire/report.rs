@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::addresses::{WRONG_ADDRESSES, WrongAddress};
-use super::client::{Answer, Ask, Metrics, NodeStatus};
+use super::addresses::{WRONG_ADDRESSES_GAUGE, WrongAddress};
+use super::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use super::cluster::{BootstrapState, ClusterInfo};
 use super::members::{MemberRole, Members, NodeInfo};
 
@@ -72,7 +72,8 @@ impl fmt::Display for Readiness {
 impl NodeReport {
     /// The requests for the optional parts, oldest first: an earlier release may close the connection after one that it cannot
     /// decode.
-    pub(crate) const PARTS: [Ask; 4] = [Ask::Metrics, Ask::Members, Ask::NodeInfo, Ask::ClusterInfo];
+    pub(crate) const OPTIONAL_REQUESTS: [RequestBody; 4] =
+        [RequestBody::Metrics, RequestBody::Members, RequestBody::NodeInfo, RequestBody::ClusterInfo];
 
     pub(crate) fn new(status: NodeStatus) -> Self {
         Self {
@@ -85,19 +86,19 @@ impl NodeReport {
         }
     }
 
-    /// The request that follows [`Self::PARTS`], if they show that there is more to ask.
-    pub(crate) fn last_part(&self) -> Option<Ask> {
-        (*self.metrics.as_ref()?.counters.get(WRONG_ADDRESSES)? > 0).then_some(Ask::Addresses)
+    /// The request that follows [`Self::OPTIONAL_REQUESTS`], if they show that there is more to ask.
+    pub(crate) fn follow_up_request(&self) -> Option<RequestBody> {
+        (*self.metrics.as_ref()?.counters.get(WRONG_ADDRESSES_GAUGE)? > 0).then_some(RequestBody::Addresses)
     }
 
-    /// Stores the response to one of [`Self::PARTS`].
-    pub(crate) fn add(&mut self, answer: Answer) {
-        match answer {
-            Answer::Metrics(metrics) => self.metrics = Some(metrics),
-            Answer::Members(members) => self.members = Some(*members),
-            Answer::NodeInfo(info) => self.node_info = Some(*info),
-            Answer::ClusterInfo(info) => self.cluster_info = Some(info),
-            Answer::Addresses(addresses) => self.wrong_addresses = addresses.wrong,
+    /// Stores the response to one of [`Self::OPTIONAL_REQUESTS`].
+    pub(crate) fn add_response(&mut self, response: ResponseBody) {
+        match response {
+            ResponseBody::Metrics(metrics) => self.metrics = Some(metrics),
+            ResponseBody::Members(members) => self.members = Some(*members),
+            ResponseBody::NodeInfo(info) => self.node_info = Some(*info),
+            ResponseBody::ClusterInfo(info) => self.cluster_info = Some(info),
+            ResponseBody::Addresses(addresses) => self.wrong_addresses = addresses.wrong,
             _ => {}
         }
     }
@@ -106,9 +107,11 @@ impl NodeReport {
     pub(crate) fn readiness(&self, committed: Option<u64>) -> Readiness {
         let waits_for = self.node_info.as_ref().and_then(|info| info.waits_for.clone());
         // Version 0.1.0 lists no members, and has only voters.
-        if waits_for.is_some() || self.members.as_ref().is_some_and(|members| !self.is_seated(members)) {
+        if waits_for.is_some()
+            || self.members.as_ref().is_some_and(|members| !self.is_voter_or_learner(members))
+        {
             return Readiness::NotAMember {
-                waits_for: waits_for.or_else(|| self.without_log().map(str::to_owned)),
+                waits_for: waits_for.or_else(|| self.reason_for_empty_log().map(str::to_owned)),
             };
         }
         match committed.filter(|_| self.status.leader.is_some()) {
@@ -119,7 +122,7 @@ impl NodeReport {
     }
 
     /// Why the node has no log yet.
-    fn without_log(&self) -> Option<&'static str> {
+    fn reason_for_empty_log(&self) -> Option<&'static str> {
         match self.cluster_info.as_ref()?.state {
             BootstrapState::AwaitsInit => Some("this node has no log, and waits for `init` or for a leader"),
             BootstrapState::AwaitsPeers => Some("this node has no log, and waits for its peers"),
@@ -128,7 +131,7 @@ impl NodeReport {
         }
     }
 
-    fn is_seated(&self, members: &Members) -> bool {
+    fn is_voter_or_learner(&self, members: &Members) -> bool {
         let disk = self.node_info.as_ref().map(|info| info.disk);
         members.members.iter().any(|member| {
             let is_this_disk = member.disk.zip(disk).is_none_or(|(listed, own)| listed == own);
@@ -145,7 +148,7 @@ mod tests {
     use crate::wire::members::MemberStatus;
 
     /// Of a voter that has applied entry 7.
-    fn report() -> NodeReport {
+    fn voter_report() -> NodeReport {
         let status = NodeStatus {
             id: NodeId(2),
             role: "follower".into(),
@@ -174,7 +177,7 @@ mod tests {
     #[test]
     fn a_node_is_ready_only_with_a_seat_a_confirmed_leader_and_all_writes() {
         let of = |change: fn(&mut NodeReport), committed| {
-            let mut report = report();
+            let mut report = voter_report();
             change(&mut report);
             report.readiness(committed)
         };

@@ -23,7 +23,7 @@ const MAGIC: &[u8; 8] = b"RESTORE\x01";
 
 /// What has become of a restored cluster. It never goes back while the cluster has one voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Progress {
+pub enum RestoredClusterStage {
     /// It has one member, and only what the restore gave it.
     Untouched,
     /// Another member is being added.
@@ -36,26 +36,26 @@ pub enum Progress {
 
 /// A member's account of its restored cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Account {
+pub struct RestoredClusterInfo {
     /// The restore epoch.
     pub era: u32,
     /// What has become of the cluster.
-    pub progress: Progress,
+    pub stage: RestoredClusterStage,
     /// The index at which the restored log starts, and the term of the last entry that the sources had. Of two restores from one
     /// cluster, the one with the later term, or else index, has every committed entry that the other has.
     pub base: Option<Position>,
     /// The node's wait for siblings has ended once.
     pub has_served: bool,
     /// The node knows a leader, and is the only voter or one member of a grown cluster.
-    pub speaks_for_cluster: bool,
+    pub represents_cluster: bool,
 }
 
 impl Hello {
     /// Sets the account of a restored cluster.
-    pub fn accounting(self, account: Account) -> Self {
-        let Account { era, progress, base, has_served, speaks_for_cluster } = account;
+    pub fn with_restored_info(self, account: RestoredClusterInfo) -> Self {
+        let RestoredClusterInfo { era, stage, base, has_served, represents_cluster } = account;
         let (flags, base) =
-            ([progress as u8, has_served.into(), speaks_for_cluster.into(), 0], base.unwrap_or_default());
+            ([stage as u8, has_served.into(), represents_cluster.into(), 0], base.unwrap_or_default());
         let mut bootstrap = [0; 32];
         bootstrap[..8].copy_from_slice(MAGIC);
         bootstrap[8..12].copy_from_slice(&era.to_le_bytes());
@@ -66,18 +66,23 @@ impl Hello {
     }
 
     /// The sender's account. `None`: its cluster was not restored, or it runs version 0.3.0 or earlier.
-    pub fn account(&self) -> Option<Account> {
+    pub fn restored_info(&self) -> Option<RestoredClusterInfo> {
         let (era, rest) = self.bootstrap.strip_prefix(MAGIC)?.split_first_chunk()?;
         let (&[progress, has_served, speaks_for_cluster, _], rest) = rest.split_first_chunk()?;
         let (index, term) = rest.split_first_chunk()?;
         let base = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(term.try_into().ok()?));
-        let all = [Progress::Untouched, Progress::Joined, Progress::Written, Progress::Grown];
-        Some(Account {
+        let all = [
+            RestoredClusterStage::Untouched,
+            RestoredClusterStage::Joined,
+            RestoredClusterStage::Written,
+            RestoredClusterStage::Grown,
+        ];
+        Some(RestoredClusterInfo {
             era: u32::from_le_bytes(*era),
-            progress: *all.get(usize::from(progress))?,
+            stage: *all.get(usize::from(progress))?,
             base: (base.index.0 > 0).then_some(base),
             has_served: has_served == 1,
-            speaks_for_cluster: speaks_for_cluster == 1,
+            represents_cluster: speaks_for_cluster == 1,
         })
     }
 }

@@ -15,7 +15,7 @@ pub struct TableReport {
     /// The bytes that its disk has for tables. `None`: they are not known, or the cluster version does not allow tables yet.
     pub disk_space: Option<u64>,
     /// Its disk lacks room for a merge of all tables.
-    pub is_short_of_room: bool,
+    pub is_low_on_space: bool,
     /// A table is damaged: the member applies nothing after this index, and needs the whole map at a later one.
     pub damaged_at: Option<u64>,
 }

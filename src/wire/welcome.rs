@@ -12,19 +12,19 @@ use super::cluster::ClusterUuid;
 use crate::codec;
 
 /// Maximum size of either hello in bytes.
-const HELLO_MAX: usize = 16 * 1024;
+const HELLO_BYTES_MAX: usize = 16 * 1024;
 /// The first version of the client protocol.
-const PROTOCOL: u32 = 1;
-/// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`PROTOCOL`].
-const WITH_ERA: u32 = 2;
+const FIRST_PROTOCOL: u32 = 1;
+/// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`FIRST_PROTOCOL`].
+const PROTOCOL_WITH_ERA: u32 = 2;
 /// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs
 /// and write batches.
-const WITH_CLUSTER_ID: u32 = 3;
+const PROTOCOL_WITH_CLUSTER_ID: u32 = 3;
 /// The version of release 0.4.0, in which a write batch may hold transactions, and a refusal at the quota says what sets it. Its
 /// welcome also has the node's timing.
-const WITH_BATCHED_TRANSACTIONS: u32 = 4;
+const PROTOCOL_WITH_BATCHED_TRANSACTIONS: u32 = 4;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
-const NOTICE: [u8; 2] = [0, 2];
+const NOTICE_PREFIX: [u8; 2] = [0, 2];
 
 /// A client's first message on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub struct Welcome {
     #[doc(alias("epoch"))]
     pub era: u32,
     /// Its cluster id.
-    pub cluster: NodeCluster,
+    pub cluster: ReportedClusterId,
     /// Its timing. `None` if the node or the client is of version 0.3.0 or earlier.
     pub timing: Option<ServerTiming>,
 }
@@ -78,27 +78,27 @@ impl ServerTiming {
 
 /// What a node tells a client about its cluster id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum NodeCluster {
+pub enum ReportedClusterId {
     /// Nothing, now or later: the node or the client is of version 0.2.0 or earlier.
     #[default]
-    Untold,
+    NotReported,
     /// The node has no id yet. Once it has one, it sends a notice before its next response.
     NoId,
     /// The committed id.
     Id(ClusterUuid),
 }
 
-impl NodeCluster {
+impl ReportedClusterId {
     /// The id, if the node told one.
     pub fn id(self) -> Option<ClusterUuid> {
         match self {
             Self::Id(id) => Some(id),
-            Self::Untold | Self::NoId => None,
+            Self::NotReported | Self::NoId => None,
         }
     }
 }
 
-impl From<Option<ClusterUuid>> for NodeCluster {
+impl From<Option<ClusterUuid>> for ReportedClusterId {
     fn from(id: Option<ClusterUuid>) -> Self {
         id.map_or(Self::NoId, Self::Id)
     }
@@ -106,42 +106,43 @@ impl From<Option<ClusterUuid>> for NodeCluster {
 
 impl ClientHello {
     /// The hello that this build sends.
-    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_BATCHED_TRANSACTIONS };
+    pub const CURRENT: Self =
+        Self { protocol_min: FIRST_PROTOCOL, protocol_max: PROTOCOL_WITH_BATCHED_TRANSACTIONS };
 
     /// Whether the client understands cluster ids and notices.
-    pub fn takes_cluster_id(&self) -> bool {
-        self.protocol_max >= WITH_CLUSTER_ID
+    pub fn supports_cluster_id(&self) -> bool {
+        self.protocol_max >= PROTOCOL_WITH_CLUSTER_ID
     }
 
     /// Replaces a refusal that the client cannot read by one that it can.
-    pub fn adapt(&self, refusal: &mut Refusal) {
+    pub fn downgrade_refusal(&self, refusal: &mut Refusal) {
         let Refusal::AtQuota { used, quota, .. } = *refusal else { return };
-        if !self.takes_cluster_id() {
+        if !self.supports_cluster_id() {
             // Of the refusals that such a client knows, only this one is final and keeps a write in doubt if it was.
             *refusal = Refusal::NoSpace;
-        } else if self.protocol_max < WITH_BATCHED_TRANSACTIONS {
+        } else if self.protocol_max < PROTOCOL_WITH_BATCHED_TRANSACTIONS {
             *refusal = Refusal::QuotaExceeded { used, quota };
         }
     }
 
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("client hello", self, HELLO_MAX)
+        super::encode("client hello", self, HELLO_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, HELLO_MAX)
+        codec::decode(bytes, HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "client hello", length: bytes.len() })
     }
 
     /// Checks that this node supports one of the client's protocol versions.
-    pub fn check(&self) -> Result<(), String> {
-        if (self.protocol_min..=self.protocol_max).contains(&PROTOCOL) {
+    pub fn check_protocol(&self) -> Result<(), String> {
+        if (self.protocol_min..=self.protocol_max).contains(&FIRST_PROTOCOL) {
             return Ok(());
         }
         Err(format!(
-            "the node supports protocol {PROTOCOL}, and the client supports {} to {}: upgrade the older one",
+            "the node supports protocol {FIRST_PROTOCOL}, and the client supports {} to {}: upgrade the older one",
             self.protocol_min, self.protocol_max
         ))
     }
@@ -150,12 +151,12 @@ impl ClientHello {
 impl ServerHello {
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("server hello", self, HELLO_MAX)
+        super::encode("server hello", self, HELLO_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, HELLO_MAX)
+        codec::decode(bytes, HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "server hello", length: bytes.len() })
     }
 }
@@ -163,35 +164,47 @@ impl ServerHello {
 impl Welcome {
     /// Encodes the welcome for a client that sent `hello`.
     pub fn encode(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
-        let said = |protocol| ServerHello { protocol, node: self.node };
-        if hello.protocol_max < WITH_ERA {
-            return said(PROTOCOL).encode();
+        let server_hello = |protocol| ServerHello { protocol, node: self.node };
+        if hello.protocol_max < PROTOCOL_WITH_ERA {
+            return server_hello(FIRST_PROTOCOL).encode();
         }
-        if !hello.takes_cluster_id() || self.cluster == NodeCluster::Untold {
-            return super::encode("server hello", &(said(WITH_ERA), self.era), HELLO_MAX);
+        if !hello.supports_cluster_id() || self.cluster == ReportedClusterId::NotReported {
+            return super::encode(
+                "server hello",
+                &(server_hello(PROTOCOL_WITH_ERA), self.era),
+                HELLO_BYTES_MAX,
+            );
         }
-        if let Some(timing) = self.timing.filter(|_| hello.protocol_max >= WITH_BATCHED_TRANSACTIONS) {
-            let welcome = (said(WITH_BATCHED_TRANSACTIONS), self.era, self.cluster.id(), timing);
-            return super::encode("server hello", &welcome, HELLO_MAX);
+        if let Some(timing) = self.timing.filter(|_| hello.protocol_max >= PROTOCOL_WITH_BATCHED_TRANSACTIONS)
+        {
+            let welcome =
+                (server_hello(PROTOCOL_WITH_BATCHED_TRANSACTIONS), self.era, self.cluster.id(), timing);
+            return super::encode("server hello", &welcome, HELLO_BYTES_MAX);
         }
-        super::encode("server hello", &(said(WITH_CLUSTER_ID), self.era, self.cluster.id()), HELLO_MAX)
+        super::encode(
+            "server hello",
+            &(server_hello(PROTOCOL_WITH_CLUSTER_ID), self.era, self.cluster.id()),
+            HELLO_BYTES_MAX,
+        )
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        if let Ok((ServerHello { protocol: WITH_BATCHED_TRANSACTIONS, node }, era, id, timing)) =
-            codec::decode::<(_, _, Option<ClusterUuid>, _)>(bytes, HELLO_MAX)
+        if let Ok((ServerHello { protocol: PROTOCOL_WITH_BATCHED_TRANSACTIONS, node }, era, id, timing)) =
+            codec::decode::<(_, _, Option<ClusterUuid>, _)>(bytes, HELLO_BYTES_MAX)
         {
             return Ok(Self { node, era, cluster: id.into(), timing: Some(timing) });
         }
-        if let Ok((ServerHello { protocol: WITH_CLUSTER_ID, node }, era, id)) =
-            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_MAX)
+        if let Ok((ServerHello { protocol: PROTOCOL_WITH_CLUSTER_ID, node }, era, id)) =
+            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_BYTES_MAX)
         {
             return Ok(Self { node, era, cluster: id.into(), timing: None });
         }
-        let (cluster, timing) = (NodeCluster::Untold, None);
-        match codec::decode(bytes, HELLO_MAX) {
-            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => Ok(Self { node, era, cluster, timing }),
+        let (cluster, timing) = (ReportedClusterId::NotReported, None);
+        match codec::decode(bytes, HELLO_BYTES_MAX) {
+            Ok((ServerHello { protocol: PROTOCOL_WITH_ERA, node }, era)) => {
+                Ok(Self { node, era, cluster, timing })
+            }
             _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0, cluster, timing }),
         }
     }
@@ -199,11 +212,11 @@ impl Welcome {
     /// Encodes the welcome as a notice for a client that sent `hello`: a frame among the responses, which replaces the
     /// connection's welcome.
     pub fn encode_notice(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
-        Ok([&NOTICE[..], &self.encode(hello)?].concat().into())
+        Ok([&NOTICE_PREFIX[..], &self.encode(hello)?].concat().into())
     }
 
     /// Decodes a notice. `None`: the frame is not a notice.
     pub fn decode_notice(bytes: &[u8]) -> Option<Self> {
-        Self::decode(bytes.strip_prefix(&NOTICE)?).ok()
+        Self::decode(bytes.strip_prefix(&NOTICE_PREFIX)?).ok()
     }
 }

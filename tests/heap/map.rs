@@ -9,13 +9,13 @@ use raftmap::kv::{
     Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionId, SnapshotDecoder,
     StateMachine, Write,
 };
-use raftmap::node::io::inbox::Bounds;
+use raftmap::node::io::inbox::InboxLimits;
 use raftmap::node::replica::{ClientId, Input};
-use raftmap::node::start::sizes::Sizes;
+use raftmap::node::start::sizes::NodeSizes;
 use raftmap::raft::RoleKind;
 use raftmap::storage::Options;
 use raftmap::storage::types::Position;
-use raftmap::wire::client::{Answer, Ask, Query, Request as Asked};
+use raftmap::wire::client::{Query, Request as Asked, RequestBody, ResponseBody};
 use raftmap_sim::client::SESSION_OWNER;
 use raftmap_sim::script_observer::{SCRIPT_CLIENT, ScriptObserver};
 use raftmap_sim::setup::{EnabledFaults, Setup};
@@ -206,8 +206,8 @@ fn world_with_large_values() -> World {
     let payload_max = limits.proposal_bytes() as u32 + 1;
     let log = Options { segment_bytes: 4 * MIB as u64, payload_max, spares: 1, batch_bytes: 4 * MIB };
     setup.nodes = 1;
-    (setup.limits, setup.max_raft_state, setup.inbox) = (limits, None, Bounds::default());
-    setup.sizes = Sizes { log, tail_bytes: 0, history_bytes: 0, ..Sizes::new(None, payload_max) };
+    (setup.limits, setup.max_raft_state, setup.inbox) = (limits, None, InboxLimits::default());
+    setup.sizes = NodeSizes { log, tail_bytes: 0, history_bytes: 0, ..NodeSizes::new(None, payload_max) };
     (setup.clock_rates, setup.sync_durations) = (vec![1_000], vec![Duration::from_millis(1)]);
     setup.clock_offsets = vec![Duration::ZERO];
     setup.faults = EnabledFaults::none();
@@ -219,19 +219,22 @@ fn world_with_large_values() -> World {
     run_for_millis(&mut world, 5_000);
     let role = world.nodes[0].process.as_ref().map(|process| process.replica.soft_state().role);
     assert_eq!(role, Some(RoleKind::Leader));
-    send_request(&mut world, SCRIPT_CLIENT, 1, Ask::Open);
+    send_request(&mut world, SCRIPT_CLIENT, 1, RequestBody::Open);
     run_for_millis(&mut world, 100);
-    let Some(Ok(Answer::Opened { session })) = response_to(&world, 1) else { panic!("no session") };
+    let Some(Ok(ResponseBody::Opened { session })) = response_to(&world, 1) else { panic!("no session") };
     for at in 0..10 {
         let command = Command::Put { key: key(at), value: value(at as u8, MIB) };
         send_request(
             &mut world,
             SCRIPT_CLIENT,
             at + 2,
-            Ask::Write(Write { id: RequestId { session, sequence: at + 1, acked_below: 1 }, command }),
+            RequestBody::Write(Write {
+                id: RequestId { session, sequence: at + 1, acked_below: 1 },
+                command,
+            }),
         );
         run_for_millis(&mut world, 100);
-        assert!(matches!(response_to(&world, at + 2), Some(Ok(Answer::Written { .. }))), "put {at}");
+        assert!(matches!(response_to(&world, at + 2), Some(Ok(ResponseBody::Written { .. }))), "put {at}");
     }
     world
 }
@@ -245,12 +248,12 @@ fn key(at: u64) -> Bytes {
     Bytes::from(format!("key-{at}"))
 }
 
-fn send_request(world: &mut World, client: ClientId, id: u64, body: Ask) {
+fn send_request(world: &mut World, client: ClientId, id: u64, body: RequestBody) {
     let request = Asked { id, body };
     world.push_input(0, Input::Client { client, owner: SESSION_OWNER, request });
 }
 
-fn response_to(world: &World, id: u64) -> Option<Result<Answer, String>> {
+fn response_to(world: &World, id: u64) -> Option<Result<ResponseBody, String>> {
     let response = world.observer.as_ref().and_then(|tap| tap.responses.get(&id))?;
     Some(response.body.clone().map_err(|refusal| format!("{refusal:?}")))
 }
@@ -258,15 +261,20 @@ fn response_to(world: &World, id: u64) -> Option<Result<Answer, String>> {
 /// So many clients read one of the ten values each; the last one's answer is looked at.
 fn read_as_many_clients(world: &mut World, clients: u64) {
     for client in 0..clients {
-        send_request(world, ClientId(client), client, Ask::Read(Query::Get { key: key(client % 10) }));
+        send_request(
+            world,
+            ClientId(client),
+            client,
+            RequestBody::Read(Query::Get { key: key(client % 10) }),
+        );
         if client % 100 == 99 {
             run_for_millis(world, 20);
         }
     }
-    send_request(world, SCRIPT_CLIENT, 100, Ask::Read(Query::Get { key: key(0) }));
+    send_request(world, SCRIPT_CLIENT, 100, RequestBody::Read(Query::Get { key: key(0) }));
     run_for_millis(world, 1_000);
     let answered = world.observer.as_mut().and_then(|tap| tap.responses.remove(&100)).expect("answered");
-    let Ok(Answer::Got { found: Some(found), .. }) = answered.body else { panic!("{answered:?}") };
+    let Ok(ResponseBody::Got { found: Some(found), .. }) = answered.body else { panic!("{answered:?}") };
     assert_eq!(found.value.len(), MIB);
 }
 

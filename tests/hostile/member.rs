@@ -9,7 +9,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use raftmap::raft::Version;
 use raftmap::raft::{Append, AppendOutcome, Body, Message};
 use raftmap::wire::cluster::CommitMark;
-use raftmap::wire::handshake::{Handshake, Note};
+use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::Hello;
 use raftmap::wire::{KIND_NOTE, KIND_RAFT, peer};
 use raftmap_storage::snapshot::file_name;
@@ -62,7 +62,7 @@ fn valid_hello(arena: &Arena) -> Hello {
         boot: 1,
         group: 0,
         bootstrap: *blake3::hash(&bootstrap.encode().unwrap()).as_bytes(),
-        terms: "members 1, 2, 3".into(),
+        settings_text: "members 1, 2, 3".into(),
     }
 }
 
@@ -168,11 +168,11 @@ fn malformed_handshakes_and_notes_close_their_connection() {
         let handshakes = [vec![], vec![0xFF; 300], [&sound[..], &[0]].concat(), endless];
         let mark = CommitMark { position: Position::new(u64::MAX, u64::MAX), checksum: 0 };
         let absurd = [
-            Note::Compare(mark),
-            Note::Compare(CommitMark { position: Position::ZERO, ..mark }),
-            Note::Compared { mark, is_absent: true, leads: Some(Term(u64::MAX)) },
-            Note::Compared { mark, is_absent: false, leads: None },
-            Note::Handshake(Box::new(Handshake { hello: valid_hello(arena), extension: None })),
+            PeerNote::CompareMark(mark),
+            PeerNote::CompareMark(CommitMark { position: Position::ZERO, ..mark }),
+            PeerNote::MarkCompared { mark, is_absent: true, leader_term: Some(Term(u64::MAX)) },
+            PeerNote::MarkCompared { mark, is_absent: false, leader_term: None },
+            PeerNote::Handshake(Box::new(Handshake { hello: valid_hello(arena), extension: None })),
         ];
         let compare = absurd[0].encode().unwrap();
         let in_a_note = [&[0], &sound[..], &[1, 7, 253], &(1_u64 << 63).to_le_bytes()].concat();
@@ -391,7 +391,8 @@ fn snapshots_with_invalid_metadata_are_not_installed() {
         for (length, announced, sent, expected) in cases {
             let position = Position::new(u64::MAX, u64::MAX);
             let snapshot = SnapshotId { position, length: announced, digest: [7; 32] };
-            let offer = peer::Announcement { term: Term(u64::MAX), snapshot, membership: membership.clone() };
+            let offer =
+                peer::SnapshotAnnouncement { term: Term(u64::MAX), snapshot, membership: membership.clone() };
             let offer = [&length.to_le_bytes()[..], &offer.encode().unwrap()].concat();
             let transfer = async |mad: HostilePeer| {
                 let (mut send, mut recv) = mad.connection.open_bi().await.ok()?;

@@ -9,7 +9,7 @@ use raftmap::kv::{Command, Keys, RequestId, Scan, SessionId, Write};
 use raftmap::net::frame::{Decoder, Frame};
 use raftmap::net::{Limits, identity};
 use raftmap::wire::client::{
-    Ask, ClientHello, Query, Refusal, Request, Response, decode_response, encode_request,
+    ClientHello, Query, Refusal, Request, RequestBody, Response, decode_response, encode_request,
 };
 use raftmap::{Clerk, ConnectOptions};
 use support::{DEADLINE, eventually};
@@ -30,7 +30,7 @@ async fn join_all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
 /// Opens a client's stream, and says hello on it.
 async fn open_stream_with_hello(connection: &Connection) -> Option<(SendStream, RecvStream)> {
     let (mut send, recv) = connection.open_bi().await.ok()?;
-    send.write_all(&frame(HELLO, &ClientHello::OURS.encode().unwrap())).await.ok()?;
+    send.write_all(&frame(HELLO, &ClientHello::CURRENT.encode().unwrap())).await.ok()?;
     Some((send, recv))
 }
 
@@ -163,11 +163,11 @@ fn unfinished_requests_block_no_other_client() {
 }
 
 /// Requests that are well formed, and in which every number is absurd.
-fn extreme_requests() -> Vec<Ask> {
+fn extreme_requests() -> Vec<RequestBody> {
     let (key, value) = (Bytes::from_static(b"key"), Bytes::from_static(b"value"));
     let session = SessionId(u64::MAX);
     let write = |sequence, acked_below, command| {
-        Ask::Write(Write { id: RequestId { session, sequence, acked_below }, command })
+        RequestBody::Write(Write { id: RequestId { session, sequence, acked_below }, command })
     };
     let put = Command::Put { key: key.clone(), value: value.clone() };
     let compare = Command::CompareAndPut { key: key.clone(), version: u64::MAX, value };
@@ -178,10 +178,10 @@ fn extreme_requests() -> Vec<Ask> {
         write(0, 0, put.clone()),
         write(1, u64::MAX, put),
         write(u64::MAX, 0, compare),
-        Ask::Close { session },
-        Ask::Read(Query::Scan(scan(Keys::Prefix(Bytes::new()), u32::MAX))),
-        Ask::Stale(Query::Scan(scan(backwards, 0))),
-        Ask::Read(Query::Get { key: Bytes::new() }),
+        RequestBody::Close { session },
+        RequestBody::Read(Query::Scan(scan(Keys::Prefix(Bytes::new()), u32::MAX))),
+        RequestBody::Stale(Query::Scan(scan(backwards, 0))),
+        RequestBody::Read(Query::Get { key: Bytes::new() }),
     ]
 }
 

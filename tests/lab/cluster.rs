@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use raftmap::check::Checks;
 use raftmap::kv::SessionId;
-use raftmap::node::io::inbox::Bounds;
+use raftmap::node::io::inbox::InboxLimits;
 use raftmap::node::replica::Input;
-use raftmap::node::start::sizes::Sizes;
+use raftmap::node::start::sizes::NodeSizes;
 use raftmap::raft::{RoleKind, Status};
 use raftmap::storage::Options;
 use raftmap::{Limits, Timing};
@@ -67,8 +67,8 @@ impl LabBuilder {
         setup.timing = Timing::default();
         setup.max_raft_state = None;
         setup.limits = limits;
-        setup.inbox = Bounds::default();
-        setup.sizes = Sizes { log, ..Sizes::new(None, payload_max) };
+        setup.inbox = InboxLimits::default();
+        setup.sizes = NodeSizes { log, ..NodeSizes::new(None, payload_max) };
         setup.load =
             Load { clients: 0, pipeline: 0, abandon_per_mille: 0, deadline: millis(5_000), ..setup.load };
         setup.faults =
@@ -102,7 +102,7 @@ impl LabBuilder {
     /// But for production's tail, which stays on the heap.
     pub(crate) fn with_production_log_tail(mut self) -> Self {
         let Setup { max_raft_state, sizes, .. } = &mut self.setup;
-        sizes.tail_bytes = Sizes::new(*max_raft_state, sizes.log.payload_max).tail_bytes;
+        sizes.tail_bytes = NodeSizes::new(*max_raft_state, sizes.log.payload_max).tail_bytes;
         self
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftmap::kv::{Command, Reply, RequestId, Write};
 use raftmap::node::replica::Input;
 use raftmap::storage::types::Index;
-use raftmap::wire::client::{Answer, Ask, Refusal, Request};
+use raftmap::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 use raftmap_sim::client::SESSION_OWNER;
 use raftmap_sim::script_observer::SCRIPT_CLIENT;
 
@@ -55,7 +55,7 @@ impl Lab {
     }
 
     /// Asks the member for something, right there.
-    pub(crate) fn send_request(&mut self, node_index: usize, body: Ask) -> u64 {
+    pub(crate) fn send_request(&mut self, node_index: usize, body: RequestBody) -> u64 {
         self.requests += 1;
         let request = Request { id: self.requests, body };
         self.world
@@ -77,7 +77,7 @@ impl Lab {
         }
         let request = self.send_request(
             node_index,
-            Ask::Write(Write { id: RequestId { session, sequence, acked_below }, command }),
+            RequestBody::Write(Write { id: RequestId { session, sequence, acked_below }, command }),
         );
         self.sequence_by_request.insert(request, sequence);
         SubmittedCommand { request, sequence }
@@ -120,12 +120,12 @@ impl Lab {
                 .filter(|at| lab.is_running(*at))
                 .collect::<Vec<_>>()
                 .into_iter()
-                .map(|at| lab.send_request(at, Ask::Open))
+                .map(|at| lab.send_request(at, RequestBody::Open))
                 .collect();
             lab.run_for(millis(300));
             lab.session =
                 asked.iter().find_map(|request| match lab.observer().responses.get(request)?.body {
-                    Ok(Answer::Opened { session }) => Some(session),
+                    Ok(ResponseBody::Opened { session }) => Some(session),
                     _ => None,
                 });
             lab.session.is_some()
@@ -258,7 +258,9 @@ impl Lab {
         let tap = self.world.observer.as_ref().expect("a lab has one");
         let tokens = self.sequence_by_request.iter().filter(|(_, sequence)| self.tokens.contains(sequence));
         let done = tokens.filter_map(|(request, sequence)| match &tap.responses.get(request)?.body {
-            Ok(Answer::Written { reply: Reply::Append { length, .. }, .. }) => Some((*sequence, *length)),
+            Ok(ResponseBody::Written { reply: Reply::Append { length, .. }, .. }) => {
+                Some((*sequence, *length))
+            }
             _ => None,
         });
         for (sequence, length) in done {
@@ -277,7 +279,7 @@ impl Lab {
         let mut refused: BTreeMap<u64, bool> = BTreeMap::new();
         for (request, sequence) in &self.sequence_by_request {
             let reported = tap.responses.get(request).map(|response| &response.body);
-            let done = matches!(reported, Some(Ok(Answer::Written { .. })));
+            let done = matches!(reported, Some(Ok(ResponseBody::Written { .. })));
             assert!(
                 !done || self.agreed.positions.contains_key(sequence),
                 "{sequence} was done, and is nowhere"

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::kv::{Command, Reply};
-use raftmap::wire::client::{Answer, Refusal};
+use raftmap::wire::client::{Refusal, ResponseBody};
 use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
@@ -42,7 +42,7 @@ impl Lab {
     fn outcome_of(&mut self, ticket: SubmittedCommand) -> SubmitOutcome {
         match self.observer().responses.get(&ticket.request).map(|response| &response.body) {
             None => SubmitOutcome::Pending,
-            Some(Ok(Answer::Written { reply: Reply::Append { length, .. }, .. })) => {
+            Some(Ok(ResponseBody::Written { reply: Reply::Append { length, .. }, .. })) => {
                 SubmitOutcome::Count(*length)
             }
             Some(Ok(other)) => panic!("an answer to something else: {other:?}"),

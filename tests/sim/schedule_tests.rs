@@ -49,7 +49,8 @@ fn setup_without_faults(seed: u64, nodes: usize) -> Setup {
     (setup.load.think_time_max, setup.load.slow_client_factor) = (millis(40), 1);
     (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
     setup.wake_delay_max = WAKE_DELAY_MAX;
-    setup.sizes.round_writes = raftmap::node::start::sizes::Sizes::new(None, 0).round_writes;
+    setup.sizes.writes_before_batching =
+        raftmap::node::start::sizes::NodeSizes::new(None, 0).writes_before_batching;
     setup
 }
 
@@ -194,7 +195,7 @@ fn a_graceful_stop_of_the_leader_costs_no_election_timeout() {
         for round in 0..12 {
             let (leader, term) = (world.leader().expect("a leader"), world.checker.max_term);
             let asked = world.now;
-            world.push_input(leader, Input::Leave);
+            world.push_input(leader, Input::BeginShutdown);
             step_until(&mut world, |world| world.leader().is_some_and(|next| next != leader));
             let took = world.now - asked;
             assert!(took < millis(50), "seed {seed}, round {round}: {took:?} without a leader");

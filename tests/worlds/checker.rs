@@ -10,7 +10,7 @@ use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
 use raftmap::raft::{AppendOutcome, Body, Incarnation, Message, Outbound, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
-use raftmap::wire::client::{Answer, Response};
+use raftmap::wire::client::{Response, ResponseBody};
 
 use raftmap_sim::atlas::{DiskDamage, RecoveryOutcome, check_one_copy_left, is_damage_survivable};
 use raftmap_sim::checker::InvariantChecker;
@@ -162,7 +162,7 @@ fn the_checker_accepts_an_acknowledgement_of_a_durable_entry_that_was_truncated_
 fn the_checker_rejects_a_response_before_a_majority_has_the_entry() {
     let (mut nodes, mut checker) = (three_nodes(), InvariantChecker::default());
     let reply = raftmap::kv::Reply::Delete { existed: true };
-    let response = Response { id: 1, body: Ok(Answer::Written { index: Index(1), reply }) };
+    let response = Response { id: 1, body: Ok(ResponseBody::Written { index: Index(1), reply }) };
     assert!(
         checker.check_write_response(&nodes, &[&three_voters()], &response).is_err(),
         "never seen committed"

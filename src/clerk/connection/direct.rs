@@ -13,7 +13,7 @@ use crate::clerk::deadline::Countdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerId;
 use crate::clerk::machine::servers::SERVERS_MAX;
-use crate::wire::client::{Answer, Ask, Request, Response};
+use crate::wire::client::{Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::Address;
 
 /// A node that stops at once responds to nothing, so a request that has waited this long is followed by a probe.
@@ -30,7 +30,7 @@ pub(crate) struct LocalNodeConnection {
 }
 
 impl LocalNodeConnection {
-    pub(crate) async fn request(&mut self, body: Ask) -> Result<Answer> {
+    pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {
         self.last_request_id += 1;
         let (end, mut request) =
             (Countdown::start(self.deadline), Some(Request { id: self.last_request_id, body }));
@@ -47,7 +47,7 @@ impl LocalNodeConnection {
                 Err(_) if end.remaining().is_zero() => {
                     return Err(Error::NoAnswer { deadline: self.deadline });
                 }
-                Err(_) => request = Some(Request { id: PROBE_ID, body: Ask::Quota }),
+                Err(_) => request = Some(Request { id: PROBE_ID, body: RequestBody::Quota }),
             }
         }
     }

@@ -178,7 +178,7 @@ impl ClientCore {
     }
 
     fn send(self: &Arc<Self>, PendingSend { server, to, request }: PendingSend) {
-        let ids = request.ids();
+        let ids = request.response_ids();
         let (handed, generation) = match to {
             Some(Connection { link, generation }) => (link.send(request), Some(generation)),
             None => (SendOutcome::Gone, None),
@@ -434,7 +434,7 @@ impl DriverState {
         if self.connection(server).is_some_and(|known| known.generation != generation) {
             return;
         }
-        if !response.proves_session() || !self.machine.local_node_has_cluster_id() {
+        if !response.confirms_session() || !self.machine.local_node_has_cluster_id() {
             self.identify_local_node(now);
         }
         self.machine.on_response(now, server, response);

@@ -15,7 +15,7 @@ use super::link::{ConnectionListener, SendOutcome};
 use crate::clerk::machine::ServerInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::client::{
-    ClientHello, NodeCluster, Request, Response, Welcome, decode_response, encode_request,
+    ClientHello, ReportedClusterId, Request, Response, Welcome, decode_response, encode_request,
 };
 use crate::wire::{WireError, pack};
 
@@ -127,7 +127,7 @@ impl SharedConnection {
     ) -> Result<Self, ConnectFailure> {
         let malformed =
             |error: WireError| ConnectFailure { why: error.to_string(), cause: ConnectFailureKind::Refusal };
-        let hello = ClientHello::OURS.encode().map_err(malformed)?;
+        let hello = ClientHello::CURRENT.encode().map_err(malformed)?;
         let slots = Arc::new(Mutex::new(SlotTable::default()));
         let replies = ResponseRouter(slots.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
@@ -171,10 +171,11 @@ impl ConnectionSlot {
         let request = Request { id: request.id | self.number << SLOT_SHIFT, ..request };
         let SharedConnection { connection, welcome, .. } = &*self.shared;
         let length = request.approximate_len();
-        let takes_packs = welcome.cluster != NodeCluster::Untold && length <= pack::MESSAGE_MAX;
+        let takes_packs =
+            welcome.cluster != ReportedClusterId::NotReported && length <= pack::MESSAGE_BYTES_MAX;
         let mut packed = Vec::with_capacity(if takes_packs { length } else { 0 });
         let sent = if takes_packs && pack::encode(&request, &mut packed) {
-            connection.send_packed(pack::START, &packed)
+            connection.send_packed(pack::PACK_PREFIX, &packed)
         } else {
             match encode_request(&request) {
                 Ok(bytes) => connection.send(&[bytes]),
@@ -252,7 +253,7 @@ impl ResponseRouter {
 
 impl ReplyHandler for ResponseRouter {
     fn reply(&mut self, payload: Bytes) {
-        if let Some(messages) = pack::messages(&payload) {
+        if let Some(messages) = pack::split_messages(&payload) {
             let undecodable = |error: &WireError| tracing::warn!(%error, "cannot decode a response");
             let responses = messages
                 .filter_map(|message| message.and_then(decode_response).inspect_err(undecodable).ok());

@@ -12,7 +12,7 @@ use crate::clerk::watch::cursor::Cursor;
 use crate::clerk::watch::poll::RETRY_PAUSE;
 use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy, unexpected_response};
 use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Transaction, Versioned};
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::{Query, ResponseBody};
 
 /// The most permits of a semaphore.
 const PERMITS_MAX: u32 = 1_000;
@@ -346,7 +346,7 @@ impl Clerk {
     ) -> Result<(u64, Vec<Pair>, Option<Scan>)> {
         let newest = self.with_reads(Reads::Newest);
         let (index, page) = match newest.run_query(Query::Scan(scan.clone()), Reads::Newest).await? {
-            Answer::Page { index, page } => (index.0, page),
+            ResponseBody::Page { index, page } => (index.0, page),
             other => return Err(unexpected_response(&other)),
         };
         let (next, mut entries) = (scan.next(&page), page.pairs);

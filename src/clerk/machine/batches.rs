@@ -15,7 +15,7 @@ use super::calls::{Call, CallKind, CallState, WritePayload};
 use super::servers::SILENCE_TIMEOUT;
 use super::{CALLS_MAX, CallId, CallOutcome, ClientMachine, Output, ServerId};
 use crate::kv::{BATCH_WRITES_MAX, BatchBuilder, Operation, RequestId, UnencodedWrite, WriteBatch};
-use crate::wire::client::{Answer, Ask, Request};
+use crate::wire::client::{Request, RequestBody, ResponseBody};
 
 /// A write whose keys and values are longer goes alone, which saves copying them.
 pub(crate) const BATCHED_BYTES_MAX: usize = 4_096;
@@ -100,7 +100,7 @@ impl ClientMachine {
         let (batch, first_request) = (self.batches.commands.take_batch(first), self.next_request);
         self.next_request += batch.count() as u64;
         self.servers.record_request(head.at, head.server);
-        let request = Request { id: first_request, body: Ask::WriteBatch(batch.clone()) };
+        let request = Request { id: first_request, body: RequestBody::WriteBatch(batch.clone()) };
         self.outputs.push(Output::Send(head.server, request));
         self.batches.sent.push_back(SentBatch { head, first_request, batch, ended: 0 });
     }
@@ -156,7 +156,7 @@ impl ClientMachine {
         server: ServerId,
         first: u64,
         results: Vec<(Index, R)>,
-        answer: impl Fn(Index, R) -> Answer,
+        answer: impl Fn(Index, R) -> ResponseBody,
     ) {
         if results.len() > 1 {
             self.batches.expects_several_until = self.now + CONCURRENT_WITHIN;

@@ -12,9 +12,9 @@ use super::voids::Void;
 use super::{CallId, CallOutcome, NEVER, ServerId};
 use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
-use crate::wire::client::{Answer, Ask, Query};
+use crate::wire::client::{Query, RequestBody, ResponseBody};
 use crate::wire::members::AdminRequest;
-use crate::wire::turn::{self, Ticket, TurnRequest};
+use crate::wire::turn::{self, TurnId, TurnRequest};
 
 #[derive(Debug)]
 pub(super) enum CallKind {
@@ -41,7 +41,7 @@ pub(super) enum CallKind {
     },
     Close(Option<SessionId>),
     /// Any other idempotent request to the leader.
-    NodeInfo(Ask),
+    NodeInfo(RequestBody),
 }
 
 /// Which server is tried first.
@@ -58,7 +58,9 @@ impl CallKind {
             Self::ReadAt { query: Query::WatchRequest(watch), .. } => {
                 Duration::from_millis(watch.wait_ms.into())
             }
-            Self::NodeInfo(Ask::Turn(request)) if matches!(**request, TurnRequest::Take { .. }) => turn::POLL,
+            Self::NodeInfo(RequestBody::Turn(request)) if matches!(**request, TurnRequest::Take { .. }) => {
+                turn::TURN_POLL_TIMEOUT
+            }
             _ => Duration::ZERO,
         }
     }
@@ -107,7 +109,7 @@ pub(super) struct Call {
     /// The call ends at a cluster change: it was sent to the current cluster, or its caller bound it.
     pub(super) is_bound: bool,
     /// The turn that this transaction ends.
-    pub(super) turn: Option<Ticket>,
+    pub(super) turn: Option<TurnId>,
     /// The call goes ahead of all other blocked calls.
     is_urgent: bool,
 }
@@ -174,7 +176,7 @@ impl Call {
 
     /// Whether this is an admin request whose caller must learn that it may have taken effect. A joiner just asks again.
     pub(super) fn is_operator_request(&self) -> bool {
-        matches!(&self.kind, CallKind::NodeInfo(Ask::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
+        matches!(&self.kind, CallKind::NodeInfo(RequestBody::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
     }
 
     /// Whether servers of 0.1.0 cannot decode the request.
@@ -205,7 +207,7 @@ impl Call {
     }
 
     /// For a stale read, the response of a server that had not applied enough of the log.
-    pub(super) fn stale_response(&self) -> Option<&Answer> {
+    pub(super) fn stale_response(&self) -> Option<&ResponseBody> {
         if let Some(CallOutcome::Done(older)) = &self.fallback { Some(older) } else { None }
     }
 

@@ -22,7 +22,7 @@ use raftmap_storage::types::Index;
 use super::calls::{Call, CallKind, WritePayload};
 use super::{CallId, CallOutcome, ClientMachine, ConnectFailure, ConnectFailureKind, Output, ServerId};
 use crate::kv::Command;
-use crate::wire::client::{Answer, Ask, NodeCluster};
+use crate::wire::client::{ReportedClusterId, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
@@ -32,7 +32,7 @@ pub struct ServerInfo {
     /// The restore epoch: how often the server's log was restored. `None`: the in-process node has no log.
     pub era: Option<u32>,
     /// The server's cluster id.
-    pub cluster: NodeCluster,
+    pub cluster: ReportedClusterId,
     /// The server supports client protocol 4.
     pub is_since_0_4: bool,
 }
@@ -118,9 +118,11 @@ impl ClientMachine {
         }
         if let Some(pinned) = ours.id.filter(|_| ours.is_pinned) {
             let (cause, what) = match info.cluster {
-                NodeCluster::Id(id) => (ConnectFailureKind::Stranger, format!("belongs to cluster {id}")),
-                NodeCluster::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
-                NodeCluster::Untold => {
+                ReportedClusterId::Id(id) => {
+                    (ConnectFailureKind::Stranger, format!("belongs to cluster {id}"))
+                }
+                ReportedClusterId::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
+                ReportedClusterId::NotReported => {
                     (ConnectFailureKind::Refusal, "is too old to report its cluster id".into())
                 }
             };
@@ -228,17 +230,17 @@ impl ClientMachine {
     }
 
     /// Records what a response shows about the cluster, before its call handles it.
-    pub(super) fn note_cluster_from_response(&mut self, server: ServerId, answer: &Answer) {
+    pub(super) fn note_cluster_from_response(&mut self, server: ServerId, answer: &ResponseBody) {
         // A server of 0.2.0 that was empty at its welcome reports its restore epoch in the list of members.
-        if let Answer::Members(members) = answer
+        if let ResponseBody::Members(members) = answer
             && members.era > self.cluster.era
-            && self.servers.cluster(server) == NodeCluster::Untold
+            && self.servers.cluster(server) == ReportedClusterId::NotReported
         {
             let info = ServerInfo { era: Some(members.era), ..ServerInfo::default() };
             self.on_server_info(self.now, server, info);
         }
         self.cluster.is_used |=
-            answer.index().is_some() || matches!(answer, Answer::Opened { .. } | Answer::Granted);
+            answer.index().is_some() || matches!(answer, ResponseBody::Opened { .. } | ResponseBody::Granted);
     }
 
     /// Records that the cluster has returned data.
@@ -249,15 +251,18 @@ impl ClientMachine {
     /// Whether this client has a cluster id and the remote server may yet turn out to have another one.
     pub(super) fn has_unknown_cluster_id(&self, server: ServerId) -> bool {
         self.cluster.id.is_some()
-            && self.servers.cluster(server) == NodeCluster::NoId
+            && self.servers.cluster(server) == ReportedClusterId::NoId
             && self.servers.address(server).is_some()
     }
 }
 
 /// Turns a read into a quorum-confirmed read, which no leader serves before it has reported its cluster id.
-pub(super) fn as_linearizable_read(ask: Ask) -> Ask {
-    if let Ask::Stale(query) | Ask::ReadAt { query, .. } | Ask::ReadAtLeader { query, .. } = ask {
-        Ask::Read(query)
+pub(super) fn as_linearizable_read(ask: RequestBody) -> RequestBody {
+    if let RequestBody::Stale(query)
+    | RequestBody::ReadAt { query, .. }
+    | RequestBody::ReadAtLeader { query, .. } = ask
+    {
+        RequestBody::Read(query)
     } else {
         ask
     }

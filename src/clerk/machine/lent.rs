@@ -9,7 +9,7 @@ use raftmap_storage::types::Index;
 
 use super::{ClientMachine, Reads};
 use crate::kv::{HeldStates, LogTime, ReadResult, SnapshotRequest, StateMachine, Wanted};
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::{Query, ResponseBody};
 
 /// A node's applied state. It shares its memory with the node's map, and never changes.
 #[derive(Clone, Debug)]
@@ -64,24 +64,28 @@ impl LentMap {
     ///
     /// # Errors
     /// A table cannot be read, or not without waiting: see [`LentMap::blocking_clone_for`].
-    pub fn serve_query(&self, query: &Query, age: impl FnOnce() -> Duration) -> ReadResult<Option<Answer>> {
+    pub fn serve_query(
+        &self,
+        query: &Query,
+        age: impl FnOnce() -> Duration,
+    ) -> ReadResult<Option<ResponseBody>> {
         let (map, index) = (&self.map, self.map.applied_index());
         Ok(match query {
-            Query::Get { key } => Some(Answer::Got { index, found: map.get(key)? }),
-            Query::Scan(scan) => Some(Answer::Page { index, page: map.scan(scan)? }),
-            Query::Len => Some(Answer::Len { index, pairs: map.len() as u64 }),
+            Query::Get { key } => Some(ResponseBody::Got { index, found: map.get(key)? }),
+            Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.scan(scan)? }),
+            Query::Len => Some(ResponseBody::Len { index, pairs: map.len() as u64 }),
             Query::Select(select) => {
                 let clock = self.clock.filter(|_| matches!(select.wanted, Wanted::Ttls(_)));
                 let now = clock.map_or(map.log_time(), |LentClock { log_time, runs_for }| {
                     LogTime(log_time.0.saturating_add(age().min(runs_for).as_millis() as u64))
                 });
-                Some(Answer::Selected { index, selected: map.select(select, now)? })
+                Some(ResponseBody::Selected { index, selected: map.select(select, now)? })
             }
             Query::Snapshot(request) => match &**request {
                 SnapshotRequest::Read(id, read) => self
                     .snapshots
                     .read(*id, read)?
-                    .map(|response| Answer::Snapshot { index: id.index, response }),
+                    .map(|response| ResponseBody::Snapshot { index: id.index, response }),
                 SnapshotRequest::Open { .. } | SnapshotRequest::Close(_) => None,
             },
             Query::WatchRequest(_) | Query::Entry { .. } => None,

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::{CallId, ClientMachine};
-use crate::wire::client::Ask;
+use crate::wire::client::RequestBody;
 use crate::wire::members::{Address, MemberRole, Members};
 
 /// The refresh interval: half the default time after which a dead member is replaced. In a longer interval, all members that the
@@ -55,7 +55,7 @@ impl ClientMachine {
             return;
         }
         self.member_refresh.in_flight =
-            Some(self.start_request(self.now, self.now + REFRESH_TIMEOUT, Ask::Members));
+            Some(self.start_request(self.now, self.now + REFRESH_TIMEOUT, RequestBody::Members));
     }
 
     /// Cancels the refresh in flight, for which no caller waits.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::calls::CallKind;
 use super::servers::SILENCE_TIMEOUT;
 use super::{CallId, CallOutcome, ClientMachine, NEVER};
-use crate::wire::client::{Answer, Refusal};
+use crate::wire::client::{Refusal, ResponseBody};
 
 impl ClientMachine {
     /// Makes this the client of a private map. Call it before any other input.
@@ -30,10 +30,10 @@ impl ClientMachine {
         &mut self,
         id: CallId,
         request: u64,
-        body: Result<Answer, Refusal>,
+        body: Result<ResponseBody, Refusal>,
     ) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let index = body.as_ref().ok().and_then(Answer::index);
+        let index = body.as_ref().ok().and_then(ResponseBody::index);
         match body {
             Ok(answer) => {
                 call.outcome =

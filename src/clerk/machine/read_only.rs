@@ -2,7 +2,7 @@
 
 use super::ClientMachine;
 use super::calls::{CallKind, WritePayload};
-use crate::wire::client::Ask;
+use crate::wire::client::RequestBody;
 
 impl ClientMachine {
     /// From now on, every call that would change the map or its settings ends as [`ReadOnly`](super::CallOutcome::ReadOnly).
@@ -20,7 +20,7 @@ impl CallKind {
             Self::Write { change: WritePayload::Transaction(transaction), .. } => {
                 !transaction.changes_nothing()
             }
-            Self::NodeInfo(ask) => matches!(ask, Ask::AdminRequest(_) | Ask::Init(_)),
+            Self::NodeInfo(ask) => matches!(ask, RequestBody::AdminRequest(_) | RequestBody::Init(_)),
             Self::Read { .. } | Self::ReadAt { .. } | Self::Stale { .. } | Self::Close(_) => false,
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::calls::CallKind;
 use super::{ClientMachine, NEVER, Output, Reads, ServerId};
 use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
-use crate::wire::client::{Answer, Ask, Query, Refusal, Request};
+use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
 
 /// The most read snapshots that a client remembers. Beyond it the oldest is forgotten, and may be reported as expired.
 const HOLDERS_MAX: usize = 16_384;
@@ -43,16 +43,18 @@ impl ReadSnapshotHolders {
     pub(super) fn take_opened_snapshot(
         &mut self,
         attempt: u64,
-        body: &Result<Answer, Refusal>,
+        body: &Result<ResponseBody, Refusal>,
     ) -> Option<ReadSnapshotId> {
         let token = self.opening.remove(&attempt)?;
-        let Ok(Answer::Snapshot { index, response: SnapshotResponse::Opened }) = body else { return None };
+        let Ok(ResponseBody::Snapshot { index, response: SnapshotResponse::Opened }) = body else {
+            return None;
+        };
         Some(ReadSnapshotId { index: *index, token })
     }
 
     /// Records a server's response to a call.
-    pub(super) fn record_response(&mut self, call: &CallKind, server: ServerId, answer: &Answer) {
-        if let Answer::Snapshot { index, response: SnapshotResponse::Opened } = answer
+    pub(super) fn record_response(&mut self, call: &CallKind, server: ServerId, answer: &ResponseBody) {
+        if let ResponseBody::Snapshot { index, response: SnapshotResponse::Opened } = answer
             && let Some(SnapshotRequest::Open { token }) = read_snapshot_request(call)
         {
             self.held.insert(ReadSnapshotId { index: *index, token: *token }, server);
@@ -90,7 +92,8 @@ impl ClientMachine {
             Some(holder) if *holder == server => {}
             // Two servers hold the same state, and a call would go to the other one.
             Some(_) => {
-                let request = Request { id: self.next_request_id(), body: Ask::Stale(close_query(id)) };
+                let request =
+                    Request { id: self.next_request_id(), body: RequestBody::Stale(close_query(id)) };
                 self.outputs.push(Output::Send(server, request));
             }
             None => {

@@ -9,7 +9,7 @@ use raftmap_storage::types::Index;
 use super::calls::{Call, CallKind, CallState, FirstServer};
 use super::{CallId, CallOutcome, ClientMachine, Output, ServerId};
 use crate::kv::LoadedThrough;
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::{Query, ResponseBody};
 
 /// The longest that a stale read searches for such a server (an election takes less), and at most half the call's remaining time.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -98,9 +98,9 @@ impl ClientMachine {
 
     /// Retries a stale read elsewhere, because the server has not applied all that this client has seen. If no server has in
     /// time, the newest stale response is returned, so that the survivors of a quorum loss stay readable.
-    pub(super) fn retry_stale_read_elsewhere(&mut self, server: ServerId, id: CallId, older: Answer) {
+    pub(super) fn retry_stale_read_elsewhere(&mut self, server: ServerId, id: CallId, older: ResponseBody) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let held = call.stale_response().and_then(Answer::index);
+        let held = call.stale_response().and_then(ResponseBody::index);
         if held <= older.index() {
             call.fallback = Some(CallOutcome::Done(older));
         }

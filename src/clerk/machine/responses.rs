@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::calls::{Call, CallKind, CallState};
 use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, Output, ServerId};
-use crate::wire::client::{Answer, Query, Refusal, Response};
+use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 use crate::wire::members::AdminError;
 
 /// The response id that servers use for a request that they cannot decode.
@@ -29,16 +29,15 @@ impl ClientMachine {
         }
         match response.body {
             body if self.probes.get(&server) == Some(&response.id) => self.on_probe_response(server, &body),
-            Ok(Answer::WrittenBatch(results)) => {
-                self.on_batch_response(server, response.id, results, |index, reply| Answer::Written {
+            Ok(ResponseBody::WrittenBatch(results)) => {
+                self.on_batch_response(server, response.id, results, |index, reply| ResponseBody::Written {
                     index,
                     reply,
                 })
             }
-            Ok(Answer::TransactedBatch(results)) => {
-                self.on_batch_response(server, response.id, results, |index, result| Answer::Transacted {
-                    index,
-                    result,
+            Ok(ResponseBody::TransactedBatch(results)) => {
+                self.on_batch_response(server, response.id, results, |index, result| {
+                    ResponseBody::Transacted { index, result }
                 })
             }
             body => self.on_single_response(server, response.id, body),
@@ -50,7 +49,7 @@ impl ClientMachine {
         &mut self,
         server: ServerId,
         request: u64,
-        body: Result<Answer, Refusal>,
+        body: Result<ResponseBody, Refusal>,
     ) {
         self.split_batch_of_request(request);
         let opened_snapshot = self.holders.take_opened_snapshot(request, &body);
@@ -61,7 +60,7 @@ impl ClientMachine {
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
             self.on_session_open_response(server, body);
-        } else if let Ok(Answer::Opened { session }) = body {
+        } else if let Ok(ResponseBody::Opened { session }) = body {
             self.on_late_session(server, session);
         } else if let Some(id) = self.requests.remove(&request)
             // A parked call can ignore the response. Resuming it resends its sequence number, for which the reply is still cached.
@@ -118,11 +117,11 @@ impl ClientMachine {
         if call.doubtful { self.pause_call(id, BUSY_BACKOFF.1) } else { self.finish_call(id, ending) }
     }
 
-    fn on_success(&mut self, server: ServerId, id: CallId, answer: Answer) {
-        if let Answer::Members(members) = &answer {
+    fn on_success(&mut self, server: ServerId, id: CallId, answer: ResponseBody) {
+        if let ResponseBody::Members(members) = &answer {
             self.update_servers_from(members);
         }
-        if answer == Answer::Closed {
+        if answer == ResponseBody::Closed {
             return self.on_session_closed(id);
         }
         if let Some(call) = self.calls.get(id) {

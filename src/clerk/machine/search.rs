@@ -12,7 +12,7 @@ use raftmap_storage::types::NodeId;
 use super::calls::CallState;
 use super::servers::SILENCE_TIMEOUT;
 use super::{ClientMachine, Output, ServerId};
-use crate::wire::client::{Answer, Ask, Query, Refusal, Request, ServerTiming};
+use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody, ServerTiming};
 
 impl ClientMachine {
     /// Records which node a server is, and its timing if it reports one. Call it for each new connection.
@@ -56,14 +56,14 @@ impl ClientMachine {
             if !self.probes.contains_key(&server) {
                 let id = self.next_request_id();
                 self.probes.insert(server, id);
-                self.outputs.push(Output::Send(server, Request { id, body: Ask::Read(Query::Len) }));
+                self.outputs.push(Output::Send(server, Request { id, body: RequestBody::Read(Query::Len) }));
             }
         }
         self.servers.schedule_search(self.now + self.servers.retry_timing().no_leader_pause);
     }
 
     /// Handles the response to a probe.
-    pub(super) fn on_probe_response(&mut self, server: ServerId, body: &Result<Answer, Refusal>) {
+    pub(super) fn on_probe_response(&mut self, server: ServerId, body: &Result<ResponseBody, Refusal>) {
         self.probes.remove(&server);
         match body {
             Ok(_) if self.is_successor(server) => {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use self::pace::RetryTiming;
-use crate::wire::client::{NodeCluster, ServerTiming};
+use crate::wire::client::{ReportedClusterId, ServerTiming};
 use crate::wire::members::Address;
 
 /// How long a server with an outstanding request may send nothing before another server is tried.
@@ -139,7 +139,7 @@ struct Server {
     /// The time and reason of the latest connection attempt, if it failed.
     unreached: Option<(Duration, ConnectFailure)>,
     /// What the server reported on its latest accepted connection.
-    cluster: NodeCluster,
+    cluster: ReportedClusterId,
     /// The server's welcome was of client protocol 3 or later.
     is_since_0_3: bool,
     /// Or of client protocol 4 or later.
@@ -170,7 +170,7 @@ impl Server {
             redirects: RedirectHistory::default(),
             handshake: HANDSHAKE_TIMEOUTS.0,
             unreached: None,
-            cluster: NodeCluster::Untold,
+            cluster: ReportedClusterId::NotReported,
             is_since_0_3: false,
             is_since_0_4: false,
             is_refused: false,
@@ -189,7 +189,7 @@ impl Server {
 
     /// Whether the server is connected, and has this client's cluster id or is too old to report one.
     fn is_up_in_our_cluster(&self) -> bool {
-        self.link == LinkState::Up && self.cluster != NodeCluster::NoId
+        self.link == LinkState::Up && self.cluster != ReportedClusterId::NoId
     }
 
     fn is_suspect(&self, now: Duration) -> bool {

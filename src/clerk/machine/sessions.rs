@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::calls::{Call, CallKind};
 use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, Output, ServerId};
 use crate::kv::SessionId;
-use crate::wire::client::{Answer, Ask, Refusal, Request};
+use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 
 /// A request to open a session, in flight.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +31,7 @@ impl ClientMachine {
             check: self.first_silence_check_at(self.now),
         });
         self.servers.schedule_search_after_request(self.now);
-        self.outputs.push(Output::Send(server, Request { id: request, body: Ask::Open }));
+        self.outputs.push(Output::Send(server, Request { id: request, body: RequestBody::Open }));
     }
 
     /// When the open request is to be checked, or may be retried.
@@ -71,9 +71,9 @@ impl ClientMachine {
         }
     }
 
-    pub(super) fn on_session_open_response(&mut self, server: ServerId, body: Result<Answer, Refusal>) {
+    pub(super) fn on_session_open_response(&mut self, server: ServerId, body: Result<ResponseBody, Refusal>) {
         match body {
-            Ok(Answer::Opened { session }) => self.begin_session(session),
+            Ok(ResponseBody::Opened { session }) => self.begin_session(session),
             Ok(_) => self.servers.switch_away_from(self.now, server),
             Err(Refusal::NoSpace) => {
                 self.open_not_before = self.now + BUSY_BACKOFF.1;
@@ -100,7 +100,7 @@ impl ClientMachine {
     pub(super) fn on_late_session(&mut self, server: ServerId, session: SessionId) {
         if self.numbers.has_session() {
             let id = self.next_request_id();
-            self.outputs.push(Output::Send(server, Request { id, body: Ask::Close { session } }));
+            self.outputs.push(Output::Send(server, Request { id, body: RequestBody::Close { session } }));
         } else {
             self.begin_session(session);
             self.abandon_session_open();
@@ -118,13 +118,16 @@ impl ClientMachine {
         if let Some(Call { kind: CallKind::Close(Some(session)), .. }) = self.calls.get(id) {
             self.numbers.end_session(*session);
         }
-        self.finish_call(id, CallOutcome::Done(Answer::Closed));
+        self.finish_call(id, CallOutcome::Done(ResponseBody::Closed));
     }
 
     /// The request that closes the session of a dropped client, if a session is open and the current server is connected.
     pub fn take_close_session_request(&mut self) -> Option<(ServerId, Request)> {
         let session = self.numbers.session_id().filter(|_| self.servers.current_is_up())?;
         self.numbers.end_session(session);
-        Some((self.servers.current(), Request { id: self.next_request, body: Ask::Close { session } }))
+        Some((
+            self.servers.current(),
+            Request { id: self.next_request, body: RequestBody::Close { session } },
+        ))
     }
 }

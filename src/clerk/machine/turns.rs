@@ -6,13 +6,13 @@ use std::time::Duration;
 use super::calls::{Call, CallKind, WritePayload};
 use super::{CallId, ClientMachine, ServerId};
 use crate::kv::Transaction;
-use crate::wire::client::{Ask, Query};
-use crate::wire::turn::{Ticket, TurnRequest};
+use crate::wire::client::{Query, RequestBody};
+use crate::wire::turn::{TurnId, TurnRequest};
 
 impl ClientMachine {
     /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
     pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
-        self.start_request(now, deadline, Ask::ReadAtLeader { at_least: self.seen, query })
+        self.start_request(now, deadline, RequestBody::ReadAtLeader { at_least: self.seen, query })
     }
 
     /// Starts a transaction that ends this turn. Others wait for it, so it gets the next free sequence number.
@@ -21,7 +21,7 @@ impl ClientMachine {
         now: Duration,
         deadline: Duration,
         transaction: Transaction,
-        turn: Option<Ticket>,
+        turn: Option<TurnId>,
     ) -> CallId {
         let mut call = Call::new(
             CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
@@ -45,17 +45,19 @@ impl ClientMachine {
     }
 
     /// The form of a read that `server` can answer, and whether that server has turns.
-    pub(super) fn downgrade_request_for(&self, server: ServerId, ask: Ask) -> (Ask, bool) {
+    pub(super) fn downgrade_request_for(&self, server: ServerId, ask: RequestBody) -> (RequestBody, bool) {
         match (ask, self.servers.is_since_0_4(server)) {
-            (Ask::ReadAtLeader { query, .. }, false) => (Ask::Read(query), false),
+            (RequestBody::ReadAtLeader { query, .. }, false) => (RequestBody::Read(query), false),
             other => other,
         }
     }
 }
 
-pub(super) fn with_turn_ticket(ask: Ask, turn: Option<Ticket>) -> Ask {
+pub(super) fn with_turn_ticket(ask: RequestBody, turn: Option<TurnId>) -> RequestBody {
     match (ask, turn) {
-        (Ask::Transact(transact), Some(ticket)) => Ask::Turn(TurnRequest::Commit { ticket, transact }.into()),
+        (RequestBody::Transact(transact), Some(ticket)) => {
+            RequestBody::Turn(TurnRequest::Commit { turn_id: ticket, transact }.into())
+        }
         (ask, _) => ask,
     }
 }

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::calls::{Call, CallKind, CallState, WritePayload};
 use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, ServerId};
 use crate::kv::{Transacted, Transaction};
-use crate::wire::client::{Answer, Ask, Refusal};
+use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 
 /// The state of a write for which a void is sent.
 #[derive(Debug)]
@@ -39,10 +39,10 @@ impl WritePayload {
 
 impl Call {
     /// Records an attempt.
-    pub(super) fn record_attempt(&mut self, request: u64, body: &Ask) {
+    pub(super) fn record_attempt(&mut self, request: u64, body: &RequestBody) {
         self.attempts.push(request);
         if let Some(void) = &mut self.void
-            && matches!(body, Ask::Transact(transact) if transact.transaction.is_void())
+            && matches!(body, RequestBody::Transact(transact) if transact.transaction.is_void())
         {
             void.attempts.push(request);
             void.was_rejected = false;
@@ -66,9 +66,11 @@ impl Call {
 
     /// The write's refusal, if `answer` may be a void's. A reply from a snapshot matches any transaction with its number, so an
     /// attempt of the write may get it too. If the write's own first condition was unmet instead, it had no effect either.
-    pub(super) fn outcome_if_voided(&self, answer: &Answer) -> Option<CallOutcome> {
-        let is_unmet =
-            matches!(answer, Answer::Transacted { result: Ok(Transacted::Unmet { condition: 0, .. }), .. });
+    pub(super) fn outcome_if_voided(&self, answer: &ResponseBody) -> Option<CallOutcome> {
+        let is_unmet = matches!(
+            answer,
+            ResponseBody::Transacted { result: Ok(Transacted::Unmet { condition: 0, .. }), .. }
+        );
         let void = self.void.as_ref().filter(|void| is_unmet && !void.attempts.is_empty())?;
         Some(CallOutcome::NotDone(void.refusal.clone()))
     }

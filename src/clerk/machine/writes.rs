@@ -4,11 +4,11 @@ use super::calls::{Call, CallKind, CallState, WritePayload};
 use super::{CallId, CallOutcome, ClientMachine};
 use crate::clerk::error::Limit;
 use crate::kv::{RequestId, Transact, Write};
-use crate::wire::client::{Ask, Refusal};
+use crate::wire::client::{Refusal, RequestBody};
 
 impl ClientMachine {
     /// The write's request, with the sequence number drawn at its first attempt. `None`: the write waits for a number.
-    pub(super) fn write_request_body(&mut self, id: CallId) -> Option<Ask> {
+    pub(super) fn write_request_body(&mut self, id: CallId) -> Option<RequestBody> {
         let call = self.calls.get_mut(id)?;
         let sends_void = call.void.as_ref().is_some_and(|void| void.is_next)
             && self.servers.is_since_0_3(self.servers.current());
@@ -21,8 +21,8 @@ impl ClientMachine {
         let id = RequestId { acked_below: self.numbers.acked_below(drawn), ..drawn };
         let void = if sends_void { change.void_transaction() } else { None };
         Some(match void.map_or_else(|| change.clone(), WritePayload::Transaction) {
-            WritePayload::Command(command) => Ask::Write(Write { id, command }),
-            WritePayload::Transaction(transaction) => Ask::Transact(Transact { id, transaction }),
+            WritePayload::Command(command) => RequestBody::Write(Write { id, command }),
+            WritePayload::Transaction(transaction) => RequestBody::Transact(Transact { id, transaction }),
         })
     }
 

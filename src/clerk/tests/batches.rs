@@ -10,7 +10,7 @@ use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::ServerInfo;
 use crate::clerk::{Clerk, ConnectOptions, LinkEvents};
 use crate::kv::{Condition, Transacted, Transaction};
-use crate::wire::client::NodeCluster;
+use crate::wire::client::ReportedClusterId;
 use crate::wire::cluster::ClusterUuid;
 
 /// Two state machines that get the same inputs. Only the first batches.
@@ -85,7 +85,8 @@ impl ClientPair {
             machine.flush_batch();
             let mut outputs = Vec::new();
             for output in machine.take_outputs() {
-                let Output::Send(server, Request { id, body: Ask::WriteBatch(batch) }) = output else {
+                let Output::Send(server, Request { id, body: RequestBody::WriteBatch(batch) }) = output
+                else {
                     outputs.push(output);
                     continue;
                 };
@@ -93,7 +94,7 @@ impl ClientPair {
                 self.batched += batch.count();
                 assert!(server != SERVER_OF_0_3 || batch.transaction_count() == 0, "seed {}", self.seed);
                 self.transactions += batch.transaction_count();
-                let singles = Request { id, body: Ask::WriteBatch(batch) }.singles();
+                let singles = Request { id, body: RequestBody::WriteBatch(batch) }.into_singles();
                 outputs.extend(singles.into_iter().map(|single| Output::Send(server, single)));
             }
             (calls, outputs, machine.next_tick_at(), machine.calls_in_flight(), machine.highest_seen_index())
@@ -139,16 +140,16 @@ impl ClientPair {
         ];
         let (body, count) = match (refusals.get(self.random_below(40)), first.body) {
             (Some(refusal), _) => (Err(refusal.clone()), 1),
-            (None, Ask::Open) => (Ok(Answer::Opened { session: SessionId(first.id) }), 1),
-            (None, Ask::Write(_)) => {
+            (None, RequestBody::Open) => (Ok(ResponseBody::Opened { session: SessionId(first.id) }), 1),
+            (None, RequestBody::Write(_)) => {
                 let result = |version| (Index(version), Reply::Put { version });
-                (Ok(Answer::WrittenBatch((first.id..).take(count).map(result).collect())), count)
+                (Ok(ResponseBody::WrittenBatch((first.id..).take(count).map(result).collect())), count)
             }
-            (None, Ask::Transact(_)) => {
+            (None, RequestBody::Transact(_)) => {
                 let result = |version| (Index(version), Ok(Transacted::Done { version, number: -1 }));
-                (Ok(Answer::TransactedBatch((first.id..).take(count).map(result).collect())), count)
+                (Ok(ResponseBody::TransactedBatch((first.id..).take(count).map(result).collect())), count)
             }
-            (None, _) => (Ok(Answer::Len { index, pairs: 0 }), 1),
+            (None, _) => (Ok(ResponseBody::Len { index, pairs: 0 }), 1),
         };
         self.unanswered.drain(at..at + count);
         self.apply_to_both(|machine, now| {
@@ -158,8 +159,11 @@ impl ClientPair {
 
     fn connect_server(&mut self, server: ServerId) {
         let id: ClusterUuid = format!("{:032x}", 1 + self.era).parse().unwrap();
-        let cluster =
-            if server == SERVER_WITHOUT_BATCHES { NodeCluster::Untold } else { NodeCluster::Id(id) };
+        let cluster = if server == SERVER_WITHOUT_BATCHES {
+            ReportedClusterId::NotReported
+        } else {
+            ReportedClusterId::Id(id)
+        };
         let info = ServerInfo { era: Some(self.era.into()), cluster, is_since_0_4: server == A };
         self.apply_to_both(|machine, now| machine.on_server_info(now, server, info));
     }
@@ -222,7 +226,7 @@ fn a_lone_write_is_sent_at_once_without_batching() {
     machine.on_server_info(
         ms(5),
         A,
-        ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true },
+        ServerInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
     machine.set_batching(true);
     machine.start_write(ms(10), ms(1_000), put_command("alone"));
@@ -232,8 +236,8 @@ fn a_lone_write_is_sent_at_once_without_batching() {
     assert_eq!((machine.take_outputs(), machine.unflushed_writes()), (Vec::new(), 2));
     machine.flush_batch();
     let batch = take_only_request(&mut machine, A);
-    let results = vec![(Index(9), Reply::Put { version: 9 }); batch.count()];
-    respond(&mut machine, 11, A, batch.id, Ok(Answer::WrittenBatch(results)));
+    let results = vec![(Index(9), Reply::Put { version: 9 }); batch.single_request_count()];
+    respond(&mut machine, 11, A, batch.id, Ok(ResponseBody::WrittenBatch(results)));
     // The first write ends as unknown, and its caller keeps it.
     machine.tick(ms(1_000));
     assert_eq!(machine.take_outputs().len(), 3);
@@ -253,21 +257,21 @@ impl LocalServer for BatchSizeRecorder {
     fn info(&self) -> ServerInfo {
         ServerInfo {
             era: Some(0),
-            cluster: NodeCluster::Id(ClusterUuid::from_bytes([1; 16])),
+            cluster: ReportedClusterId::Id(ClusterUuid::from_bytes([1; 16])),
             is_since_0_4: true,
         }
     }
 
     fn send(&self, request: Request) -> SendOutcome {
         match request.body {
-            Ask::Open => {
-                let body = Ok(Answer::Opened { session: SessionId(7) });
+            RequestBody::Open => {
+                let body = Ok(ResponseBody::Opened { session: SessionId(7) });
                 self.events.deliver_responses([Response { id: request.id, body }]);
             }
-            Ask::WriteBatch(_) => {
+            RequestBody::WriteBatch(_) => {
                 _ = self.sizes.send(0);
                 drop(self.gate.lock());
-                _ = self.sizes.send(request.count());
+                _ = self.sizes.send(request.single_request_count());
             }
             _ => _ = self.sizes.send(1),
         }

@@ -3,21 +3,22 @@
 use super::*;
 use crate::clerk::machine::ServerInfo;
 use crate::kv::Condition;
-use crate::wire::client::NodeCluster;
+use crate::wire::client::ReportedClusterId;
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{MemberStatus, Members};
 
 const C: ServerId = ServerId(2);
-const EMPTY_SERVER: ServerInfo = ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: false };
+const EMPTY_SERVER: ServerInfo =
+    ServerInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: false };
 const SERVER_OF_0_2: ServerInfo =
-    ServerInfo { era: Some(0), cluster: NodeCluster::Untold, is_since_0_4: false };
+    ServerInfo { era: Some(0), cluster: ReportedClusterId::NotReported, is_since_0_4: false };
 
 fn cluster_id(byte: u8) -> ClusterUuid {
     ClusterUuid::from_bytes([byte; 16])
 }
 
 fn server_of_cluster(byte: u8, era: u32) -> ServerInfo {
-    ServerInfo { era: Some(era), cluster: NodeCluster::Id(cluster_id(byte)), is_since_0_4: false }
+    ServerInfo { era: Some(era), cluster: ReportedClusterId::Id(cluster_id(byte)), is_since_0_4: false }
 }
 
 /// Three servers; the first is connected, belongs to cluster 1, and has opened session 7.
@@ -95,9 +96,9 @@ fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_ep
 fn a_restore_epoch_from_a_member_list_makes_the_client_refuse_earlier_epochs() {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
     machine.on_server_info(ms(0), A, SERVER_OF_0_2);
-    let call = machine.start_request(ms(0), ms(1_000), Ask::Members);
+    let call = machine.start_request(ms(0), ms(1_000), RequestBody::Members);
     let (asked, members) = (take_only_request(&mut machine, A), vec![MemberStatus::default()]);
-    let restored = Answer::Members(Box::new(Members { era: 1, members, ..Members::default() }));
+    let restored = ResponseBody::Members(Box::new(Members { era: 1, members, ..Members::default() }));
     respond(&mut machine, 1, A, asked.id, Ok(restored.clone()));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(restored));
     assert!(!accepts_server(&mut machine, 2, B, SERVER_OF_0_2));
@@ -120,11 +121,11 @@ fn a_cluster_change_fails_the_calls_in_flight_and_new_writes_open_a_new_session(
     assert_eq!((machine.session(), machine.highest_seen_index()), (None, Index(0)));
     machine.resume_unknown_call(ms(11), parked, ms(1_000));
     assert_eq!(take_outcome_of(&mut machine, parked), CallOutcome::Expired);
-    respond(&mut machine, 12, A, 99, Ok(Answer::Opened { session: SessionId(8) }));
+    respond(&mut machine, 12, A, 99, Ok(ResponseBody::Opened { session: SessionId(8) }));
     machine.start_write(ms(13), ms(1_000), put_command("y"));
     assert_eq!(
         take_only_request(&mut machine, B).body,
-        Ask::Open,
+        RequestBody::Open,
         "a late session of the old cluster is not taken"
     );
 }
@@ -142,9 +143,12 @@ fn an_unsent_call_survives_a_cluster_change_unless_it_depends_on_the_old_cluster
     machine.take_outputs();
     machine.on_server_info(ms(10), B, server_of_cluster(2, 1));
     let mut outputs = machine.take_outputs();
-    assert!(matches!(outputs.pop(), Some(Output::Send(B, Request { body: Ask::Open, .. }))), "{plain:?}");
+    assert!(
+        matches!(outputs.pop(), Some(Output::Send(B, Request { body: RequestBody::Open, .. }))),
+        "{plain:?}"
+    );
     let changed = |call| Output::Finish(call, CallOutcome::ClusterChanged);
-    let closed = Output::Finish(close, CallOutcome::Done(Answer::Closed));
+    let closed = Output::Finish(close, CallOutcome::Done(ResponseBody::Closed));
     assert_eq!(outputs, [changed(bound), changed(conditional), closed]);
 }
 
@@ -155,9 +159,9 @@ fn a_server_without_a_cluster_id_gets_only_linearizable_reads_and_is_refused_on_
     assert!(accepts_server(&mut machine, 6, B, EMPTY_SERVER));
     start_len_read(&mut machine, 7, Reads::Any);
     let asked = take_only_request(&mut machine, B);
-    assert_eq!(asked.body, Ask::Read(Query::Len));
+    assert_eq!(asked.body, RequestBody::Read(Query::Len));
     assert!(!accepts_server(&mut machine, 8, B, server_of_cluster(2, 0)));
-    respond(&mut machine, 8, B, asked.id, Ok(Answer::Len { index: Index(20), pairs: 0 }));
+    respond(&mut machine, 8, B, asked.id, Ok(ResponseBody::Len { index: Index(20), pairs: 0 }));
     assert_eq!(machine.take_outputs(), [], "the answer is another cluster's");
 }
 
@@ -237,7 +241,7 @@ fn an_old_server_that_redirects_to_another_cluster_gets_no_request_of_a_newer_pr
             match output {
                 Output::Connect(server) => machine.on_connect_failed(ms(at), server, "silent".into()),
                 Output::Send(_, request) => {
-                    assert!(!request.body.is_since_0_3(), "{request:?}");
+                    assert!(!request.body.needs_release_0_3(), "{request:?}");
                     sent_to_a += 1;
                 }
                 Output::Disconnect(_) | Output::Finish(..) => {}

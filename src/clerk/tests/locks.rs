@@ -29,11 +29,11 @@ struct LockNode(LinkEvents, Arc<RequestLog>);
 impl LocalServer for LockNode {
     fn send(&self, Request { id, body }: Request) -> SendOutcome {
         let index = Index(id);
-        let transacted = |result| Answer::Transacted { index, result: Ok(result) };
+        let transacted = |result| ResponseBody::Transacted { index, result: Ok(result) };
         let done = transacted(Transacted::Done { version: id, number: 0 });
         let (name, answer) = match body {
-            Ask::Open => ("open", Answer::Opened { session: SessionId(7) }),
-            Ask::Transact(transact) => match transact.transaction.parts() {
+            RequestBody::Open => ("open", ResponseBody::Opened { session: SessionId(7) }),
+            RequestBody::Transact(transact) => match transact.transaction.parts() {
                 ([], []) => ("empty", done),
                 ([], _) => ("store", done),
                 ([Condition::Count { .. }], _) if self.1.is_taken.load(Ordering::Relaxed) => {
@@ -43,15 +43,15 @@ impl LocalServer for LockNode {
                 ([Condition::Count { .. }], _) => ("take", done),
                 _ => ("conditional", done),
             },
-            Ask::Read(Query::Len) => ("index", Answer::Len { index, pairs: 0 }),
-            Ask::Read(Query::Scan(_)) => {
+            RequestBody::Read(Query::Len) => ("index", ResponseBody::Len { index, pairs: 0 }),
+            RequestBody::Read(Query::Scan(_)) => {
                 self.1.requests.lock().unwrap().push("scan");
                 self.0.deliver_responses([Response { id, body: Err(Refusal::NotAllowed) }]);
                 return SendOutcome::Sent;
             }
-            Ask::NodeInfo => {
+            RequestBody::NodeInfo => {
                 let limits = Some(Limits::default());
-                ("limits", Answer::NodeInfo(Box::new(NodeInfo { limits, ..NodeInfo::default() })))
+                ("limits", ResponseBody::NodeInfo(Box::new(NodeInfo { limits, ..NodeInfo::default() })))
             }
             _ => return SendOutcome::Sent,
         };

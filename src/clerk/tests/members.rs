@@ -8,14 +8,14 @@ const C: ServerId = ServerId(2);
 const D: ServerId = ServerId(3);
 
 /// A member list with these ports, as of log index `index`.
-fn members_response(index: u64, ports: &[u16]) -> Result<Answer, Refusal> {
+fn members_response(index: u64, ports: &[u16]) -> Result<ResponseBody, Refusal> {
     let member = |port: &u16| MemberStatus {
         id: u64::from(*port),
         address: Some(address(*port).into()),
         ..MemberStatus::default()
     };
     let members = ports.iter().map(member).collect();
-    Ok(Answer::Members(Box::new(Members { index, members, ..Members::default() })))
+    Ok(ResponseBody::Members(Box::new(Members { index, members, ..Members::default() })))
 }
 
 /// A client that refreshes its server list, connected to A at time 0.
@@ -33,11 +33,11 @@ fn answer_member_refresh(
     machine: &mut ClientMachine,
     at: u64,
     from: ServerId,
-    answer: Result<Answer, Refusal>,
+    answer: Result<ResponseBody, Refusal>,
 ) {
     machine.tick(ms(at));
     let question = take_only_request(machine, from);
-    assert_eq!(question.body, Ask::Members);
+    assert_eq!(question.body, RequestBody::Members);
     respond(machine, at + 1, from, question.id, answer);
     assert!(matches!(machine.take_outputs().as_slice(), [Output::Finish(..)]));
 }
@@ -73,7 +73,7 @@ fn a_client_drops_removed_members_from_its_server_list_but_keeps_its_initial_ser
 fn a_server_that_cannot_decode_the_member_list_request_stays_in_use() {
     let mut machine = client_with_member_refresh(vec![remote_server(1), remote_server(2)]);
     machine.tick(ms(1_000));
-    assert_eq!(take_only_request(&mut machine, A).body, Ask::Members);
+    assert_eq!(take_only_request(&mut machine, A).body, RequestBody::Members);
     respond(&mut machine, 1_001, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     for at in 1_002..6_000 {
         machine.tick(ms(at));
@@ -93,14 +93,14 @@ fn a_leaving_member_is_not_added_to_the_server_list() {
         ..MemberStatus::default()
     };
     let of_one = Members { index: 7, members: vec![leaving], ..Members::default() };
-    answer_member_refresh(&mut machine, 1_000, A, Ok(Answer::Members(Box::new(of_one))));
+    answer_member_refresh(&mut machine, 1_000, A, Ok(ResponseBody::Members(Box::new(of_one))));
     assert_eq!(machine.address(B), None);
 }
 
 #[test]
 fn a_member_list_request_to_an_old_server_fails_at_once_as_unsupported() {
     let mut machine = client_with_member_refresh(vec![remote_server(1)]);
-    machine.start_request(ms(1), ms(900), Ask::Members);
+    machine.start_request(ms(1), ms(900), RequestBody::Members);
     take_only_request(&mut machine, A);
     respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     assert!(matches!(
@@ -117,7 +117,9 @@ impl LocalServer for GrantsThenLosesQuorum {
         let no_leader = Refusal::NotLeader { leader: None };
         self.0.deliver_responses([Response {
             id,
-            body: matches!(body, Ask::AdminRequest(_)).then_some(Answer::Granted).ok_or(no_leader),
+            body: matches!(body, RequestBody::AdminRequest(_))
+                .then_some(ResponseBody::Granted)
+                .ok_or(no_leader),
         }]);
         SendOutcome::Sent
     }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::clerk::machine::{NEVER, ServerInfo};
-use crate::wire::client::NodeCluster;
+use crate::wire::client::ReportedClusterId;
 
 const DAY: u64 = 86_400_000;
 
@@ -13,7 +13,7 @@ fn private_client_without_session() -> ClientMachine {
     machine.on_server_info(
         ms(0),
         A,
-        ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true },
+        ServerInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
     machine
 }
@@ -24,7 +24,7 @@ fn private_client_with_session() -> ClientMachine {
     machine.start_write(ms(0), NEVER, put_command("first"));
     let open = take_only_request(&mut machine, A);
     assert_eq!(machine.next_tick_at(), None);
-    respond(&mut machine, 1, A, open.id, Ok(Answer::Opened { session: SessionId(7) }));
+    respond(&mut machine, 1, A, open.id, Ok(ResponseBody::Opened { session: SessionId(7) }));
     let first = take_only_request(&mut machine, A);
     respond_written(&mut machine, 2, A, first.id);
     machine.take_outputs();
@@ -40,7 +40,7 @@ fn private_map_calls_without_a_deadline_have_no_timer_and_are_sent_once() {
     let outputs = machine.take_outputs();
     assert!(outputs.iter().all(|output| matches!(output, Output::Send(..))), "none is refused");
     let is_batch =
-        |output: &Output| matches!(output, Output::Send(_, Request { body: Ask::WriteBatch(_), .. }));
+        |output: &Output| matches!(output, Output::Send(_, Request { body: RequestBody::WriteBatch(_), .. }));
     assert!(outputs.iter().any(is_batch));
     assert_eq!(machine.next_tick_at(), None);
     machine.tick(ms(DAY));

@@ -3,13 +3,13 @@
 use super::*;
 use crate::clerk::machine::ServerInfo;
 use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
-use crate::wire::client::NodeCluster;
+use crate::wire::client::ReportedClusterId;
 
 fn connect_server(machine: &mut ClientMachine, at: u64, server: ServerId) {
     machine.on_server_info(
         ms(at),
         server,
-        ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true },
+        ServerInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
 }
 
@@ -23,13 +23,15 @@ fn client_opening_read_snapshot(deadline: u64) -> (ClientMachine, CallId, Reques
     (machine, call, request)
 }
 
-fn opened_response(index: u64) -> Result<Answer, Refusal> {
-    Ok(Answer::Snapshot { index: Index(index), response: SnapshotResponse::Opened })
+fn opened_response(index: u64) -> Result<ResponseBody, Refusal> {
+    Ok(ResponseBody::Snapshot { index: Index(index), response: SnapshotResponse::Opened })
 }
 
 #[track_caller]
 fn assert_closes(request: Request, index: u64) {
-    let (Ask::ReadAt { query, .. } | Ask::Stale(query)) = request.body else { panic!("{request:?}") };
+    let (RequestBody::ReadAt { query, .. } | RequestBody::Stale(query)) = request.body else {
+        panic!("{request:?}")
+    };
     let close = SnapshotRequest::Close(ReadSnapshotId { index: Index(index), token: 5 });
     assert_eq!(query, Query::Snapshot(close.into()));
 }

@@ -25,7 +25,7 @@ fn a_read_falls_back_to_a_linearizable_read_on_a_server_of_protocol_1() {
     machine.start_read(ms(10), ms(1_000), Query::Len, Reads::Own);
     take_only_request(&mut machine, A);
     respond_undecodable(&mut machine);
-    assert_eq!(take_only_request(&mut machine, A).body, Ask::Read(Query::Len));
+    assert_eq!(take_only_request(&mut machine, A).body, RequestBody::Read(Query::Len));
 }
 
 #[test]
@@ -38,8 +38,9 @@ fn a_watch_moves_to_another_server_if_its_server_is_of_protocol_1_or_silent() {
         mishap(&mut machine);
         machine.tick(ms(400));
         machine.on_link_up(ms(401), B);
-        let goes_on =
-            |output: &Output| matches!(output, Output::Send(B, Request { body: Ask::ReadAt { .. }, .. }));
+        let goes_on = |output: &Output| {
+            matches!(output, Output::Send(B, Request { body: RequestBody::ReadAt { .. }, .. }))
+        };
         assert!(machine.take_outputs().iter().any(goes_on));
     }
 }
@@ -57,9 +58,9 @@ fn a_seen_index_from_another_log_is_dropped_but_the_index_of_a_concurrent_write_
         11,
         A,
         write.id,
-        Ok(Answer::Written { index: Index(21), reply: Reply::Put { version: 21 } }),
+        Ok(ResponseBody::Written { index: Index(21), reply: Reply::Put { version: 21 } }),
     );
-    respond(&mut machine, 12, A, read.id, Ok(Answer::Len { index: Index(20), pairs: 1 }));
+    respond(&mut machine, 12, A, read.id, Ok(ResponseBody::Len { index: Index(20), pairs: 1 }));
     assert_eq!(machine.highest_seen_index(), Index(21));
 }
 
@@ -90,7 +91,7 @@ fn reads_need_no_session_and_follow_the_leader() {
     let mut machine = ClientMachine::new(vec![local_server(), remote_server(2)], 4);
     let call = machine.start_read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     let request = take_only_request(&mut machine, A);
-    assert_eq!(request.body, Ask::Read(Query::Len));
+    assert_eq!(request.body, RequestBody::Read(Query::Len));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader: None }));
     // No leader is known: the next server is tried after a pause.
     assert!(machine.take_outputs().is_empty());
@@ -98,10 +99,10 @@ fn reads_need_no_session_and_follow_the_leader() {
     assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
     machine.on_link_up(ms(31), B);
     let request = take_only_request(&mut machine, B);
-    respond(&mut machine, 32, B, request.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
+    respond(&mut machine, 32, B, request.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
     assert_eq!(
         take_outcome_of(&mut machine, call),
-        CallOutcome::Done(Answer::Len { index: Index(1), pairs: 3 })
+        CallOutcome::Done(ResponseBody::Len { index: Index(1), pairs: 3 })
     );
 }
 
@@ -115,7 +116,7 @@ fn a_stale_read_goes_to_the_local_node_although_another_node_leads() {
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader }));
     take_only_request(&mut machine, B);
     machine.start_read(ms(3), ms(2_000), Query::Len, Reads::Any);
-    assert_eq!(take_only_request(&mut machine, A).body, Ask::Stale(Query::Len));
+    assert_eq!(take_only_request(&mut machine, A).body, RequestBody::Stale(Query::Len));
     // A silent local node gets no second attempt.
     machine.on_link_up(ms(4), B);
     machine.tick(ms(304));
@@ -132,7 +133,7 @@ fn client_that_wrote_at_remote_leader() -> ClientMachine {
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 1, A, open.id, Err(Refusal::NotLeader { leader }));
     let open = take_only_request(&mut machine, B);
-    respond(&mut machine, 2, B, open.id, Ok(Answer::Opened { session: SessionId(7) }));
+    respond(&mut machine, 2, B, open.id, Ok(ResponseBody::Opened { session: SessionId(7) }));
     let write = take_only_request(&mut machine, B);
     respond_written(&mut machine, 3, B, write.id);
     machine.take_outputs();
@@ -146,7 +147,7 @@ fn a_stale_read_skips_a_server_that_lags_behind_the_clients_own_writes() {
     let first = take_only_request(&mut machine, A);
     respond(&mut machine, 11, A, first.id, Ok(len_response(8)));
     let second = take_only_request(&mut machine, B);
-    assert_eq!(second.body, Ask::Stale(Query::Len));
+    assert_eq!(second.body, RequestBody::Stale(Query::Len));
     respond(&mut machine, 12, B, second.id, Ok(len_response(12)));
     assert_eq!(take_outcome_of(&mut machine, read), CallOutcome::Done(len_response(12)));
     // Reads are monotonic too.

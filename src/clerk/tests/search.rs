@@ -5,9 +5,9 @@ use crate::wire::client::ServerTiming;
 
 const C: ServerId = ServerId(2);
 const FAST_TIMING: Option<ServerTiming> = Some(ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
-const CONFIRMED_READ: Result<Answer, Refusal> = Ok(Answer::Len { index: Index(20), pairs: 1 });
+const CONFIRMED_READ: Result<ResponseBody, Refusal> = Ok(ResponseBody::Len { index: Index(20), pairs: 1 });
 
-fn redirect_to_node(node: u16) -> Result<Answer, Refusal> {
+fn redirect_to_node(node: u16) -> Result<ResponseBody, Refusal> {
     Err(Refusal::NotLeader { leader: Some((NodeId(node.into()), address(node))) })
 }
 
@@ -26,7 +26,7 @@ fn run_leader_search(
     machine: &mut ClientMachine,
     end: u64,
     node: impl Fn(ServerId) -> u64,
-    answer: impl Fn(ServerId, u64) -> Result<Answer, Refusal>,
+    answer: impl Fn(ServerId, u64) -> Result<ResponseBody, Refusal>,
 ) -> (Option<(u64, ServerId, Request)>, usize) {
     let mut probes = 0;
     while let Some(now) = machine.next_tick_at().map(|at| at.as_millis() as u64).filter(|at| *at < end) {
@@ -38,7 +38,7 @@ fn run_leader_search(
                     machine.on_welcome(server, NodeId(node(server)), None);
                     machine.on_link_up(ms(now), server);
                 }
-                Output::Send(server, Request { id, body: Ask::Read(Query::Len) }) => {
+                Output::Send(server, Request { id, body: RequestBody::Read(Query::Len) }) => {
                     probes += 1;
                     respond(machine, now, server, id, answer(server, now));
                 }
@@ -56,7 +56,7 @@ fn node_id_by_position(server: ServerId) -> u64 {
 }
 
 /// `C` is elected at 165 ms.
-fn response_with_c_elected(server: ServerId, now: u64) -> Result<Answer, Refusal> {
+fn response_with_c_elected(server: ServerId, now: u64) -> Result<ResponseBody, Refusal> {
     match now {
         ..165 => redirect_to_node(1),
         _ if server == C => CONFIRMED_READ,
@@ -148,7 +148,7 @@ fn a_session_open_request_to_a_silent_leader_is_resent_to_the_new_leader() {
     take_only_request(&mut machine, A);
     let (at, server, again) =
         run_leader_search(&mut machine, 400, node_id_by_position, response_with_c_elected).0.unwrap();
-    assert_eq!((at, server, again.body), (170, C, Ask::Open));
+    assert_eq!((at, server, again.body), (170, C, RequestBody::Open));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Runs a read to its end, in which `A` responds with `answer` at time `at`.
-fn complete_read_at_server_a(machine: &mut ClientMachine, at: u64, answer: Result<Answer, Refusal>) {
+fn complete_read_at_server_a(machine: &mut ClientMachine, at: u64, answer: Result<ResponseBody, Refusal>) {
     let call = machine.start_read(ms(at), ms(at + 1), Query::Len, Reads::Newest);
     let request = take_only_request(machine, A);
     respond(machine, at, A, request.id, answer);
@@ -48,7 +48,7 @@ fn a_stale_read_that_the_local_node_refuses_is_retried_on_another_server() {
     let request = take_only_request(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader }));
-    assert_eq!(take_only_request(&mut machine, B).body, Ask::Stale(Query::Len));
+    assert_eq!(take_only_request(&mut machine, B).body, RequestBody::Stale(Query::Len));
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn a_revoked_client_key_fails_a_read_in_flight_although_a_server_is_down() {
 #[test]
 fn an_admin_request_that_times_out_is_reported_as_possibly_in_progress() {
     let mut machine = client_with_session();
-    let remove = Ask::AdminRequest(crate::wire::members::AdminRequest::Remove(NodeId(3)));
+    let remove = RequestBody::AdminRequest(crate::wire::members::AdminRequest::Remove(NodeId(3)));
     let call = machine.start_request(ms(10), ms(100), remove);
     take_only_request(&mut machine, A);
     machine.tick(ms(100));
@@ -317,7 +317,7 @@ fn a_listed_leader_is_found_although_redirects_name_an_unreachable_address() {
                     }
                     Output::Connect(_) => {}
                     Output::Send(ServerId(2), request) => {
-                        let found = Ok(Answer::Len { index: Index(1), pairs: 3 });
+                        let found = Ok(ResponseBody::Len { index: Index(1), pairs: 3 });
                         respond(&mut machine, now, ServerId(2), request.id, found);
                     }
                     Output::Send(server, request) => {
@@ -327,7 +327,7 @@ fn a_listed_leader_is_found_although_redirects_name_an_unreachable_address() {
                     Output::Finish(id, ending) => {
                         assert_eq!(
                             (id, ending),
-                            (call, CallOutcome::Done(Answer::Len { index: Index(1), pairs: 3 }))
+                            (call, CallOutcome::Done(ResponseBody::Len { index: Index(1), pairs: 3 }))
                         );
                         assert!(asked < 10, "the others were asked {asked} times");
                         asked = u64::MAX;

@@ -6,7 +6,7 @@ use super::super::{Clerk, ConnectOptions, LinkEvents};
 use super::*;
 use crate::clerk::connection::link::Connector;
 use crate::kv::{self, Limits, LogTime, Owner, Proposal, StateMachine};
-use crate::wire::client::answer_to;
+use crate::wire::client::response_for_outcome;
 
 #[test]
 fn an_expired_session_is_replaced_transparently_if_no_write_is_in_doubt() {
@@ -15,7 +15,7 @@ fn an_expired_session_is_replaced_transparently_if_no_write_is_in_doubt() {
     let first = take_only_request(&mut machine, A);
     respond(&mut machine, 11, A, first.id, Err(Refusal::SessionExpired));
     let open = take_only_request(&mut machine, A);
-    respond(&mut machine, 12, A, open.id, Ok(Answer::Opened { session: SessionId(40) }));
+    respond(&mut machine, 12, A, open.id, Ok(ResponseBody::Opened { session: SessionId(40) }));
     let again = take_only_request(&mut machine, A);
     assert_eq!(session_sequence_and_ack(&again), (40, 1, 1));
     respond_written(&mut machine, 13, A, again.id);
@@ -29,7 +29,7 @@ fn a_write_that_times_out_waiting_for_a_new_session_fails_definitely() {
     let call = machine.start_write(ms(10), ms(200), put_command("x"));
     let first = take_only_request(&mut machine, A);
     respond(&mut machine, 11, A, first.id, Err(Refusal::SessionExpired));
-    assert_eq!(take_only_request(&mut machine, A).body, Ask::Open);
+    assert_eq!(take_only_request(&mut machine, A).body, RequestBody::Open);
     machine.tick(ms(200));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NoAnswer);
 }
@@ -59,11 +59,11 @@ fn a_late_session_open_response_is_used_and_the_duplicate_session_is_closed() {
     let first = take_only_request(&mut machine, A);
     machine.tick(ms(301));
     let second = take_only_request(&mut machine, A);
-    assert_eq!((&first.body, &second.body), (&Ask::Open, &Ask::Open));
-    respond(&mut machine, 401, A, first.id, Ok(Answer::Opened { session: SessionId(7) }));
+    assert_eq!((&first.body, &second.body), (&RequestBody::Open, &RequestBody::Open));
+    respond(&mut machine, 401, A, first.id, Ok(ResponseBody::Opened { session: SessionId(7) }));
     assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, 1, 1));
-    respond(&mut machine, 402, A, second.id, Ok(Answer::Opened { session: SessionId(8) }));
-    assert_eq!(take_only_request(&mut machine, A).body, Ask::Close { session: SessionId(8) });
+    respond(&mut machine, 402, A, second.id, Ok(ResponseBody::Opened { session: SessionId(8) }));
+    assert_eq!(take_only_request(&mut machine, A).body, RequestBody::Close { session: SessionId(8) });
 }
 
 /// While nothing commits, the client repeats its request for a session. All but one of the resulting sessions are closed.
@@ -77,15 +77,15 @@ fn of_many_late_opened_sessions_the_first_is_kept_and_the_rest_are_closed() {
     while opens.len() < 100 {
         machine.tick(machine.next_tick_at().expect("the request is retried"));
         let asked = machine.take_outputs().into_iter().filter_map(|output| match output {
-            Output::Send(A, request) if request.body == Ask::Open => Some(request),
+            Output::Send(A, request) if request.body == RequestBody::Open => Some(request),
             _ => None,
         });
         opens.extend(asked);
     }
     let mut given_back = 0;
     for (nth, open) in (0..).zip(opens) {
-        respond(&mut machine, 599_000, A, open.id, Ok(Answer::Opened { session: SessionId(nth) }));
-        let closes = |output: &Output| matches!(output, Output::Send(A, Request { body: Ask::Close { session }, .. }) if session.0 == nth);
+        respond(&mut machine, 599_000, A, open.id, Ok(ResponseBody::Opened { session: SessionId(nth) }));
+        let closes = |output: &Output| matches!(output, Output::Send(A, Request { body: RequestBody::Close { session }, .. }) if session.0 == nth);
         given_back += machine.take_outputs().iter().filter(|output| closes(output)).count();
     }
     assert_eq!(given_back, 99);
@@ -100,8 +100,8 @@ fn a_session_open_is_not_resent_while_the_leader_responds_to_other_requests() {
     machine.on_link_up(ms(1), A);
     let requests = machine.take_outputs();
     let [Output::Send(A, read), Output::Send(A, open)] = requests.as_slice() else { panic!("{requests:?}") };
-    assert_eq!(open.body, Ask::Open);
-    respond(&mut machine, 250, A, read.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
+    assert_eq!(open.body, RequestBody::Open);
+    respond(&mut machine, 250, A, read.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
     machine.take_outputs();
     machine.tick(ms(301));
     assert!(machine.take_outputs().is_empty(), "A has answered within the last 300 ms");
@@ -126,19 +126,19 @@ fn a_late_close_response_for_an_old_session_does_not_end_the_new_session() {
     let mut machine = client_with_session();
     machine.close_session(ms(10), ms(1_000));
     let close = take_only_request(&mut machine, A);
-    assert_eq!(close.body, Ask::Close { session: SessionId(7) });
+    assert_eq!(close.body, RequestBody::Close { session: SessionId(7) });
     machine.start_write(ms(11), ms(1_000), put_command("x"));
     let write = take_only_request(&mut machine, A);
     respond(&mut machine, 12, A, write.id, Err(Refusal::SessionExpired));
     let open = take_only_request(&mut machine, A);
-    respond(&mut machine, 13, A, open.id, Ok(Answer::Opened { session: SessionId(8) }));
+    respond(&mut machine, 13, A, open.id, Ok(ResponseBody::Opened { session: SessionId(8) }));
     take_only_request(&mut machine, A);
-    respond(&mut machine, 14, A, close.id, Ok(Answer::Closed));
+    respond(&mut machine, 14, A, close.id, Ok(ResponseBody::Closed));
     assert_eq!(machine.session(), Some(SessionId(8)));
 }
 
 /// The response of a node of 0.1.0 to a write in another client's session.
-fn foreign_session_refusal() -> Result<Answer, Refusal> {
+fn foreign_session_refusal() -> Result<ResponseBody, Refusal> {
     Err(Refusal::BadRequest { what: "numbers below 9 have been acknowledged".into() })
 }
 
@@ -162,7 +162,7 @@ fn a_session_that_belongs_to_another_client_is_replaced_transparently_only_once(
     let first = take_only_request(&mut machine, A);
     respond(&mut machine, 11, A, first.id, foreign_session_refusal());
     let open = take_only_request(&mut machine, A);
-    respond(&mut machine, 12, A, open.id, Ok(Answer::Opened { session: SessionId(40) }));
+    respond(&mut machine, 12, A, open.id, Ok(ResponseBody::Opened { session: SessionId(40) }));
     let again = take_only_request(&mut machine, A);
     assert_eq!(session_sequence_and_ack(&again), (40, 1, 1));
     respond(&mut machine, 13, A, again.id, foreign_session_refusal());
@@ -176,14 +176,14 @@ fn each_session_starts_at_a_random_sequence_number() {
         ClientMachine::with_random(vec![local_server()], 4, move || random.next().expect("two sessions"));
     let call = machine.start_write(ms(0), ms(1_000), put_command("x"));
     let open = take_only_request(&mut machine, A);
-    respond(&mut machine, 1, A, open.id, Ok(Answer::Opened { session: SessionId(7) }));
+    respond(&mut machine, 1, A, open.id, Ok(ResponseBody::Opened { session: SessionId(7) }));
     let old = take_only_request(&mut machine, A);
     assert_eq!(session_sequence_and_ack(&old), (7, 1 << 62, 1 << 62));
     machine.start_write(ms(2), ms(1_000), put_command("y"));
     let lost = take_only_request(&mut machine, A);
     respond(&mut machine, 3, A, old.id, Err(Refusal::SessionExpired));
     let open = take_only_request(&mut machine, A);
-    respond(&mut machine, 4, A, open.id, Ok(Answer::Opened { session: SessionId(8) }));
+    respond(&mut machine, 4, A, open.id, Ok(ResponseBody::Opened { session: SessionId(8) }));
     assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (8, 101, 101));
     // A write of the older session is resent unchanged, with a window that contains its sequence number.
     respond(&mut machine, 5, A, lost.id, Err(Refusal::Lost));
@@ -199,14 +199,14 @@ fn two_clones_of_a_client_process_with_the_same_session_both_get_their_writes_ap
     let owner = Owner([1; 16]);
     let mut apply = |request: &Request| {
         let request = match request.body.clone() {
-            Ask::Write(write) => kv::Request::Write { owner, write },
+            RequestBody::Write(write) => kv::Request::Write { owner, write },
             _ => kv::Request::Open { owner },
         };
         let at = Position::new(map.applied().index.0 + 1, 1);
         let outcome = map.apply(at, Proposal { at: LogTime(0), request }).unwrap();
-        (answer_to(outcome), map.get(b"k").unwrap().map(|found| found.value))
+        (response_for_outcome(outcome), map.get(b"k").unwrap().map(|found| found.value))
     };
-    let open = Request { id: 0, body: Ask::Open };
+    let open = Request { id: 0, body: RequestBody::Open };
     (0..7).for_each(|_| _ = apply(&open));
     for (mut copy, value) in [(client_with_session(), "one"), (client_with_session(), "two")] {
         let call = copy.start_write(ms(10), ms(1_000), put_command(value));
@@ -221,7 +221,7 @@ fn two_clones_of_a_client_process_with_the_same_session_both_get_their_writes_ap
                 other => panic!("{other:?}"),
             }
         };
-        assert!(matches!(ending, CallOutcome::Done(Answer::Written { .. })), "{ending:?}");
+        assert!(matches!(ending, CallOutcome::Done(ResponseBody::Written { .. })), "{ending:?}");
         assert_eq!(apply(&open).1, Some(Bytes::from(value)));
     }
 }
@@ -243,14 +243,14 @@ fn a_client_stops_opening_a_session_once_the_waiting_write_has_timed_out() {
 /// An in-process node that records every request, and responds with success at once.
 struct RecordingNode {
     events: LinkEvents,
-    asked: Arc<Mutex<Vec<Ask>>>,
+    asked: Arc<Mutex<Vec<RequestBody>>>,
 }
 
 impl LocalServer for RecordingNode {
     fn send(&self, Request { id, body }: Request) -> SendOutcome {
         self.asked.lock().unwrap().push(body.clone());
         let answer = match body {
-            Ask::Open => Answer::Opened { session: SessionId(7) },
+            RequestBody::Open => ResponseBody::Opened { session: SessionId(7) },
             _ => put_response(),
         };
         self.events.deliver_responses([Response { id, body: Ok(answer) }]);
@@ -268,7 +268,8 @@ async fn dropping_the_last_clone_of_a_client_closes_its_session() {
     drop(clerk);
     assert_eq!(clone.put("k", "v").await.unwrap(), 9);
     let session = SessionId(7);
-    let closes = || asked.lock().unwrap().iter().filter(|ask| **ask == Ask::Close { session }).count();
+    let closes =
+        || asked.lock().unwrap().iter().filter(|ask| **ask == RequestBody::Close { session }).count();
     assert_eq!(closes(), 0);
     drop(clone);
     assert_eq!(closes(), 1);

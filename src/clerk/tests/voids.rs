@@ -3,12 +3,12 @@
 use super::*;
 use crate::clerk::machine::ServerInfo;
 use crate::kv::Transacted;
-use crate::wire::client::NodeCluster;
+use crate::wire::client::ReportedClusterId;
 
 const QUOTA: Refusal = Refusal::QuotaExceeded { used: 2, quota: 1 };
 
-fn unmet_response() -> Answer {
-    Answer::Transacted { index: Index(10), result: Ok(Transacted::Unmet { condition: 0, current: 9 }) }
+fn unmet_response() -> ResponseBody {
+    ResponseBody::Transacted { index: Index(10), result: Ok(Transacted::Unmet { condition: 0, current: 9 }) }
 }
 
 /// The first attempt of a write was lost with the connection to A, and B has refused the second one. Returns the void.
@@ -21,12 +21,12 @@ fn client_that_sent_a_void(refusal: &Refusal) -> (ClientMachine, CallId, Request
     machine.on_server_info(
         ms(12),
         B,
-        ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true },
+        ServerInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
     let second = take_only_request(&mut machine, B);
     respond(&mut machine, 13, B, second.id, Err(refusal.clone()));
     let void = take_only_request(&mut machine, B);
-    let Ask::Transact(transact) = &void.body else { panic!("{void:?}") };
+    let RequestBody::Transact(transact) = &void.body else { panic!("{void:?}") };
     assert!(transact.transaction.is_void() && transact.id.sequence == session_sequence_and_ack(&second).1);
     (machine, call, void)
 }
@@ -87,7 +87,7 @@ fn a_void_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_resumed() 
     machine.on_server_info(
         ms(5_001),
         B,
-        ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true },
+        ServerInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
     machine.resume_unknown_call(ms(5_002), call, ms(9_000));
     let again = take_only_request(&mut machine, B);

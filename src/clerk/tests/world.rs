@@ -17,7 +17,9 @@ use crate::kv::{
     self, Command, Limits, LogTime, Outcome, Owner, Proposal, SessionId, SnapshotDecoder, StateMachine,
     Transacted, Transaction,
 };
-use crate::wire::client::{Answer, Ask, NodeCluster, Query, Refusal, Request, Response, answer_to};
+use crate::wire::client::{
+    Query, Refusal, ReportedClusterId, Request, RequestBody, Response, ResponseBody, response_for_outcome,
+};
 
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=200;
 /// New calls start for this many milliseconds. Then the remaining calls drain.
@@ -265,7 +267,8 @@ impl World {
             token.unwrap_or_else(|| panic!("{} {call:?} ended twice: {ending:?}", self.replay_hint()));
         match ending {
             CallOutcome::Done(
-                Answer::Written { .. } | Answer::Transacted { result: Ok(Transacted::Done { .. }), .. },
+                ResponseBody::Written { .. }
+                | ResponseBody::Transacted { result: Ok(Transacted::Done { .. }), .. },
             ) => {
                 self.clerks[call.0].known.insert(token);
                 self.clerks[call.0].has_waited = false;
@@ -287,7 +290,7 @@ impl World {
     }
 
     fn check_stale_read(&mut self, clerk: usize, read: StaleRead, ending: CallOutcome) {
-        let CallOutcome::Done(Answer::Got { found, .. }) = ending else { return };
+        let CallOutcome::Done(ResponseBody::Got { found, .. }) = ending else { return };
         let there: BTreeSet<u64> =
             parse_tokens(&found.map(|found| found.value).unwrap_or_default()).collect();
         let (took, replay) = (self.now - read.begun, self.replay_hint());
@@ -314,7 +317,8 @@ impl World {
                 let Client { machine, links, .. } = &mut self.clerks[clerk];
                 links[server].generation += 1;
                 links[server].up = true;
-                let cluster = if self.old_servers { NodeCluster::Untold } else { NodeCluster::NoId };
+                let cluster =
+                    if self.old_servers { ReportedClusterId::NotReported } else { ReportedClusterId::NoId };
                 machine.on_server_info(
                     ms(self.now),
                     ServerId(server),
@@ -356,12 +360,12 @@ impl World {
 
     fn on_request_arrival(&mut self, at: LinkId, request: Request) {
         let id = request.id;
-        if let Ask::Stale(Query::Get { key }) = &request.body {
+        if let RequestBody::Stale(Query::Get { key }) = &request.body {
             if self.leader == Some(at.server) || self.random.with_percent_chance(30) {
                 self.applied[at.server] = self.map.clone();
             }
             let map = &self.applied[at.server];
-            let answer = Answer::Got { index: map.applied_index(), found: map.get(key).unwrap() };
+            let answer = ResponseBody::Got { index: map.applied_index(), found: map.get(key).unwrap() };
             return self.reply(at, Response { id, body: Ok(answer) });
         }
         let refusal = if self.leader != Some(at.server) {
@@ -395,10 +399,10 @@ impl World {
         self.reply(at, Response { id, body: Err(refusal) });
     }
 
-    fn is_subject_to_quota(&self, ask: &Ask) -> bool {
+    fn is_subject_to_quota(&self, ask: &RequestBody) -> bool {
         let request = match ask.clone() {
-            Ask::Write(write) => kv::Request::Write { owner: OWNER, write },
-            Ask::Transact(transact) if !transact.transaction.is_void() => {
+            RequestBody::Write(write) => kv::Request::Write { owner: OWNER, write },
+            RequestBody::Transact(transact) if !transact.transaction.is_void() => {
                 kv::Request::Transact { owner: OWNER, transact }
             }
             _ => return false,
@@ -413,31 +417,31 @@ impl World {
         }
     }
 
-    fn execute(&mut self, request: Request) -> Result<Answer, Refusal> {
+    fn execute(&mut self, request: Request) -> Result<ResponseBody, Refusal> {
         let owner = OWNER;
         let request = match request.body {
-            Ask::Open => kv::Request::Open { owner },
-            Ask::Close { session } => kv::Request::Close { owner, session },
-            Ask::Write(write) => kv::Request::Write { owner, write },
-            Ask::Transact(transact) => kv::Request::Transact { owner, transact },
-            other @ (Ask::Read(_)
-            | Ask::Stale(_)
-            | Ask::Status
-            | Ask::Digest
-            | Ask::Metrics
-            | Ask::NodeInfo
-            | Ask::ClusterInfo
-            | Ask::Quota
-            | Ask::Addresses
-            | Ask::ReadAtLeader { .. }
-            | Ask::Turn(_)
-            | Ask::WriteBatch(_)
-            | Ask::Init(_)
-            | Ask::Image { .. }
-            | Ask::Part { .. }
-            | Ask::Members
-            | Ask::ReadAt { .. }
-            | Ask::AdminRequest(_)) => {
+            RequestBody::Open => kv::Request::Open { owner },
+            RequestBody::Close { session } => kv::Request::Close { owner, session },
+            RequestBody::Write(write) => kv::Request::Write { owner, write },
+            RequestBody::Transact(transact) => kv::Request::Transact { owner, transact },
+            other @ (RequestBody::Read(_)
+            | RequestBody::Stale(_)
+            | RequestBody::Status
+            | RequestBody::Digest
+            | RequestBody::Metrics
+            | RequestBody::NodeInfo
+            | RequestBody::ClusterInfo
+            | RequestBody::Quota
+            | RequestBody::Addresses
+            | RequestBody::ReadAtLeader { .. }
+            | RequestBody::Turn(_)
+            | RequestBody::WriteBatch(_)
+            | RequestBody::Init(_)
+            | RequestBody::Image { .. }
+            | RequestBody::Part { .. }
+            | RequestBody::Members
+            | RequestBody::ReadAt { .. }
+            | RequestBody::AdminRequest(_)) => {
                 panic!("{other:?}")
             }
         };
@@ -453,7 +457,7 @@ impl World {
             Outcome::Refused { reason } if self.old_servers && reason != kv::SessionError::SessionExpired => {
                 Err(Refusal::BadRequest { what: reason.to_string() })
             }
-            outcome => answer_to(outcome),
+            outcome => response_for_outcome(outcome),
         }
     }
 

@@ -12,7 +12,7 @@ use crate::kv::{
     Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned,
     Wanted, WantedKey, pushed_key,
 };
-use crate::wire::client::{Answer, Query, REQUEST_MAX};
+use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
 
 impl Clerk {
     /// Applies all steps of a transaction or none, in one log entry and exactly once. Returns once a quorum has it on disk.
@@ -159,7 +159,7 @@ impl Clerk {
     pub(in crate::clerk) async fn select_at_leader(&self, select: Select) -> Result<((u64, Selected), bool)> {
         self.check_select_size(&select)?;
         let query = Query::Select(select);
-        check_key_length(query.longest_key())?;
+        check_key_length(query.longest_key_len())?;
         tokio::task::coop::consume_budget().await;
         match self.read_lent(Reads::Newest, |loan| self.query_lent_map(loan, &query)) {
             Some(answer) => Ok((into_selected(answer)?, true)),
@@ -182,10 +182,10 @@ impl Clerk {
     }
 }
 
-fn into_selected(answer: Answer) -> Result<(u64, Selected)> {
+fn into_selected(answer: ResponseBody) -> Result<(u64, Selected)> {
     match answer {
-        Answer::Selected { selected: Selected::TooLong, .. } => Err(values_too_long_error()),
-        Answer::Selected { index, selected } => Ok((index.0, selected)),
+        ResponseBody::Selected { selected: Selected::TooLong, .. } => Err(values_too_long_error()),
+        ResponseBody::Selected { index, selected } => Ok((index.0, selected)),
         other => Err(unexpected_response(&other)),
     }
 }
@@ -216,9 +216,10 @@ impl Pending {
 
 /// Refuses a read that would not fit into a request.
 pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
-    if keys > PARTS_MAX || bytes > REQUEST_MAX {
-        let message =
-            format!("more than {PARTS_MAX} keys, or {REQUEST_MAX} bytes of them, cannot be read at once");
+    if keys > PARTS_MAX || bytes > REQUEST_BYTES_MAX {
+        let message = format!(
+            "more than {PARTS_MAX} keys, or {REQUEST_BYTES_MAX} bytes of them, cannot be read at once"
+        );
         return Err(Error::TooLarge(message));
     }
     Ok(())
@@ -228,9 +229,9 @@ pub(in crate::clerk) fn values_too_long_error() -> Error {
     Error::TooLarge(format!("values of more than {SELECTED_BYTES_MAX} bytes together cannot be read at once"))
 }
 
-fn into_transacted(answer: Answer) -> Result<Transacted> {
+fn into_transacted(answer: ResponseBody) -> Result<Transacted> {
     match answer {
-        Answer::Transacted { result, .. } => result.map_err(Error::Undone),
+        ResponseBody::Transacted { result, .. } => result.map_err(Error::Undone),
         other => Err(unexpected_response(&other)),
     }
 }

@@ -8,8 +8,8 @@ use crate::clerk::deadline::Countdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, random_u64, unexpected_response};
 use crate::kv::{Keys, PARTS_MAX, Prefixed, Selected, Transacted, Transaction, WantedKey, WithTtl};
-use crate::wire::client::{Answer, Ask};
-use crate::wire::turn::{Cover, LENGTHS, RANGES_MAX, Ticket, TurnRequest};
+use crate::wire::client::{RequestBody, ResponseBody};
+use crate::wire::turn::{RANGES_MAX, TURN_DURATION_RANGE, TurnId, TurnKeys, TurnRequest};
 
 /// The most bytes of keys in a turn. A transaction with more gets a turn on its first ones.
 const COVER_BYTES_MAX: usize = 256 << 10;
@@ -19,7 +19,7 @@ const COVER_BYTES_MAX: usize = 256 << 10;
 pub struct Turn {
     clerk: Clerk,
     /// `None` once the commit ends the turn.
-    ticket: Option<Ticket>,
+    ticket: Option<TurnId>,
     /// The values of its keys, as the leader has applied them: no quorum has confirmed that. `None` if they are too many.
     pub found: Option<Vec<Option<WithTtl>>>,
 }
@@ -27,7 +27,7 @@ pub struct Turn {
 impl Turn {
     /// The length of the turn after a conflict: twice the longer of the last turn and the attempt.
     pub fn length_after_conflict(last: Duration, attempt: Duration) -> Duration {
-        last.max(attempt).saturating_mul(2).clamp(LENGTHS.0, LENGTHS.1)
+        last.max(attempt).saturating_mul(2).clamp(TURN_DURATION_RANGE.0, TURN_DURATION_RANGE.1)
     }
 
     /// As [`Clerk::commit`] on `clerk`, ahead of the writes that were held back.
@@ -46,8 +46,8 @@ impl Turn {
 impl Drop for Turn {
     /// Sends the request without waiting. If it is lost, the turn runs out.
     fn drop(&mut self) {
-        if let Some(end) = self.ticket.map(|ticket| Ask::Turn(TurnRequest::End(ticket).into())) {
-            let clerk = self.clerk.with_internal_deadline(LENGTHS.1);
+        if let Some(end) = self.ticket.map(|ticket| RequestBody::Turn(TurnRequest::End(ticket).into())) {
+            let clerk = self.clerk.with_internal_deadline(TURN_DURATION_RANGE.1);
             let _unawaited =
                 clerk.start_call(|machine, now, deadline| machine.start_request(now, deadline, end));
         }
@@ -65,10 +65,10 @@ impl Clerk {
         length: Duration,
     ) -> Result<Option<Turn>> {
         let (cover, ticket, end) =
-            (self.turn_cover(keys, ranges), Ticket(random_u64()), Countdown::start(self.deadline));
+            (self.turn_cover(keys, ranges), TurnId(random_u64()), Countdown::start(self.deadline));
         let (is_whole, length_ms) =
-            (cover.keys.len() == keys.len(), length.min(LENGTHS.1).as_millis() as u32);
-        let take = Ask::Turn(TurnRequest::Take { ticket, cover, length_ms }.into());
+            (cover.keys.len() == keys.len(), length.min(TURN_DURATION_RANGE.1).as_millis() as u32);
+        let take = RequestBody::Turn(TurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into());
         let mut turn = Turn { clerk: self.clone(), ticket: Some(ticket), found: None };
         loop {
             let clerk = self.with_deadline(end.remaining());
@@ -76,8 +76,8 @@ impl Clerk {
                 .run_call(|machine, now, deadline| machine.start_request(now, deadline, take.clone()))
                 .await
             {
-                Ok(Answer::Queued) => {}
-                Ok(Answer::Selected { selected, .. }) => {
+                Ok(ResponseBody::Queued) => {}
+                Ok(ResponseBody::Selected { selected, .. }) => {
                     if let Selected::Ttls(found) = selected {
                         turn.found = Some(found).filter(|found| is_whole && found.len() == keys.len());
                     }
@@ -93,14 +93,14 @@ impl Clerk {
         }
     }
 
-    fn turn_cover(&self, keys: &[Bytes], ranges: &[Keys]) -> Cover {
-        let mut cover = Cover {
+    fn turn_cover(&self, keys: &[Bytes], ranges: &[Keys]) -> TurnKeys {
+        let mut cover = TurnKeys {
             keys: keys.iter().take(PARTS_MAX).cloned().map(WantedKey).collect(),
             ranges: ranges.iter().take(RANGES_MAX).cloned().collect(),
         };
         cover.keys.iter_mut().for_each(|key| key.0.prepend_prefix(&self.prefix));
         cover.ranges.iter_mut().for_each(|range| range.prepend_prefix(&self.prefix));
-        while cover.memory() > COVER_BYTES_MAX {
+        while cover.memory_bytes() > COVER_BYTES_MAX {
             cover.keys.truncate(cover.keys.len() / 2);
             cover.ranges.truncate(cover.ranges.len() / 2);
         }

@@ -6,7 +6,7 @@ use super::cursor::Cursor;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, clock, unexpected_response};
 use crate::kv::{WatchRequest, WatchResponse};
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::{Query, ResponseBody};
 
 /// The wait of a long poll: how long a member may wait for a change before it responds that there was none.
 pub(in crate::clerk) const LONG_POLL_WAIT_MS: u32 = 5_000;
@@ -57,7 +57,7 @@ impl Clerk {
 
     async fn run_watch_query(&self, query: Query, reads: Reads) -> Result<WatchResponse> {
         match self.run_query(query, reads).await? {
-            Answer::WatchResponse(response) => Ok(*response),
+            ResponseBody::WatchResponse(response) => Ok(*response),
             other => Err(unexpected_response(&other)),
         }
     }

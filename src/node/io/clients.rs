@@ -9,7 +9,7 @@ use crate::node::shared::lock;
 use crate::wire::client::{Refusal, Response};
 
 /// The destination of a client's responses. Never blocks.
-pub trait ReplyTo: Send + Sync {
+pub trait ResponseSink: Send + Sync {
     /// Sends a response, which is lost if the client has disconnected.
     fn reply(&self, response: Response);
 
@@ -19,20 +19,20 @@ pub trait ReplyTo: Send + Sync {
     }
 
     /// The replica has ended. A remote client learns that from its connection.
-    fn node_ended(&self, _has_answered_all: bool) {}
+    fn notify_node_stopped(&self, _has_answered_all: bool) {}
 }
 
 /// The connected clients. Bounded by the connections that the network layer accepts.
 #[derive(Default)]
 pub struct Clients {
-    next: AtomicU64,
-    connected: Mutex<HashMap<ClientId, Arc<dyn ReplyTo>>>,
+    next_id: AtomicU64,
+    connected: Mutex<HashMap<ClientId, Arc<dyn ResponseSink>>>,
     /// The refusals so far, by the name of their counter.
-    refused: Mutex<BTreeMap<&'static str, u64>>,
+    refusal_counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 /// The counter of a refusal.
-fn counter(refusal: &Refusal) -> &'static str {
+fn refusal_counter_name(refusal: &Refusal) -> &'static str {
     match refusal {
         Refusal::NotLeader { .. } => "node_refused_not_leader",
         Refusal::Busy => "node_refused_busy",
@@ -49,8 +49,8 @@ fn counter(refusal: &Refusal) -> &'static str {
 
 impl Clients {
     /// A client has connected.
-    pub fn add(&self, reply_to: Arc<dyn ReplyTo>) -> ClientId {
-        let id = ClientId(self.next.fetch_add(1, Ordering::Relaxed));
+    pub fn add(&self, reply_to: Arc<dyn ResponseSink>) -> ClientId {
+        let id = ClientId(self.next_id.fetch_add(1, Ordering::Relaxed));
         lock(&self.connected).insert(id, reply_to);
         id
     }
@@ -61,19 +61,19 @@ impl Clients {
     }
 
     /// Tells every client that the replica has ended, and whether it has answered all that reached its inbox.
-    pub fn node_ended(&self, has_answered_all: bool) {
+    pub fn notify_node_stopped(&self, has_answered_all: bool) {
         let connected: Vec<_> = lock(&self.connected).values().cloned().collect();
-        connected.iter().for_each(|reply_to| reply_to.node_ended(has_answered_all));
+        connected.iter().for_each(|reply_to| reply_to.notify_node_stopped(has_answered_all));
     }
 
     /// Whether a client is still connected.
-    pub fn has(&self, id: ClientId) -> bool {
+    pub fn is_connected(&self, id: ClientId) -> bool {
         lock(&self.connected).contains_key(&id)
     }
 
     /// Responds to a client, if it is still connected.
     pub fn reply(&self, id: ClientId, response: Response) {
-        self.count(&response);
+        self.count_refusal(&response);
         let found = lock(&self.connected).get(&id).cloned();
         if let Some(reply_to) = found {
             reply_to.reply(response);
@@ -87,7 +87,8 @@ impl Clients {
 
     /// As [`reply`](Self::reply) for each response, with one call for each run of responses to the same client.
     pub fn reply_all(&self, responses: Vec<(ClientId, Response)>) {
-        let mut responses = responses.into_iter().inspect(|(_, response)| self.count(response)).peekable();
+        let mut responses =
+            responses.into_iter().inspect(|(_, response)| self.count_refusal(response)).peekable();
         while let Some(&(id, _)) = responses.peek() {
             let mut run =
                 std::iter::from_fn(|| responses.next_if(|(to, _)| *to == id)).map(|(_, response)| response);
@@ -97,9 +98,9 @@ impl Clients {
         }
     }
 
-    fn count(&self, response: &Response) {
+    fn count_refusal(&self, response: &Response) {
         if let Err(refusal) = &response.body {
-            *lock(&self.refused).entry(counter(refusal)).or_default() += 1;
+            *lock(&self.refusal_counts).entry(refusal_counter_name(refusal)).or_default() += 1;
         }
     }
 
@@ -111,7 +112,11 @@ impl Clients {
             Refusal::QuotaExceeded { used: 0, quota: 0 },
             Refusal::NotAllowed,
         ];
-        usual.iter().map(|refusal| (counter(refusal), 0)).chain(lock(&self.refused).clone()).collect()
+        usual
+            .iter()
+            .map(|refusal| (refusal_counter_name(refusal), 0))
+            .chain(lock(&self.refusal_counts).clone())
+            .collect()
     }
 }
 

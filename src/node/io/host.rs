@@ -12,25 +12,25 @@ use tokio::sync::{mpsc, watch};
 
 use super::free_space::FreeSpace;
 use super::peers::PeerOutput;
-use super::reachability::Reachability;
+use super::reachability::AddressProber;
 use super::state_files::StateFiles;
 use crate::clerk::machine::LentMap;
 use crate::node::host::{Effects, MembershipEffects, Observation};
 use crate::node::log::threads::WriterHandle;
-use crate::node::membership::files::{NotStored, StateFile};
+use crate::node::membership::files::{StateFile, StateFileError};
 use crate::node::membership::revocation;
-use crate::node::membership::{Admission, Question};
+use crate::node::membership::{Admission, LeaderRequest};
 use crate::node::monitor::ClusterView;
-use crate::node::replica::{Anchor, ClientId, Job, Timed};
-use crate::node::shared::{Shared, lock};
+use crate::node::replica::{ClientId, ClockAnchor, Job, LatencyKind};
+use crate::node::shared::{SharedState, lock};
 use crate::node::snapshot::jobs::JobSender;
-use crate::node::snapshot::receive::{Gauge, Progress};
+use crate::node::snapshot::receive::{ProgressGauge, ReceiveProgress};
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
-use crate::wire::footprint::{DISK_FREE, RESIDENT};
-use crate::wire::handshake::Note;
+use crate::wire::footprint::{DISK_FREE_GAUGE, RESIDENT_GAUGE};
+use crate::wire::handshake::PeerNote;
 use crate::wire::hello::Hello;
 use crate::wire::members::NodeInfo;
 
@@ -38,22 +38,22 @@ pub(in crate::node) struct LiveHost<F: Fs> {
     /// `None` for a private map.
     pub(in crate::node) peers: Option<PeerOutput>,
     pub(in crate::node) writer: WriterHandle<F>,
-    pub(in crate::node) shared: Arc<Shared>,
+    pub(in crate::node) shared: Arc<SharedState>,
     pub(in crate::node) jobs: JobSender,
-    pub(in crate::node) soft: watch::Sender<SoftState>,
+    pub(in crate::node) soft_state: watch::Sender<SoftState>,
     pub(in crate::node) views: watch::Sender<ClusterView>,
     pub(in crate::node) files: StateFiles<F>,
     /// `None` for a private map, which sends no heartbeats and so asks its disk directly.
     pub(in crate::node) free_space: Option<FreeSpace>,
     /// Requests to the leader: see [`leader_client`](super::leader_client).
-    pub(in crate::node) questions: mpsc::Sender<Question>,
+    pub(in crate::node) leader_requests: mpsc::Sender<LeaderRequest>,
     /// `None` for a private map.
-    pub(in crate::node) reachability: Option<Arc<Reachability>>,
+    pub(in crate::node) reachability: Option<Arc<AddressProber>>,
     pub(in crate::node) started: Instant,
     /// The hello of this process.
     pub(in crate::node) hello: Hello,
     /// Progress of an incoming snapshot.
-    pub(in crate::node) progress: Gauge,
+    pub(in crate::node) receive_progress: ProgressGauge,
     /// See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
     pub(in crate::node) memory: Option<u64>,
     /// The usable memory as the start has just found it, which answers the first poll.
@@ -71,15 +71,15 @@ impl<F: Fs> Effects for LiveHost<F> {
         self.peers.as_ref().inspect(|peers| peers.send(&outbound));
     }
 
-    fn submit(&mut self, number: BatchNumber, batch: Batch) {
+    fn submit_batch(&mut self, number: BatchNumber, batch: Batch) {
         self.writer.submit(number, batch);
     }
 
-    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
-        self.writer.submit_at_once(number, batch);
+    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit_inline(number, batch);
     }
 
-    fn reclaim(&mut self, step: Reclaim) {
+    fn reclaim_log_space(&mut self, step: Reclaim) {
         self.writer.reclaim(step);
     }
 
@@ -91,11 +91,11 @@ impl<F: Fs> Effects for LiveHost<F> {
         self.shared.clients.reply_all(responses);
     }
 
-    fn lend(&mut self, lent: Option<LentMap>) {
+    fn lend_map(&mut self, lent: Option<LentMap>) {
         self.shared.shelf.set_lent_map(lent);
     }
 
-    fn start(&mut self, job: Job) {
+    fn start_job(&mut self, job: Job) {
         self.jobs.start(job);
     }
 
@@ -103,66 +103,68 @@ impl<F: Fs> Effects for LiveHost<F> {
         self.jobs.pause_snapshot();
     }
 
-    fn changed(&mut self, state: SoftState) {
+    fn publish_soft_state(&mut self, state: SoftState) {
         tracing::info!(term = %state.term, role = ?state.role, leader = ?state.leader, "role");
-        self.soft.send_replace(state);
+        self.soft_state.send_replace(state);
     }
 
-    fn configuration(&mut self, configuration: &Arc<Configuration>) {
+    fn publish_configuration(&mut self, configuration: &Arc<Configuration>) {
         self.network().inspect(|peers| peers.revoke(&configuration.revoked));
     }
 
-    fn view(&mut self, view: ClusterView) {
+    fn publish_view(&mut self, view: ClusterView) {
         if *self.views.borrow() != view {
             self.views.send_replace(view);
         }
     }
 
-    fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason> {
-        self.files.store_anchor(anchor).map_err(StopReason::Storage)
+    fn store_clock_anchor(&mut self, anchor: ClockAnchor) -> Result<bool, StopReason> {
+        self.files.store_clock_anchor(anchor).map_err(StopReason::Storage)
     }
 
-    fn forgot(&mut self, why: &str) {
-        self.files.note_rollback(why);
+    fn record_stale_directory(&mut self, why: &str) {
+        self.files.record_rollback(why);
     }
 }
 
 impl<F: Fs> MembershipEffects for LiveHost<F> {
-    fn admission(&mut self, admission: &Arc<Admission>) {
+    fn publish_admission(&mut self, admission: &Arc<Admission>) {
         self.shared.set_admission(admission);
-        self.network().inspect(|peers| dial(peers, admission));
+        self.network().inspect(|peers| set_dial_addresses(peers, admission));
     }
 
-    fn note(&mut self, to: NodeId, note: Note) {
-        self.peers.as_ref().inspect(|peers| peers.note(to, &note));
+    fn send_note(&mut self, to: NodeId, note: PeerNote) {
+        self.peers.as_ref().inspect(|peers| peers.send_note(to, &note));
     }
 
     fn disconnect(&mut self, peer: NodeId, why: &str) {
         self.network().inspect(|peers| peers.disconnect(peer.0, why));
     }
 
-    fn reconnect(&mut self) {
+    fn reconnect_peers(&mut self) {
         self.network().inspect(|peers| peers.meet_again());
     }
 
-    fn ask_leader(&mut self, question: Question) {
-        let _asked_again_in_a_second = self.questions.try_send(question);
+    fn send_to_leader(&mut self, request: LeaderRequest) {
+        let _asked_again_in_a_second = self.leader_requests.try_send(request);
     }
 
-    fn probe(&mut self, address: Address) {
+    fn probe_address(&mut self, address: Address) {
         self.reachability.as_ref().inspect(|reachability| reachability.probe(address, || {}));
     }
 
-    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
+    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
         match file {
             StateFile::Cluster(_) | StateFile::Fenced(_) | StateFile::Lineage(_) => {
                 return self.files.store(&file);
             }
             // The mark is a hint for a restore: no other member can ask a sole voter to truncate its log.
             StateFile::Commit { mark, .. } if self.peers.is_none() => {
-                self.jobs.store(StateFile::Commit { mark, sync: false });
+                self.jobs.store_state_file(StateFile::Commit { mark, sync: false });
             }
-            StateFile::Commit { .. } | StateFile::Peers(_) | StateFile::Scrub(_) => self.jobs.store(file),
+            StateFile::Commit { .. } | StateFile::Peers(_) | StateFile::Scrub(_) => {
+                self.jobs.store_state_file(file)
+            }
         }
         Ok(())
     }
@@ -188,24 +190,26 @@ impl<F: Fs> Observation for LiveHost<F> {
     }
 
     fn snapshot_progress(&self) -> Option<(u64, u64)> {
-        self.progress.read().map(|Progress { here, of }| (here, of))
+        self.receive_progress
+            .read()
+            .map(|ReceiveProgress { received_bytes, total_bytes }| (received_bytes, total_bytes))
     }
 
-    fn may_revoke(&self, key: [u8; 32], configuration: &Configuration) -> Result<(), String> {
+    fn check_revocation(&self, key: [u8; 32], configuration: &Configuration) -> Result<(), String> {
         let Some(peers) = self.network() else { return Ok(()) };
-        revocation::check(key, configuration, peers.own_key(), &peers.keys())
+        revocation::check_revocation(key, configuration, peers.own_key(), &peers.keys())
     }
 
-    fn memory(&self) -> Option<u64> {
-        self.memory_at_start.take().or_else(|| crate::node::start::memory::usable(self.memory))
+    fn usable_memory(&self) -> Option<u64> {
+        self.memory_at_start.take().or_else(|| crate::node::start::memory::usable_memory(self.memory))
     }
 
-    fn time(&self) -> Duration {
+    fn monotonic_time(&self) -> Duration {
         self.started.elapsed()
     }
 
-    fn timed(&mut self, what: Timed, took: Duration) {
-        self.shared.timings.of(what).record(took);
+    fn record_latency(&mut self, kind: LatencyKind, took: Duration) {
+        self.shared.latency_histograms.histogram_for(kind).record(took);
     }
 
     fn node_info(&self) -> NodeInfo {
@@ -216,35 +220,36 @@ impl<F: Fs> Observation for LiveHost<F> {
         let mut counters = self.network().map_or_else(Peers::no_counters, Peers::counters);
         counters.extend(self.shared.inbox.counters());
         counters.extend(self.shared.clients.counters());
-        let Progress { here, of } = self.progress.read().unwrap_or_default();
+        let ReceiveProgress { received_bytes, total_bytes } =
+            self.receive_progress.read().unwrap_or_default();
         counters.extend([
-            ("node_release", release()),
+            ("node_release", release_number()),
             ("node_boot", self.hello.boot),
             ("node_speaks", self.hello.protocol_max.0.into()),
-            ("node_filled_bytes_now", here),
-            ("node_fill_bytes_now", of),
+            ("node_filled_bytes_now", received_bytes),
+            ("node_fill_bytes_now", total_bytes),
         ]);
         let files = self.files.clone();
         let free = match &self.free_space {
-            Some(free_space) => free_space.bytes(move || files.free_bytes()),
+            Some(free_space) => free_space.free_bytes(move || files.free_bytes()),
             None => files.free_bytes(),
         };
         // A file system without a limit reports the maximum.
-        counters.extend(free.filter(|free| *free < u64::MAX).map(|free| (DISK_FREE, free)));
-        counters.extend(crate::node::start::memory::resident().map(|bytes| (RESIDENT, bytes)));
+        counters.extend(free.filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)));
+        counters.extend(crate::node::start::memory::resident_memory().map(|bytes| (RESIDENT_GAUGE, bytes)));
         counters
     }
 }
 
 /// This build's version as one number: 0.3.1 is 3001.
-fn release() -> u64 {
+fn release_number() -> u64 {
     let parts =
         [env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"), env!("CARGO_PKG_VERSION_PATCH")];
     parts.iter().fold(0, |number, part| number * 1_000 + part.parse().unwrap_or(0))
 }
 
 /// Gives the network the members' addresses to dial.
-pub(in crate::node) fn dial(peers: &Peers, admission: &Admission) {
+pub(in crate::node) fn set_dial_addresses(peers: &Peers, admission: &Admission) {
     let members = admission.addresses_to_dial().into_iter();
     peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());
 }

@@ -11,11 +11,11 @@ use crate::node::replica::Input;
 use crate::raft::{Body, Message};
 
 /// Maximum preallocated capacity of an empty inbox, in inputs.
-const ROOM_MAX: usize = 256;
+const PREALLOCATED_INPUTS_MAX: usize = 256;
 
 /// The limits on queued inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct InboxLimits {
     /// Bytes of entries from members; a single message may exceed it. Overflow is dropped: the leader resends it.
     pub peer_bytes: usize,
     /// Bytes of other messages from members. Overflow is dropped, as any message may be lost.
@@ -26,17 +26,17 @@ pub struct Bounds {
     pub client_bytes: usize,
 }
 
-impl Default for Bounds {
+impl Default for InboxLimits {
     fn default() -> Self {
         Self { peer_bytes: 32 << 20, urgent_bytes: 4 << 20, clients: 16_384, client_bytes: 64 << 20 }
     }
 }
 
-/// The source of an input, which decides which of the [`Bounds`] applies.
+/// The source of an input, which decides which of the [`InboxLimits`] applies.
 #[derive(Clone, Copy, Debug)]
 pub enum Lane {
     /// The node's own threads; bounded by what they were given to do.
-    Own,
+    Internal,
     /// Members' votes, heartbeats and acknowledgements, with the bytes of the message.
     Urgent(usize),
     /// Members' entries, with the bytes of the message.
@@ -47,7 +47,7 @@ pub enum Lane {
 
 impl Lane {
     /// The lane for a member's message of size `bytes`.
-    pub fn of(message: &Message, bytes: usize) -> Self {
+    pub fn for_message(message: &Message, bytes: usize) -> Self {
         match message.body {
             Body::Append(_) => Self::Peer(bytes),
             Body::PreVote { .. }
@@ -67,7 +67,7 @@ impl Lane {
 
 /// Why an input was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum PushError {
     /// The input's lane is at its bound: try later.
     Full,
     /// The inbox is closed.
@@ -75,8 +75,8 @@ pub enum Refused {
 }
 
 #[derive(Default)]
-struct State {
-    bounds: Bounds,
+struct InboxState {
+    limits: InboxLimits,
     inputs: VecDeque<Input>,
     urgent_bytes: usize,
     peer_bytes: usize,
@@ -85,21 +85,21 @@ struct State {
     closed: bool,
     sleeping: bool,
     /// The sum of the arrival times of the queued requests.
-    came: Duration,
+    arrival_time_sum: Duration,
     /// The number of drained requests, and their total time in the queue.
-    taken: (u64, Duration),
+    drained_totals: (u64, Duration),
 }
 
 /// The replica's bounded input queue.
 pub struct Inbox {
-    state: Mutex<State>,
-    filled: Notify,
+    state: Mutex<InboxState>,
+    wakeup: Notify,
     started: Instant,
 }
 
 impl Default for Inbox {
     fn default() -> Self {
-        Self::new(Bounds::default())
+        Self::new(InboxLimits::default())
     }
 }
 
@@ -111,34 +111,35 @@ impl std::fmt::Debug for Inbox {
 
 impl Inbox {
     /// An inbox with these bounds. Production uses the default.
-    pub fn new(bounds: Bounds) -> Self {
+    pub fn new(limits: InboxLimits) -> Self {
         Self {
-            state: Mutex::new(State { bounds, ..State::default() }),
-            filled: Notify::new(),
+            state: Mutex::new(InboxState { limits, ..InboxState::default() }),
+            wakeup: Notify::new(),
             started: Instant::now(),
         }
     }
 
     /// Puts an input in; never blocks.
-    pub fn push(&self, lane: Lane, input: Input) -> Result<(), Refused> {
+    pub fn push(&self, lane: Lane, input: Input) -> Result<(), PushError> {
         let now = match lane {
             Lane::Client(_) => self.started.elapsed(),
-            Lane::Own | Lane::Urgent(_) | Lane::Peer(_) => Duration::ZERO,
+            Lane::Internal | Lane::Urgent(_) | Lane::Peer(_) => Duration::ZERO,
         };
-        let count = if let Input::Client { request, .. } = &input { request.count() } else { 1 };
+        let count =
+            if let Input::Client { request, .. } = &input { request.single_request_count() } else { 1 };
         let mut state = self.lock();
         if state.closed {
-            return Err(Refused::Closed);
+            return Err(PushError::Closed);
         }
-        if !state.admit(lane, count) {
-            return Err(Refused::Full);
+        if !state.try_reserve(lane, count) {
+            return Err(PushError::Full);
         }
         state.inputs.push_back(input);
-        state.came += now * count as u32;
+        state.arrival_time_sum += now * count as u32;
         let wake = std::mem::take(&mut state.sleeping);
         drop(state);
         if wake {
-            self.filled.notify_one();
+            self.wakeup.notify_one();
         }
         Ok(())
     }
@@ -152,15 +153,15 @@ impl Inbox {
             state.sleeping
         };
         if sleeps {
-            let _passed = tokio::time::timeout(timeout, self.filled.notified()).await;
+            let _passed = tokio::time::timeout(timeout, self.wakeup.notified()).await;
             self.lock().sleeping = false;
         }
         tokio::task::yield_now().await;
     }
 
     /// Lets this thread stand in for the replica's task, if that sleeps: no input wakes the task until the result is dropped.
-    pub fn stand_in(&self) -> Option<StandIn<'_>> {
-        std::mem::take(&mut self.lock().sleeping).then(|| StandIn { inbox: self, is_done: false })
+    pub fn take_over(&self) -> Option<TakeOverGuard<'_>> {
+        std::mem::take(&mut self.lock().sleeping).then(|| TakeOverGuard { inbox: self, is_done: false })
     }
 
     /// Whether an input waits.
@@ -175,22 +176,23 @@ impl Inbox {
             return None;
         }
         if let Ok(clients @ 1..) = u32::try_from(state.clients) {
-            let waited = (self.started.elapsed() * clients).saturating_sub(std::mem::take(&mut state.came));
-            state.taken.0 += u64::from(clients);
-            state.taken.1 += waited;
+            let waited = (self.started.elapsed() * clients)
+                .saturating_sub(std::mem::take(&mut state.arrival_time_sum));
+            state.drained_totals.0 += u64::from(clients);
+            state.drained_totals.1 += waited;
         }
         state.urgent_bytes = 0;
         state.peer_bytes = 0;
         state.clients = 0;
         state.client_bytes = 0;
         // The next batch is probably of similar size: avoid reallocation.
-        let next = VecDeque::with_capacity(state.inputs.len().min(ROOM_MAX));
+        let next = VecDeque::with_capacity(state.inputs.len().min(PREALLOCATED_INPUTS_MAX));
         Some(std::mem::replace(&mut state.inputs, next))
     }
 
     /// The number of client requests drained so far, and their total time in the queue in microseconds.
     pub fn counters(&self) -> [(&'static str, u64); 2] {
-        let (requests, waited) = self.lock().taken;
+        let (requests, waited) = self.lock().drained_totals;
         let micros = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
         [("node_requests", requests), ("node_requests_us_queue", micros)]
     }
@@ -198,55 +200,55 @@ impl Inbox {
     /// Refuses further inputs. Queued inputs can still be drained.
     pub fn close(&self) {
         self.lock().closed = true;
-        self.filled.notify_one();
+        self.wakeup.notify_one();
     }
 
-    /// Ignores poisoning: each change is a single step, so a panic leaves the queue consistent.
     /// Whether [`close`](Self::close) was called.
     pub fn is_closed(&self) -> bool {
         self.lock().closed
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    /// Ignores poisoning: each change is a single step, so a panic leaves the queue consistent.
+    fn lock(&self) -> MutexGuard<'_, InboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A thread that runs the replica in place of its task. Dropping it wakes the task, unless nothing is left to do.
 #[derive(Debug)]
-pub struct StandIn<'a> {
+pub struct TakeOverGuard<'a> {
     inbox: &'a Inbox,
     /// The replica needs no turn before the task's own timer.
     pub is_done: bool,
 }
 
-impl Drop for StandIn<'_> {
+impl Drop for TakeOverGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.inbox.lock();
         state.sleeping = self.is_done && state.inputs.is_empty();
         if !state.sleeping {
             drop(state);
-            self.inbox.filled.notify_one();
+            self.inbox.wakeup.notify_one();
         }
     }
 }
 
-impl State {
-    fn admit(&mut self, lane: Lane, count: usize) -> bool {
+impl InboxState {
+    fn try_reserve(&mut self, lane: Lane, count: usize) -> bool {
         match lane {
-            Lane::Own => true,
+            Lane::Internal => true,
             Lane::Urgent(bytes) => {
-                let fits = self.urgent_bytes + bytes <= self.bounds.urgent_bytes;
+                let fits = self.urgent_bytes + bytes <= self.limits.urgent_bytes;
                 self.urgent_bytes += if fits { bytes } else { 0 };
                 fits
             }
             Lane::Peer(bytes) => {
-                let fits = self.peer_bytes + bytes <= self.bounds.peer_bytes || self.peer_bytes == 0;
+                let fits = self.peer_bytes + bytes <= self.limits.peer_bytes || self.peer_bytes == 0;
                 self.peer_bytes += if fits { bytes } else { 0 };
                 fits
             }
             Lane::Client(bytes) => {
-                let Bounds { clients, client_bytes, .. } = self.bounds;
+                let InboxLimits { clients, client_bytes, .. } = self.limits;
                 let fits = self.clients + count <= clients && self.client_bytes + bytes <= client_bytes;
                 if fits {
                     self.clients += count;
@@ -264,14 +266,14 @@ mod tests {
 
     #[test]
     fn every_lane_has_its_bound_and_a_drain_makes_room() {
-        let (inbox, bounds) = (Inbox::default(), Bounds::default());
+        let (inbox, bounds) = (Inbox::default(), InboxLimits::default());
         assert!(inbox.push(Lane::Peer(bounds.peer_bytes), Input::Tick).is_ok());
-        assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(Refused::Full));
+        assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(PushError::Full));
         assert!(inbox.push(Lane::Urgent(bounds.urgent_bytes), Input::Tick).is_ok());
-        assert_eq!(inbox.push(Lane::Urgent(1), Input::Tick), Err(Refused::Full));
+        assert_eq!(inbox.push(Lane::Urgent(1), Input::Tick), Err(PushError::Full));
         assert!(inbox.push(Lane::Client(bounds.client_bytes), Input::Tick).is_ok());
-        assert_eq!(inbox.push(Lane::Client(1), Input::Tick), Err(Refused::Full));
-        assert!(inbox.push(Lane::Own, Input::Tick).is_ok());
+        assert_eq!(inbox.push(Lane::Client(1), Input::Tick), Err(PushError::Full));
+        assert!(inbox.push(Lane::Internal, Input::Tick).is_ok());
         assert_eq!(inbox.drain().map(|inputs| inputs.len()), Some(4));
         assert!(inbox.push(Lane::Peer(1), Input::Tick).is_ok());
         assert!(inbox.push(Lane::Client(1), Input::Tick).is_ok());
@@ -279,11 +281,12 @@ mod tests {
 
     #[test]
     fn one_large_append_always_has_its_place_and_requests_are_counted_too() {
-        let inbox = Inbox::new(Bounds { peer_bytes: 10, urgent_bytes: 10, clients: 2, client_bytes: 100 });
+        let inbox =
+            Inbox::new(InboxLimits { peer_bytes: 10, urgent_bytes: 10, clients: 2, client_bytes: 100 });
         assert!(inbox.push(Lane::Peer(11), Input::Tick).is_ok());
-        assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(Refused::Full));
-        assert_eq!(inbox.push(Lane::Urgent(11), Input::Tick), Err(Refused::Full));
-        for taken in [Ok(()), Ok(()), Err(Refused::Full)] {
+        assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(PushError::Full));
+        assert_eq!(inbox.push(Lane::Urgent(11), Input::Tick), Err(PushError::Full));
+        for taken in [Ok(()), Ok(()), Err(PushError::Full)] {
             assert_eq!(inbox.push(Lane::Client(1), Input::Tick), taken);
         }
     }
@@ -292,7 +295,7 @@ mod tests {
     async fn whoever_waits_hears_of_an_input_of_the_end_and_of_the_time() {
         let (inbox, long) = (Inbox::default(), Duration::from_secs(60));
         let started = tokio::time::Instant::now();
-        tokio::join!(inbox.wait(long), async { inbox.push(Lane::Own, Input::Tick) }).1.expect("open");
+        tokio::join!(inbox.wait(long), async { inbox.push(Lane::Internal, Input::Tick) }).1.expect("open");
         inbox.wait(long).await;
         assert_eq!((inbox.drain().map(|inputs| inputs.len()), started.elapsed()), (Some(1), Duration::ZERO));
         inbox.wait(long).await;
@@ -305,9 +308,9 @@ mod tests {
     #[test]
     fn closed_means_no_more_in_but_all_out() {
         let inbox = Inbox::default();
-        assert!(inbox.push(Lane::Own, Input::Tick).is_ok());
+        assert!(inbox.push(Lane::Internal, Input::Tick).is_ok());
         inbox.close();
-        assert_eq!(inbox.push(Lane::Own, Input::Tick), Err(Refused::Closed));
+        assert_eq!(inbox.push(Lane::Internal, Input::Tick), Err(PushError::Closed));
         assert_eq!(inbox.drain().map(|inputs| inputs.len()), Some(1));
         assert!(inbox.drain().is_none());
     }

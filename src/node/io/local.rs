@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::clients::ReplyTo;
+use super::clients::ResponseSink;
 use super::inbox::Lane;
 use super::serve;
 use crate::clerk::LinkEvents;
@@ -14,26 +14,26 @@ use crate::clerk::connection::link::{ConnectionListener, LocalServer, SendOutcom
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerInfo;
 use crate::kv::Owner;
-use crate::node::replica::{Asker, ClientId, Input};
-use crate::node::shared::{Shared, lock};
-use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
+use crate::node::replica::{ClientId, Input, Requester};
+use crate::node::shared::{SharedState, lock};
+use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 #[derive(Clone, Debug)]
 pub(in crate::node) struct LocalClients {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     owner: Owner,
-    own: Arc<Asked>,
-    own_client: ClientId,
+    pending_calls: Arc<PendingCalls>,
+    handle_client_id: ClientId,
 }
 
 /// Pending requests of the `Node` handle itself.
 #[derive(Debug, Default)]
-struct Asked {
-    next: AtomicU64,
+struct PendingCalls {
+    next_id: AtomicU64,
     waiting: Mutex<HashMap<u64, oneshot::Sender<Response>>>,
 }
 
-impl ReplyTo for Asked {
+impl ResponseSink for PendingCalls {
     fn reply(&self, response: Response) {
         let waiting = lock(&self.waiting).remove(&response.id);
         if let Some(waiting) = waiting {
@@ -43,49 +43,57 @@ impl ReplyTo for Asked {
 }
 
 impl LocalClients {
-    pub(in crate::node) fn new(shared: Arc<Shared>, owner: Owner) -> Self {
-        let own = Arc::new(Asked::default());
-        let own_client = shared.clients.add(own.clone());
-        Self { shared, owner, own, own_client }
+    pub(in crate::node) fn new(shared: Arc<SharedState>, owner: Owner) -> Self {
+        let pending_calls = Arc::new(PendingCalls::default());
+        let handle_client_id = shared.clients.add(pending_calls.clone());
+        Self { shared, owner, pending_calls, handle_client_id }
     }
 
     /// Sends a request to this node.
-    pub(in crate::node) async fn ask(&self, body: Ask) -> Result<Answer> {
-        self.call(|Asker { client, id }| {
-            serve::submit(&self.shared.inbox, client, self.owner, Request { id, body }, 0)
+    pub(in crate::node) async fn request(&self, body: RequestBody) -> Result<ResponseBody> {
+        self.submit_and_wait(|Requester { client, id }| {
+            serve::submit_request(&self.shared.inbox, client, self.owner, Request { id, body }, 0)
         })
         .await
     }
 
     /// Gives the replica an input that no client can send, and waits for its response.
-    pub(in crate::node) async fn tell(&self, input: impl FnOnce(Asker) -> Input) -> Result<Answer> {
-        self.call(|asker| self.shared.inbox.push(Lane::Own, input(asker)).map_err(|_| Refusal::Stopping))
-            .await
+    pub(in crate::node) async fn send_input(
+        &self,
+        input: impl FnOnce(Requester) -> Input,
+    ) -> Result<ResponseBody> {
+        self.submit_and_wait(|requester| {
+            self.shared.inbox.push(Lane::Internal, input(requester)).map_err(|_| Refusal::Stopping)
+        })
+        .await
     }
 
-    async fn call(&self, submit: impl FnOnce(Asker) -> Result<(), Refusal>) -> Result<Answer> {
-        let id = self.own.next.fetch_add(1, Ordering::Relaxed);
+    async fn submit_and_wait(
+        &self,
+        submit: impl FnOnce(Requester) -> Result<(), Refusal>,
+    ) -> Result<ResponseBody> {
+        let id = self.pending_calls.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
-        lock(&self.own.waiting).insert(id, sender);
-        if let Err(refusal) = submit(Asker { client: self.own_client, id }) {
-            self.own.reply(Response { id, body: Err(refusal) });
+        lock(&self.pending_calls.waiting).insert(id, sender);
+        if let Err(refusal) = submit(Requester { client: self.handle_client_id, id }) {
+            self.pending_calls.reply(Response { id, body: Err(refusal) });
         }
         let response = receiver.await.map_err(|_| Error::Stopped)?;
         response.body.map_err(Error::from)
     }
 
     /// Opens an in-process connection for a client.
-    pub(in crate::node) fn link(&self, events: LinkEvents) -> Arc<dyn LocalServer> {
-        let client = self.shared.clients.add(Arc::new(ToClerk { events }));
+    pub(in crate::node) fn connect_clerk(&self, events: LinkEvents) -> Arc<dyn LocalServer> {
+        let client = self.shared.clients.add(Arc::new(ClerkResponseSink { events }));
         Arc::new(ClerkLink { shared: self.shared.clone(), owner: self.owner, client })
     }
 }
 
-struct ToClerk {
+struct ClerkResponseSink {
     events: LinkEvents,
 }
 
-impl ReplyTo for ToClerk {
+impl ResponseSink for ClerkResponseSink {
     fn reply(&self, response: Response) {
         self.events.deliver_responses([response]);
     }
@@ -94,28 +102,28 @@ impl ReplyTo for ToClerk {
         self.events.deliver_responses(responses);
     }
 
-    fn node_ended(&self, has_answered_all: bool) {
+    fn notify_node_stopped(&self, has_answered_all: bool) {
         if has_answered_all { self.events.on_node_stopped() } else { self.events.on_closed() }
     }
 }
 
 /// Ends the in-process links that are left when the replica's task ends, however that happens. Their requests are then in doubt.
-pub(super) struct EndLinks<'a>(pub(super) &'a Shared);
+pub(super) struct EndLinksOnDrop<'a>(pub(super) &'a SharedState);
 
-impl Drop for EndLinks<'_> {
+impl Drop for EndLinksOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.clients.node_ended(false);
+        self.0.clients.notify_node_stopped(false);
     }
 }
 
-impl ReplyTo for mpsc::UnboundedSender<Response> {
+impl ResponseSink for mpsc::UnboundedSender<Response> {
     fn reply(&self, response: Response) {
         let _gone = self.send(response);
     }
 }
 
 struct ClerkLink {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     owner: Owner,
     client: ClientId,
 }
@@ -131,9 +139,11 @@ impl LocalServer for ClerkLink {
     }
 
     fn send(&self, request: Request) -> SendOutcome {
-        let (ids, length) = (request.ids(), request.approximate_len());
+        let (ids, length) = (request.response_ids(), request.approximate_len());
         // A closed inbox does not end the link: the responses to earlier requests may still come.
-        if let Err(refusal) = serve::submit(&self.shared.inbox, self.client, self.owner, request, length) {
+        if let Err(refusal) =
+            serve::submit_request(&self.shared.inbox, self.client, self.owner, request, length)
+        {
             self.shared.clients.refuse(self.client, ids, &refusal);
         }
         SendOutcome::Sent

@@ -7,7 +7,7 @@ use raftmap_storage::types::NodeId;
 
 use crate::kv::{Condition, KEY_BYTES_MAX, Keys, Operation, Step, Transaction, Wanted};
 use crate::raft::membership::request::AdminRequest;
-use crate::wire::client::{Ask, Query, Refusal};
+use crate::wire::client::{Query, Refusal, RequestBody};
 use crate::wire::turn::TurnRequest;
 
 /// What one certificate allows.
@@ -19,59 +19,67 @@ pub(super) struct Permissions {
 }
 
 impl Permissions {
-    pub(super) fn of(role: Role) -> Self {
+    pub(super) fn for_role(role: Role) -> Self {
         Self { rights: role.rights(), role }
     }
 
     /// Backups expose data that no other request does, such as session owners, and admin requests affect every client, so both
     /// need an operator. A node may request a join only for itself. A removed node is an ordinary client.
-    pub(super) fn check(&self, ask: &Ask, is_removed: impl Fn(NodeId) -> bool) -> Result<(), Refusal> {
+    pub(super) fn check(
+        &self,
+        request_body: &RequestBody,
+        is_removed: impl Fn(NodeId) -> bool,
+    ) -> Result<(), Refusal> {
         let only_if = |may| if may { Ok(()) } else { Err(Refusal::NotAllowed) };
-        let limited = self.rights.as_ref().map(Limited);
-        match ask {
+        let limited = self.rights.as_ref().map(KeyChecker);
+        match request_body {
             // A member that removes itself repeats the request until that is final.
-            Ask::AdminRequest(AdminRequest::Remove(id)) if self.role == Role::Node(id.0) => Ok(()),
-            Ask::Image { .. }
-            | Ask::Part { .. }
-            | Ask::Init(_)
-            | Ask::AdminRequest(
+            RequestBody::AdminRequest(AdminRequest::Remove(id)) if self.role == Role::Node(id.0) => Ok(()),
+            RequestBody::Image { .. }
+            | RequestBody::Part { .. }
+            | RequestBody::Init(_)
+            | RequestBody::AdminRequest(
                 AdminRequest::Remove(_)
                 | AdminRequest::Allow(_)
                 | AdminRequest::Lead(_)
                 | AdminRequest::Revoke(_)
                 | AdminRequest::Quota(_),
             ) => only_if(self.is_operator(is_removed)),
-            Ask::AdminRequest(AdminRequest::Join(joiner)) => {
+            RequestBody::AdminRequest(AdminRequest::Join(joiner)) => {
                 only_if(self.role == Role::Node(joiner.incarnation.id.0))
             }
-            Ask::Write(write) => {
-                limited.map_or(Ok(()), |limited| limited.key(write.command.key(), Access::Write))
+            RequestBody::Write(write) => {
+                limited.map_or(Ok(()), |limited| limited.check_key(write.command.key(), Access::Write))
             }
-            Ask::WriteBatch(batch) => limited.map_or(Ok(()), |limited| {
+            RequestBody::WriteBatch(batch) => limited.map_or(Ok(()), |limited| {
                 batch.operations().try_for_each(|(_, operation)| match operation {
-                    Operation::Command(change) => limited.key(change.key, Access::Write),
-                    Operation::Transaction(transaction) => limited.transaction(&transaction.into()),
+                    Operation::Command(change) => limited.check_key(change.key, Access::Write),
+                    Operation::Transaction(transaction) => limited.check_transaction(&transaction.into()),
                 })
             }),
-            Ask::Transact(transact) => {
-                limited.map_or(Ok(()), |limited| limited.transaction(&transact.transaction))
+            RequestBody::Transact(transact) => {
+                limited.map_or(Ok(()), |limited| limited.check_transaction(&transact.transaction))
             }
-            Ask::Turn(request) => limited.map_or(Ok(()), |limited| limited.turn(request)),
-            Ask::Read(query)
-            | Ask::Stale(query)
-            | Ask::ReadAt { query, .. }
-            | Ask::ReadAtLeader { query, .. } => limited.map_or(Ok(()), |limited| limited.query(query)),
+            RequestBody::Turn(request) => limited.map_or(Ok(()), |limited| limited.check_turn(request)),
+            RequestBody::Read(query)
+            | RequestBody::Stale(query)
+            | RequestBody::ReadAt { query, .. }
+            | RequestBody::ReadAtLeader { query, .. } => {
+                limited.map_or(Ok(()), |limited| limited.check_query(query))
+            }
             // A digest would confirm a guess of the other keys.
-            Ask::Digest => limited.map_or(Ok(()), |limited| limited.range(&Keys::prefix(""), Access::Read)),
-            Ask::Open
-            | Ask::Close { .. }
-            | Ask::Status
-            | Ask::Metrics
-            | Ask::NodeInfo
-            | Ask::ClusterInfo
-            | Ask::Quota
-            | Ask::Addresses
-            | Ask::Members => Ok(()),
+            RequestBody::Digest => {
+                limited.map_or(Ok(()), |limited| limited.check_range(&Keys::prefix(""), Access::Read))
+            }
+            RequestBody::Open
+            | RequestBody::Close { .. }
+            | RequestBody::Status
+            | RequestBody::Metrics
+            | RequestBody::NodeInfo
+            | RequestBody::ClusterInfo
+            | RequestBody::Quota
+            | RequestBody::Addresses
+            | RequestBody::Members => Ok(()),
         }
     }
 
@@ -93,82 +101,86 @@ enum Access {
 
 /// Checks the keys of a restricted client's request.
 #[derive(Clone, Copy)]
-struct Limited<'a>(&'a Rights);
+struct KeyChecker<'a>(&'a Rights);
 
-impl Limited<'_> {
-    fn query(self, query: &Query) -> Result<(), Refusal> {
+impl KeyChecker<'_> {
+    fn check_query(self, query: &Query) -> Result<(), Refusal> {
         match query {
-            Query::Get { key } => self.key(key, Access::Read),
-            Query::Scan(scan) => self.range(&scan.keys, Access::Read),
+            Query::Get { key } => self.check_key(key, Access::Read),
+            Query::Scan(scan) => self.check_range(&scan.keys, Access::Read),
             // Every client needs it for a read index, and the status has the same number.
             Query::Len => Ok(()),
             Query::Select(select) => {
-                self.conditions(&select.conditions).and_then(|()| match &select.wanted {
+                self.check_conditions(&select.conditions).and_then(|()| match &select.wanted {
                     Wanted::Keys(keys) | Wanted::Ttls(keys) => {
-                        keys.iter().try_for_each(|key| self.key(&key.0, Access::Read))
+                        keys.iter().try_for_each(|key| self.check_key(&key.0, Access::Read))
                     }
-                    Wanted::Page(scan) => self.range(&scan.keys, Access::Read),
+                    Wanted::Page(scan) => self.check_range(&scan.keys, Access::Read),
                 })
             }
-            Query::WatchRequest(watch) | Query::Entry { watch, .. } => self.range(&watch.keys, Access::Read),
+            Query::WatchRequest(watch) | Query::Entry { watch, .. } => {
+                self.check_range(&watch.keys, Access::Read)
+            }
             Query::Snapshot(request) => {
                 let (keys, scan) = request.keys_and_scan();
-                keys.iter().try_for_each(|key| self.key(&key.0, Access::Read))?;
-                scan.map_or(Ok(()), |scan| self.range(&scan.keys, Access::Read))
+                keys.iter().try_for_each(|key| self.check_key(&key.0, Access::Read))?;
+                scan.map_or(Ok(()), |scan| self.check_range(&scan.keys, Access::Read))
             }
         }
     }
 
-    fn transaction(self, transaction: &Transaction) -> Result<(), Refusal> {
+    fn check_transaction(self, transaction: &Transaction) -> Result<(), Refusal> {
         let (conditions, steps) = transaction.parts();
-        self.conditions(conditions).and_then(|()| steps.iter().try_for_each(|step| self.step(step)))
+        self.check_conditions(conditions)
+            .and_then(|()| steps.iter().try_for_each(|step| self.check_step(step)))
     }
 
     /// A turn delays the writers of its keys, so only a writer may take one.
-    fn turn(self, request: &TurnRequest) -> Result<(), Refusal> {
+    fn check_turn(self, request: &TurnRequest) -> Result<(), Refusal> {
         match request {
-            TurnRequest::Take { cover, .. } => {
-                cover.keys.iter().try_for_each(|key| self.key(&key.0, Access::Write))?;
-                cover.ranges.iter().try_for_each(|range| self.range(range, Access::Write))
+            TurnRequest::Take { keys, .. } => {
+                keys.keys.iter().try_for_each(|key| self.check_key(&key.0, Access::Write))?;
+                keys.ranges.iter().try_for_each(|range| self.check_range(range, Access::Write))
             }
-            TurnRequest::Commit { transact, .. } => self.transaction(&transact.transaction),
+            TurnRequest::Commit { transact, .. } => self.check_transaction(&transact.transaction),
             TurnRequest::End(_) => Ok(()),
         }
     }
 
-    fn conditions(self, conditions: &[Condition]) -> Result<(), Refusal> {
+    fn check_conditions(self, conditions: &[Condition]) -> Result<(), Refusal> {
         conditions.iter().try_for_each(|condition| match condition {
             Condition::At { key, .. } | Condition::Present { key } | Condition::Holds { key, .. } => {
-                self.key(key, Access::Read)
+                self.check_key(key, Access::Read)
             }
-            Condition::Count { keys, .. } => self.range(keys, Access::Read),
+            Condition::Count { keys, .. } => self.check_range(keys, Access::Read),
         })
     }
 
-    fn step(self, step: &Step) -> Result<(), Refusal> {
+    fn check_step(self, step: &Step) -> Result<(), Refusal> {
         match step {
             Step::Put { key, .. }
             | Step::Append { key, .. }
             | Step::Delete { key }
             | Step::Add { key, .. }
             | Step::Touch { key, .. }
-            | Step::Replace { key, .. } => self.key(key, Access::Write),
-            Step::Insert { prefix, .. } => self.range(&Keys::Prefix(prefix.clone()), Access::Write),
-            Step::Clear { keys } => self.range(keys, Access::Write),
+            | Step::Replace { key, .. } => self.check_key(key, Access::Write),
+            Step::Insert { prefix, .. } => self.check_range(&Keys::Prefix(prefix.clone()), Access::Write),
+            Step::Clear { keys } => self.check_range(keys, Access::Write),
         }
     }
 
-    fn key(self, key: &[u8], access: Access) -> Result<(), Refusal> {
-        self.any(access, |prefix| key.starts_with(prefix)).ok_or_else(|| denied(key, false, access))
+    fn check_key(self, key: &[u8], access: Access) -> Result<(), Refusal> {
+        self.require_prefix(access, |prefix| key.starts_with(prefix))
+            .ok_or_else(|| permission_denied(key, false, access))
     }
 
     /// A range is refused whole, never filtered: a partial result would pass for a complete one.
-    fn range(self, keys: &Keys, access: Access) -> Result<(), Refusal> {
-        self.any(access, |prefix| keys.is_within_prefix(prefix))
-            .ok_or_else(|| denied(keys.start_key(), true, access))
+    fn check_range(self, keys: &Keys, access: Access) -> Result<(), Refusal> {
+        self.require_prefix(access, |prefix| keys.is_within_prefix(prefix))
+            .ok_or_else(|| permission_denied(keys.start_key(), true, access))
     }
 
-    fn any(self, access: Access, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
+    fn require_prefix(self, access: Access, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
         match access {
             Access::Read => self.0.readable().any(covers).then_some(()),
             Access::Write => self.0.writable().any(covers).then_some(()),
@@ -176,7 +188,7 @@ impl Limited<'_> {
     }
 }
 
-fn denied(key: &[u8], is_range: bool, access: Access) -> Refusal {
+fn permission_denied(key: &[u8], is_range: bool, access: Access) -> Refusal {
     let key = Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX as usize)]);
     Refusal::PermissionDenied { key, is_range, is_write: access == Access::Write }
 }
@@ -202,7 +214,7 @@ mod tests {
             AdminRequest::Revoke([0; 32]),
             AdminRequest::Quota(None),
         ];
-        for ask in admin_requests.map(Ask::AdminRequest) {
+        for request_body in admin_requests.map(RequestBody::AdminRequest) {
             for (name, may) in [
                 ("app", false),
                 ("operators", false),
@@ -210,22 +222,26 @@ mod tests {
                 ("operator-2", true),
                 ("operator-2?v=1", false),
             ] {
-                assert_eq!(may_ask(&Role::Client(name.into()), &ask), may, "{name}: {ask:?}");
+                assert_eq!(
+                    is_allowed(&Role::Client(name.into()), &request_body),
+                    may,
+                    "{name}: {request_body:?}"
+                );
             }
-            assert!(may_ask(&Role::Node(1), &ask));
-            assert!(!may_ask(&Role::Node(REMOVED.0), &ask));
+            assert!(is_allowed(&Role::Node(1), &request_body));
+            assert!(!is_allowed(&Role::Node(REMOVED.0), &request_body));
         }
     }
 
     #[test]
     fn a_removed_node_finishes_its_own_removal_and_is_otherwise_an_ordinary_client() {
-        for (ask, may) in [
-            (Ask::AdminRequest(AdminRequest::Remove(REMOVED)), true),
-            (Ask::AdminRequest(AdminRequest::Allow(REMOVED)), false),
-            (Ask::Image { at_least: Index(0) }, false),
-            (Ask::Read(Query::Get { key: "k".into() }), true),
+        for (request_body, may) in [
+            (RequestBody::AdminRequest(AdminRequest::Remove(REMOVED)), true),
+            (RequestBody::AdminRequest(AdminRequest::Allow(REMOVED)), false),
+            (RequestBody::Image { at_least: Index(0) }, false),
+            (RequestBody::Read(Query::Get { key: "k".into() }), true),
         ] {
-            assert_eq!(may_ask(&Role::Node(REMOVED.0), &ask), may, "{ask:?}");
+            assert_eq!(is_allowed(&Role::Node(REMOVED.0), &request_body), may, "{request_body:?}");
         }
     }
 
@@ -233,15 +249,15 @@ mod tests {
     fn a_node_joins_under_its_own_id_alone() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
         let (address, wanted_role) = ("a:1".parse().unwrap(), WantedRole::Copy);
-        let join = Ask::AdminRequest(AdminRequest::Join(Joiner {
+        let join = RequestBody::AdminRequest(AdminRequest::Join(Joiner {
             incarnation,
             max_protocol: Version::V2,
             address,
             wanted_role,
             origin: None,
         }));
-        let askers = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
-        assert_eq!(askers.map(|role| may_ask(&role, &join)), [true, false, false]);
+        let requesters = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
+        assert_eq!(requesters.map(|role| is_allowed(&role, &join)), [true, false, false]);
     }
 
     #[test]
@@ -253,8 +269,9 @@ mod tests {
             let scans = [SnapshotRead::Page, SnapshotRead::PageBack, SnapshotRead::Count]
                 .map(|read| read(Scan::prefix(prefix)));
             for read in scans.into_iter().chain([SnapshotRead::Keys(vec![WantedKey(prefix.into())])]) {
-                let ask = Ask::Stale(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
-                assert_eq!(may_ask(&role, &ask), may, "{ask:?}");
+                let request_body =
+                    RequestBody::Stale(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
+                assert_eq!(is_allowed(&role, &request_body), may, "{request_body:?}");
             }
         }
     }
@@ -271,12 +288,12 @@ mod tests {
             (new().clear(Keys::Range { start: "a/".into(), end: None }), false),
         ] {
             let batch = WriteBatch::from_transactions(first, &[new().add("a/n", 1), last]).unwrap();
-            assert_eq!(may_ask(&role, &Ask::WriteBatch(batch.clone())), may, "{batch:?}");
+            assert_eq!(is_allowed(&role, &RequestBody::WriteBatch(batch.clone())), may, "{batch:?}");
         }
     }
 
-    fn may_ask(role: &Role, ask: &Ask) -> bool {
-        Permissions::of(role.clone()).check(ask, |id| id == REMOVED).is_ok()
+    fn is_allowed(role: &Role, request_body: &RequestBody) -> bool {
+        Permissions::for_role(role.clone()).check(request_body, |id| id == REMOVED).is_ok()
     }
 
     #[test]

@@ -10,8 +10,8 @@ use raftmap_storage::types::{DiskId, Index, Term};
 
 use super::state_files::StateFiles;
 use crate::kv::{Image, LeasedKeyExpiry, LogTime, StateMachine};
-use crate::node::membership::files::{NotStored, sealed, unsealed};
-use crate::node::replica::{Anchor, WallClock};
+use crate::node::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
+use crate::node::replica::{ClockAnchor, WallClock};
 
 /// Magic and format version.
 const CLOCK_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";
@@ -33,26 +33,26 @@ impl<F: Fs> StateFiles<F> {
     ///
     /// # Errors
     /// The disk has failed.
-    pub(in crate::node) fn wall_clock(&self, logged: Term, term: Term) -> Result<WallClock, String> {
-        let found = self.decoded(CLOCK, CLOCK_BYTES, decode_clock);
+    pub(in crate::node) fn load_wall_clock(&self, logged: Term, term: Term) -> Result<WallClock, String> {
+        let found = self.read_optional(CLOCK, CLOCK_BYTES, decode_clock);
         let Some(anchor) = found.filter(|anchor| anchor.term >= logged) else {
             return Ok(WallClock::new(None));
         };
-        let extended = Anchor { term, ..anchor };
-        Ok(WallClock::new(Some(if self.store_anchor(extended)? { extended } else { anchor })))
+        let extended = ClockAnchor { term, ..anchor };
+        Ok(WallClock::new(Some(if self.store_clock_anchor(extended)? { extended } else { anchor })))
     }
 
     /// Makes `CLOCK` durable. `false`: the disk is full.
-    pub(super) fn store_anchor(&self, anchor: Anchor) -> Result<bool, String> {
+    pub(super) fn store_clock_anchor(&self, anchor: ClockAnchor) -> Result<bool, String> {
         match self.overwrite_durably(CLOCK, &encode_clock(self.disk(), anchor)) {
             Ok(()) => Ok(true),
-            Err(NotStored::NoSpace) => Ok(false),
-            Err(NotStored::Failed(why)) => Err(why),
+            Err(StateFileError::NoSpace) => Ok(false),
+            Err(StateFileError::Failed(why)) => Err(why),
         }
     }
 
     /// Records the leased keys of an image, before its snapshot is written. That syncs the directory.
-    pub(in crate::node) fn store_leased(&self, image: &Image) {
+    pub(in crate::node) fn store_leased_keys(&self, image: &Image) {
         let mut leased = image.leased_keys().peekable();
         if leased.peek().is_some() {
             self.replace_or_warn(LEASES, &encode_leases(self.disk(), image.applied().index, leased));
@@ -61,27 +61,27 @@ impl<F: Fs> StateFiles<F> {
 
     /// Tells a map that was just loaded from its snapshot which keys are leased. The file may be that of a later snapshot, which
     /// a crash kept out of the log: the keys that changed in between are then set by their entries.
-    pub(in crate::node) fn recall_leased(&self, map: &mut StateMachine) {
+    pub(in crate::node) fn load_leased_keys(&self, map: &mut StateMachine) {
         if map.ttls_len() == 0 {
             return;
         }
-        let found = self.decoded(LEASES, LEASES_BYTES_MAX, decode_leases);
+        let found = self.read_optional(LEASES, LEASES_BYTES_MAX, decode_leases);
         if let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) {
             leased.iter().for_each(|key| map.restore_leased_key(key));
         }
     }
 }
 
-fn encode_clock(disk: DiskId, Anchor { term, log_time, wall_ms }: Anchor) -> Vec<u8> {
+fn encode_clock(disk: DiskId, ClockAnchor { term, log_time, wall_ms }: ClockAnchor) -> Vec<u8> {
     let numbers = [term.0, log_time.0, wall_ms].map(u64::to_le_bytes);
-    sealed([CLOCK_MAGIC, &disk.0, numbers.as_flattened()].concat())
+    append_hash([CLOCK_MAGIC, &disk.0, numbers.as_flattened()].concat())
 }
 
-fn decode_clock(bytes: &[u8]) -> Option<(DiskId, Anchor)> {
-    let (disk, rest) = unsealed(bytes, CLOCK_MAGIC)?.split_first_chunk()?;
+fn decode_clock(bytes: &[u8]) -> Option<(DiskId, ClockAnchor)> {
+    let (disk, rest) = strip_magic_and_hash(bytes, CLOCK_MAGIC)?.split_first_chunk()?;
     let (&[term, log_time, wall_ms], []) = rest.as_chunks() else { return None };
     let [term, log_time, wall_ms] = [term, log_time, wall_ms].map(u64::from_le_bytes);
-    Some((DiskId(*disk), Anchor { term: Term(term), log_time: LogTime(log_time), wall_ms }))
+    Some((DiskId(*disk), ClockAnchor { term: Term(term), log_time: LogTime(log_time), wall_ms }))
 }
 
 fn encode_leases(disk: DiskId, index: Index, leased: impl Iterator<Item = LeasedKeyExpiry>) -> Vec<u8> {
@@ -89,11 +89,11 @@ fn encode_leases(disk: DiskId, index: Index, leased: impl Iterator<Item = Leased
     for (key, end) in leased {
         bytes.extend(end.0.to_le_bytes().into_iter().chain((key.len() as u32).to_le_bytes()).chain(key));
     }
-    sealed(bytes)
+    append_hash(bytes)
 }
 
 fn decode_leases(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpiry>))> {
-    let (disk, rest) = unsealed(bytes, LEASES_MAGIC)?.split_first_chunk()?;
+    let (disk, rest) = strip_magic_and_hash(bytes, LEASES_MAGIC)?.split_first_chunk()?;
     let ((index, mut rest), mut leased) = (rest.split_first_chunk()?, Vec::new());
     while !rest.is_empty() {
         let (end, after) = rest.split_first_chunk()?;
@@ -108,14 +108,14 @@ fn decode_leases(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpiry>))
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::membership::files::tests::{DISK, check};
+    use crate::node::membership::files::tests::{DISK, check_golden_file};
 
     #[test]
     fn clock_has_these_bytes() {
-        let anchor = Anchor { term: Term(3), log_time: LogTime(9), wall_ms: 1 << 40 };
+        let anchor = ClockAnchor { term: Term(3), log_time: LogTime(9), wall_ms: 1 << 40 };
         let numbers = "030000000000000009000000000000000000000000010000";
         let golden = format!("52414654434c434b01000000{}{numbers}", "d1".repeat(16));
-        check(&encode_clock(DISK, anchor), &golden, decode_clock, (DISK, anchor));
+        check_golden_file(&encode_clock(DISK, anchor), &golden, decode_clock, (DISK, anchor));
         assert_eq!(encode_clock(DISK, anchor).len(), CLOCK_BYTES);
     }
 
@@ -125,6 +125,6 @@ mod tests {
         let body = "0900000000000000070000000000000001000000610001000000000000020000006263";
         let golden = format!("524146544c45415301000000{}{body}", "d1".repeat(16));
         let bytes = encode_leases(DISK, Index(9), leased.iter().cloned());
-        check(&bytes, &golden, decode_leases, (DISK, (Index(9), leased)));
+        check_golden_file(&bytes, &golden, decode_leases, (DISK, (Index(9), leased)));
     }
 }

@@ -13,31 +13,31 @@ use tokio::task::JoinSet;
 use super::inbox::Lane;
 use crate::admin::Conversation;
 use crate::clerk::error::Error;
-use crate::node::membership::Responder;
+use crate::node::membership::ProbeResult;
 use crate::node::replica::Input;
-use crate::node::shared::{Shared, lock};
+use crate::node::shared::{SharedState, lock};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{ANY_DISK, MEMBERS_MAX};
-use crate::wire::client::{Answer, Ask};
+use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::members::Address;
 
 /// Timeout for a handshake, and for a response.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Addresses of one name that are tried.
 const ADDRESSES_MAX: usize = 4;
 /// Probes in flight. A further one is not started, and the replica asks for it again.
-const RUNNING_MAX: usize = 4 * MEMBERS_MAX;
+const RUNNING_PROBES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// Runs probes, at most one at a time for each address.
-pub(in crate::node) struct Reachability {
+pub(in crate::node) struct AddressProber {
     endpoint: ClientEndpoint,
     runtime: Handle,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     running: Mutex<BTreeSet<Address>>,
 }
 
-impl Reachability {
-    pub(in crate::node) fn new(endpoint: ClientEndpoint, runtime: Handle, shared: Arc<Shared>) -> Self {
+impl AddressProber {
+    pub(in crate::node) fn new(endpoint: ClientEndpoint, runtime: Handle, shared: Arc<SharedState>) -> Self {
         Self { endpoint, runtime, shared, running: Mutex::default() }
     }
 
@@ -45,26 +45,27 @@ impl Reachability {
     /// failing probe takes longer than a joining node waits, so its repeated request is judged by the result before.
     pub(in crate::node) fn probe(self: &Arc<Self>, address: Address, then: impl FnOnce() + Send + 'static) {
         let mut running = lock(&self.running);
-        let is_started = running.len() < RUNNING_MAX && running.insert(address.clone());
+        let is_started = running.len() < RUNNING_PROBES_MAX && running.insert(address.clone());
         drop(running);
         if !is_started {
             return then();
         }
         let this = self.clone();
         self.runtime.spawn(async move {
-            let responder = first_responder(&this.endpoint, &address).await.unwrap_or_else(Responder::Nobody);
+            let responder =
+                probe_all_sockets(&this.endpoint, &address).await.unwrap_or_else(ProbeResult::Unreachable);
             lock(&this.running).remove(&address);
-            let _stopping = this.shared.inbox.push(Lane::Own, Input::Probed(address, responder));
+            let _stopping = this.shared.inbox.push(Lane::Internal, Input::ProbeFinished(address, responder));
             then();
         });
     }
 }
 
 /// Dials all addresses of a name at once: `localhost` has one on which few nodes listen.
-async fn first_responder(endpoint: &ClientEndpoint, address: &Address) -> Result<Responder, String> {
+async fn probe_all_sockets(endpoint: &ClientEndpoint, address: &Address) -> Result<ProbeResult, String> {
     let found = tokio::net::lookup_host(address.as_str()).await.map_err(|error| error.to_string())?;
     let mut asking: JoinSet<_> =
-        found.take(ADDRESSES_MAX).map(|socket| responder(endpoint.clone(), socket)).collect();
+        found.take(ADDRESSES_MAX).map(|socket| probe_socket(endpoint.clone(), socket)).collect();
     let mut why = "the name has no address".to_owned();
     while let Some(Ok(asked)) = asking.join_next().await {
         why = match asked {
@@ -76,18 +77,20 @@ async fn first_responder(endpoint: &ClientEndpoint, address: &Address) -> Result
     Err(why)
 }
 
-async fn responder(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<Responder, Error> {
-    let mut conversation = Conversation::connect(socket, endpoint, TIMEOUT).await?;
+async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<ProbeResult, Error> {
+    let mut conversation = Conversation::connect(socket, endpoint, PROBE_TIMEOUT).await?;
     let unexpected = || Error::Protocol("the response is of another kind than the request".into());
-    let Answer::Status(status) = conversation.request(Ask::Status).await? else { return Err(unexpected()) };
+    let ResponseBody::Status(status) = conversation.request(RequestBody::Status).await? else {
+        return Err(unexpected());
+    };
     let (incarnation, cluster_id) = match conversation.is_since_0_3() {
         false => (Incarnation { id: status.id, disk: ANY_DISK }, None),
-        true => match conversation.request(Ask::ClusterInfo).await? {
-            Answer::ClusterInfo(info) => {
+        true => match conversation.request(RequestBody::ClusterInfo).await? {
+            ResponseBody::ClusterInfo(info) => {
                 (Incarnation { id: NodeId(info.node), disk: info.disk }, info.cluster_id)
             }
             _ => return Err(unexpected()),
         },
     };
-    Ok(Responder::Node { incarnation, cluster_id })
+    Ok(ProbeResult::Node { incarnation, cluster_id })
 }

@@ -6,41 +6,41 @@ use std::sync::{Arc, Mutex};
 use raftmap_net::{ReplySender, SendError};
 use raftmap_storage::types::NodeId;
 
-use super::clients::ReplyTo;
+use super::clients::ResponseSink;
 use crate::kv::SnapshotResponse;
-use crate::node::shared::{Shared, lock};
+use crate::node::shared::{SharedState, lock};
 use crate::wire::client::{
-    Answer, ClientHello, NodeCluster, Refusal, Response, ServerTiming, Welcome, encode_response,
+    ClientHello, Refusal, ReportedClusterId, Response, ResponseBody, ServerTiming, Welcome, encode_response,
 };
 use crate::wire::pack;
 
-pub(super) struct Remote {
+pub(super) struct RemoteClient {
     pub(super) replies: ReplySender,
     pub(super) hello: ClientHello,
     /// `None` for a client of version 0.2.0 or earlier.
-    pub(super) notices: Option<Notices>,
+    pub(super) notifier: Option<ClusterIdNotifier>,
     /// The client has sent a pack.
-    pub(super) takes_packs: AtomicBool,
+    pub(super) accepts_packs: AtomicBool,
 }
 
 /// Sends a client the cluster id, if the node learned it after the welcome.
-pub(super) struct Notices {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct ClusterIdNotifier {
+    pub(super) shared: Arc<SharedState>,
     pub(super) node: NodeId,
     pub(super) timing: ServerTiming,
     /// Locked until a notice is queued, so that no response of another thread overtakes it.
-    pub(super) told: Mutex<NodeCluster>,
-    pub(super) has_told_id: AtomicBool,
+    pub(super) last_sent: Mutex<ReportedClusterId>,
+    pub(super) has_sent_id: AtomicBool,
 }
 
-impl Notices {
-    fn send_before(&self, response: &Response, hello: &ClientHello, replies: &ReplySender) {
-        if response.proves_session() && self.has_told_id.load(Ordering::Acquire) {
+impl ClusterIdNotifier {
+    fn send_notice_if_changed(&self, response: &Response, hello: &ClientHello, replies: &ReplySender) {
+        if response.confirms_session() && self.has_sent_id.load(Ordering::Acquire) {
             return;
         }
-        let mut told = lock(&self.told);
+        let mut last_sent = lock(&self.last_sent);
         let cluster = self.shared.cluster_id().into();
-        if cluster == *told {
+        if cluster == *last_sent {
             return;
         }
         let welcome = Welcome {
@@ -51,43 +51,43 @@ impl Notices {
         };
         if let Ok(notice) = welcome.encode_notice(hello) {
             replies.send(&[notice]);
-            *told = cluster;
-            self.has_told_id.store(cluster.id().is_some(), Ordering::Release);
+            *last_sent = cluster;
+            self.has_sent_id.store(cluster.id().is_some(), Ordering::Release);
         }
     }
 }
 
-impl ReplyTo for Remote {
+impl ResponseSink for RemoteClient {
     fn reply(&self, response: Response) {
         self.reply_all(&mut std::iter::once(response));
     }
 
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
-        let (takes_packs, mut packed) = (self.takes_packs.load(Ordering::Relaxed), Vec::with_capacity(512));
+        let (takes_packs, mut packed) = (self.accepts_packs.load(Ordering::Relaxed), Vec::with_capacity(512));
         for mut response in responses {
-            if let Some(notices) = &self.notices {
-                notices.send_before(&response, &self.hello, &self.replies);
+            if let Some(notices) = &self.notifier {
+                notices.send_notice_if_changed(&response, &self.hello, &self.replies);
             }
             if let Err(refusal) = &mut response.body {
-                self.hello.adapt(refusal);
+                self.hello.downgrade_refusal(refusal);
             }
-            let is_packed = takes_packs && response.suits_a_pack() && pack::encode(&response, &mut packed);
-            if !is_packed || self.replies.try_send_packed(pack::START, &packed).is_err() {
-                self.send_alone(response);
+            let is_packed = takes_packs && response.is_packable() && pack::encode(&response, &mut packed);
+            if !is_packed || self.replies.try_send_packed(pack::PACK_PREFIX, &packed).is_err() {
+                self.send_unpacked(response);
             }
         }
     }
 }
 
-impl Remote {
-    fn send_alone(&self, response: Response) {
+impl RemoteClient {
+    fn send_unpacked(&self, response: Response) {
         let id = response.id;
         let bytes = encode_response(&response).or_else(|error| {
             let body = Err(Refusal::TooLarge { what: error.to_string() });
             encode_response(&Response { id, body })
         });
         let Ok(bytes) = bytes else { return };
-        if !may_be_asked_again(&response) {
+        if !is_safe_to_retry(&response) {
             self.replies.send(&[bytes]);
         } else if self.replies.try_send(&[bytes]) == Err(SendError::Busy) {
             // Backpressure: a client that requested much at once is not a slow reader, so it is told to retry.
@@ -99,36 +99,36 @@ impl Remote {
 }
 
 /// Whether this responds to a read. Only those responses are large, and safe to request again.
-fn may_be_asked_again(response: &Response) -> bool {
+fn is_safe_to_retry(response: &Response) -> bool {
     match &response.body {
         // A repeated request would open a second one.
-        Ok(Answer::Snapshot { response, .. }) => *response != SnapshotResponse::Opened,
+        Ok(ResponseBody::Snapshot { response, .. }) => *response != SnapshotResponse::Opened,
         Ok(
-            Answer::Got { .. }
-            | Answer::Page { .. }
-            | Answer::Len { .. }
-            | Answer::Part { .. }
-            | Answer::Selected { .. }
-            | Answer::WatchResponse(_),
+            ResponseBody::Got { .. }
+            | ResponseBody::Page { .. }
+            | ResponseBody::Len { .. }
+            | ResponseBody::Part { .. }
+            | ResponseBody::Selected { .. }
+            | ResponseBody::WatchResponse(_),
         ) => true,
         Ok(
-            Answer::Opened { .. }
-            | Answer::Closed
-            | Answer::Written { .. }
-            | Answer::WrittenBatch(_)
-            | Answer::Transacted { .. }
-            | Answer::TransactedBatch(_)
-            | Answer::Status(_)
-            | Answer::Digest { .. }
-            | Answer::Metrics(_)
-            | Answer::Image { .. }
-            | Answer::Members(_)
-            | Answer::NodeInfo(_)
-            | Answer::ClusterInfo(_)
-            | Answer::Quota(_)
-            | Answer::Addresses(_)
-            | Answer::Queued
-            | Answer::Granted,
+            ResponseBody::Opened { .. }
+            | ResponseBody::Closed
+            | ResponseBody::Written { .. }
+            | ResponseBody::WrittenBatch(_)
+            | ResponseBody::Transacted { .. }
+            | ResponseBody::TransactedBatch(_)
+            | ResponseBody::Status(_)
+            | ResponseBody::Digest { .. }
+            | ResponseBody::Metrics(_)
+            | ResponseBody::Image { .. }
+            | ResponseBody::Members(_)
+            | ResponseBody::NodeInfo(_)
+            | ResponseBody::ClusterInfo(_)
+            | ResponseBody::Quota(_)
+            | ResponseBody::Addresses(_)
+            | ResponseBody::Queued
+            | ResponseBody::Granted,
         )
         | Err(_) => false,
     }

@@ -9,20 +9,20 @@ use tokio::sync::Mutex;
 
 /// The identity that the node presents, and the directory from which it is reloaded.
 #[derive(Debug)]
-pub(in crate::node) struct Renewal {
+pub(in crate::node) struct IdentityReloader {
     /// `None` for a development identity, which is made once.
     pub(in crate::node) dir: Option<PathBuf>,
     /// Locked during a reload, so that the later of two concurrent reloads wins.
-    pub(in crate::node) shown: Mutex<Identity>,
+    pub(in crate::node) current_identity: Mutex<Identity>,
     /// The endpoint through which the node's own client reaches other members.
     pub(in crate::node) endpoint: ClientEndpoint,
 }
 
-impl Renewal {
+impl IdentityReloader {
     /// Reloads the identity from the directory. Returns whether it changed.
-    pub(in crate::node) async fn look(&self, peers: &Peers) -> Result<bool, IdentityError> {
+    pub(in crate::node) async fn reload(&self, peers: &Peers) -> Result<bool, IdentityError> {
         let Some(dir) = &self.dir else { return Ok(false) };
-        let mut shown = self.shown.lock().await;
+        let mut shown = self.current_identity.lock().await;
         let (before, place) = (shown.clone(), dir.clone());
         // The directory may be on a slow or remote disk.
         let found = tokio::task::spawn_blocking(move || before.renewed(&place)).await;

@@ -8,23 +8,23 @@ use raftmap_net::{Certified, ClientService, ClientSession, Credit, Name, ReplySe
 use raftmap_storage::types::NodeId;
 use tokio::sync::watch;
 
-use super::clients::ReplyTo;
-use super::inbox::{Inbox, Lane, Refused};
+use super::clients::ResponseSink;
+use super::inbox::{Inbox, Lane, PushError};
 use super::permissions::Permissions;
-use super::reachability::Reachability;
-use super::remote_client::{Notices, Remote};
+use super::reachability::AddressProber;
+use super::remote_client::{ClusterIdNotifier, RemoteClient};
 use crate::kv::Owner;
 use crate::node::replica::{ClientId, Input};
-use crate::node::shared::Shared;
+use crate::node::shared::SharedState;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
 use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{
-    Ask, ClientHello, Refusal, Request, Response, ServerTiming, Welcome, decode_request,
+    ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, Welcome, decode_request,
 };
 use crate::wire::{WireError, pack};
 
 /// The session owner for a certificate. It depends on cluster and role only, so a renewed certificate keeps its sessions.
-pub fn owner(name: &Name) -> Owner {
+pub fn session_owner(name: &Name) -> Owner {
     let digest = blake3::hash(name.to_string().as_bytes());
     let mut owner = Owner::default();
     owner.0.iter_mut().zip(digest.as_bytes()).for_each(|(to, from)| *to = *from);
@@ -32,15 +32,15 @@ pub fn owner(name: &Name) -> Owner {
 }
 
 /// Accepts client connections.
-pub(in crate::node) struct Service {
-    pub(in crate::node) shared: Arc<Shared>,
+pub(in crate::node) struct ClientAcceptor {
+    pub(in crate::node) shared: Arc<SharedState>,
     pub(in crate::node) node: NodeId,
     pub(in crate::node) timing: ServerTiming,
-    pub(in crate::node) soft: watch::Receiver<SoftState>,
-    pub(in crate::node) reachability: Arc<Reachability>,
+    pub(in crate::node) soft_state: watch::Receiver<SoftState>,
+    pub(in crate::node) prober: Arc<AddressProber>,
 }
 
-impl ClientService for Service {
+impl ClientService for ClientAcceptor {
     fn connected(
         &self,
         client: Certified,
@@ -48,7 +48,7 @@ impl ClientService for Service {
         replies: ReplySender,
     ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
         let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
-        hello.check()?;
+        hello.check_protocol()?;
         let cluster = self.shared.cluster_id().into();
         let welcome = Welcome {
             node: self.node,
@@ -56,70 +56,73 @@ impl ClientService for Service {
             cluster,
             timing: Some(self.timing),
         };
-        let answer = welcome.encode(&hello).map_err(|error| error.to_string())?;
-        let notices = hello.takes_cluster_id().then(|| Notices {
+        let response = welcome.encode(&hello).map_err(|error| error.to_string())?;
+        let notifier = hello.supports_cluster_id().then(|| ClusterIdNotifier {
             shared: self.shared.clone(),
             node: self.node,
             timing: self.timing,
-            told: Mutex::new(cluster),
-            has_told_id: AtomicBool::new(cluster.id().is_some()),
+            last_sent: Mutex::new(cluster),
+            has_sent_id: AtomicBool::new(cluster.id().is_some()),
         });
-        let replies = Arc::new(Remote { replies, hello, notices, takes_packs: AtomicBool::new(false) });
-        let connection = Connection {
+        let replies =
+            Arc::new(RemoteClient { replies, hello, notifier, accepts_packs: AtomicBool::new(false) });
+        let connection = ServedClient {
             client: self.shared.clients.add(replies.clone()),
-            owner: owner(&client.name),
-            permissions: Permissions::of(client.name.role),
-            key: client.fingerprint,
+            owner: session_owner(&client.name),
+            permissions: Permissions::for_role(client.name.role),
+            key_fingerprint: client.fingerprint,
             replies,
             shared: self.shared.clone(),
-            soft: self.soft.clone(),
-            reachability: self.reachability.clone(),
+            soft_state: self.soft_state.clone(),
+            prober: self.prober.clone(),
         };
-        Ok((answer, Box::new(connection)))
+        Ok((response, Box::new(connection)))
     }
 }
 
-struct Connection {
+struct ServedClient {
     client: ClientId,
     owner: Owner,
     permissions: Permissions,
     /// The fingerprint of the certificate's key.
-    key: [u8; 32],
-    replies: Arc<Remote>,
-    shared: Arc<Shared>,
-    soft: watch::Receiver<SoftState>,
-    reachability: Arc<Reachability>,
+    key_fingerprint: [u8; 32],
+    replies: Arc<RemoteClient>,
+    shared: Arc<SharedState>,
+    soft_state: watch::Receiver<SoftState>,
+    prober: Arc<AddressProber>,
 }
 
-impl Connection {
+impl ServedClient {
     /// Submits a join request after a probe of its address, by which the replica judges it.
-    fn join(&self, id: u64, joiner: Joiner, length: usize) {
+    fn probe_and_submit_join(&self, id: u64, joiner: Joiner, length: usize) {
         let (shared, replies, client, owner) =
             (self.shared.clone(), self.replies.clone(), self.client, self.owner);
-        self.reachability.probe(joiner.address.clone(), move || {
-            let request = Request { id, body: Ask::AdminRequest(AdminRequest::Join(joiner)) };
-            if let Err(refusal) = submit(&shared.inbox, client, owner, request, length) {
+        self.prober.probe(joiner.address.clone(), move || {
+            let request = Request { id, body: RequestBody::AdminRequest(AdminRequest::Join(joiner)) };
+            if let Err(refusal) = submit_request(&shared.inbox, client, owner, request, length) {
                 replies.reply(Response { id, body: Err(refusal) });
             }
         });
     }
 }
 
-impl ClientSession for Connection {
+impl ClientSession for ServedClient {
     /// The inbox has its own bounds, so the flow-control credit is returned at once.
     fn request(&mut self, payload: Bytes, _credit: Credit) {
-        let Some(messages) = pack::messages(&payload) else { return self.take(Ok(&payload)) };
-        self.replies.takes_packs.store(true, Ordering::Relaxed);
-        messages.for_each(|message| self.take(message));
+        let Some(messages) = pack::split_messages(&payload) else {
+            return self.decode_and_serve(Ok(&payload));
+        };
+        self.replies.accepts_packs.store(true, Ordering::Relaxed);
+        messages.for_each(|message| self.decode_and_serve(message));
     }
 }
 
-impl Connection {
+impl ServedClient {
     /// Decodes one request, and queues or refuses it.
-    fn take(&self, message: Result<&[u8], WireError>) {
+    fn decode_and_serve(&self, message: Result<&[u8], WireError>) {
         let length = message.as_ref().map_or(0, |message| message.len());
         match message.and_then(decode_request) {
-            Ok(request) => self.serve(request, length),
+            Ok(request) => self.authorize_and_submit(request, length),
             Err(error) => {
                 tracing::debug!(%error, "a request was refused");
                 let body = Err(Refusal::BadRequest { what: error.to_string() });
@@ -129,33 +132,33 @@ impl Connection {
     }
 
     /// Queues or refuses a request that was `length` bytes long.
-    fn serve(&self, request: Request, length: usize) {
-        let ids = request.ids();
+    fn authorize_and_submit(&self, request: Request, length: usize) {
+        let ids = request.response_ids();
         let is_removed = |id| self.shared.admission().is_some_and(|admission| admission.is_removed(id));
         let served = match (self.permissions.check(&request.body, is_removed), request.body) {
             // Each write has its own outcome: the permitted ones go on.
-            (Err(_), body @ Ask::WriteBatch(_)) => {
+            (Err(_), body @ RequestBody::WriteBatch(_)) => {
                 return Request { id: request.id, body }
-                    .singles()
+                    .into_singles()
                     .into_iter()
-                    .for_each(|single| self.serve(single, 0));
+                    .for_each(|single| self.authorize_and_submit(single, 0));
             }
             (Err(refusal), _) => Err(refusal),
-            (Ok(()), Ask::AdminRequest(AdminRequest::Revoke(key))) if key == self.key => {
+            (Ok(()), RequestBody::AdminRequest(AdminRequest::Revoke(key))) if key == self.key_fingerprint => {
                 let what =
                     "cannot revoke the key that this request was sent with: use another identity".into();
                 Err(Refusal::AdminRequest(AdminError::Refused(what)))
             }
-            (Ok(()), Ask::AdminRequest(AdminRequest::Join(joiner)))
-                if self.soft.borrow().role == RoleKind::Leader =>
+            (Ok(()), RequestBody::AdminRequest(AdminRequest::Join(joiner)))
+                if self.soft_state.borrow().role == RoleKind::Leader =>
             {
-                return self.join(request.id, joiner, length);
+                return self.probe_and_submit_join(request.id, joiner, length);
             }
             (Ok(()), body) => {
                 let request = Request { id: request.id, body };
                 // A transaction of many short parts takes more memory than its encoding.
                 let length = length.max(request.approximate_len());
-                submit(&self.shared.inbox, self.client, self.owner, request, length)
+                submit_request(&self.shared.inbox, self.client, self.owner, request, length)
             }
         };
         if let Err(refusal) = served {
@@ -164,14 +167,14 @@ impl Connection {
     }
 }
 
-impl Drop for Connection {
+impl Drop for ServedClient {
     fn drop(&mut self) {
         self.shared.clients.remove(self.client);
     }
 }
 
 /// Queues a request in the inbox, or returns the refusal at once.
-pub fn submit(
+pub fn submit_request(
     inbox: &Inbox,
     client: ClientId,
     owner: Owner,
@@ -180,8 +183,8 @@ pub fn submit(
 ) -> Result<(), Refusal> {
     inbox.push(Lane::Client(length), Input::Client { client, owner, request }).map_err(
         |refused| match refused {
-            Refused::Full => Refusal::Busy,
-            Refused::Closed => Refusal::Stopping,
+            PushError::Full => Refusal::Busy,
+            PushError::Closed => Refusal::Stopping,
         },
     )
 }

@@ -8,7 +8,9 @@ use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, LINEAGE, PEERS, SCRUB};
 use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
-use crate::node::membership::files::{self, ClusterRecord, FILE_BYTES_MAX, NotStored, PeerStarts, StateFile};
+use crate::node::membership::files::{
+    self, ClusterRecord, FILE_BYTES_MAX, PeerStarts, StateFile, StateFileError,
+};
 use crate::node::membership::lineage::Lineage;
 use crate::node::stop::chain;
 use crate::node::tables::damage::ScrubMark;
@@ -32,8 +34,8 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// The content of `CLUSTER`. A corrupt file still says that this node has heard of a cluster.
-    pub(in crate::node) fn cluster(&self) -> io::Result<Option<ClusterRecord>> {
-        let Some(bytes) = read(&self.fs, &self.dir, CLUSTER)? else { return Ok(None) };
+    pub(in crate::node) fn read_cluster_record(&self) -> io::Result<Option<ClusterRecord>> {
+        let Some(bytes) = read_state_file(&self.fs, &self.dir, CLUSTER)? else { return Ok(None) };
         let Some((disk, record)) = ClusterRecord::decode(&bytes) else {
             tracing::warn!(dir = %self.dir.display(), "{CLUSTER} cannot be decoded: the cluster id is taken from the log");
             return Ok(Some(ClusterRecord::default()));
@@ -42,14 +44,15 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// The mark in `COMMIT`, which a power cut may have torn.
-    pub(in crate::node) fn commit(&self) -> io::Result<Option<CommitMark>> {
-        let found = read(&self.fs, &self.dir, COMMIT)?.and_then(|bytes| files::decode_commit(&bytes));
+    pub(in crate::node) fn read_commit_mark(&self) -> io::Result<Option<CommitMark>> {
+        let found =
+            read_state_file(&self.fs, &self.dir, COMMIT)?.and_then(|bytes| files::decode_commit(&bytes));
         Ok(found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark))
     }
 
     /// The content of `PEERS`.
-    pub(in crate::node) fn peers(&self) -> io::Result<PeerStarts> {
-        let Some(bytes) = read(&self.fs, &self.dir, PEERS)? else { return Ok(PeerStarts::new()) };
+    pub(in crate::node) fn read_peers(&self) -> io::Result<PeerStarts> {
+        let Some(bytes) = read_state_file(&self.fs, &self.dir, PEERS)? else { return Ok(PeerStarts::new()) };
         Ok(files::decode_peers(&bytes).unwrap_or_else(|| {
             tracing::warn!(dir = %self.dir.display(), "{PEERS} cannot be read: it is rebuilt from new handshakes");
             PeerStarts::new()
@@ -57,16 +60,19 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// The mark in `SCRUB`. Without one, a pass begins.
-    pub(in crate::node) fn scrub_mark(&self) -> ScrubMark {
-        let found = read(&self.fs, &self.dir, SCRUB).ok().flatten().and_then(|it| files::decode_scrub(&it));
+    pub(in crate::node) fn read_scrub_mark(&self) -> ScrubMark {
+        let found = read_state_file(&self.fs, &self.dir, SCRUB)
+            .ok()
+            .flatten()
+            .and_then(|it| files::decode_scrub(&it));
         found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark).unwrap_or_default()
     }
 
     /// Writes one file.
     ///
     /// # Errors
-    /// See [`NotStored`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
-    pub fn store(&self, file: &StateFile) -> Result<(), NotStored> {
+    /// See [`StateFileError`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
+    pub fn store(&self, file: &StateFile) -> Result<(), StateFileError> {
         let (name, written) = match file {
             StateFile::Cluster(record) => return self.replace_durably(CLUSTER, &record.encode(self.disk)),
             StateFile::Fenced(why) => {
@@ -97,7 +103,7 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// The content of a file that the node can do without, if it is intact and of this data directory.
-    pub(super) fn decoded<T>(
+    pub(super) fn read_optional<T>(
         &self,
         name: &str,
         bytes_max: usize,
@@ -117,23 +123,23 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// Writes a file of a fixed length. If it exists, that takes one sync and no space.
-    pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), NotStored> {
+    pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
         let Ok(file) = self.fs.open(&self.dir.join(name), true) else {
             return self.replace_durably(name, bytes);
         };
         match self.guard.check().and_then(|()| write_all_at(&file, bytes, 0)).and_then(|()| file.sync_data())
         {
-            Err(error) if is_no_space(&error) => Err(NotStored::NoSpace),
-            written => written.map_err(|error| self.not_written(name, &error)),
+            Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
+            written => written.map_err(|error| self.write_error(name, &error)),
         }
     }
 
-    fn not_written(&self, name: &str, error: &io::Error) -> NotStored {
-        NotStored::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
+    fn write_error(&self, name: &str, error: &io::Error) -> StateFileError {
+        StateFileError::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
     }
 
     /// Records why this data directory has lost state, so that the next start treats it as damaged.
-    pub fn note_rollback(&self, why: &str) {
+    pub fn record_rollback(&self, why: &str) {
         if let Err(error) = raftmap_storage::forgot::note(&self.fs, &self.dir, why) {
             tracing::warn!(dir = %self.dir.display(), %error, "cannot record the rollback, so the peers will have to report it again: {why}");
         }
@@ -151,10 +157,10 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
-    fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), NotStored> {
-        let failed = |error| self.not_written(name, &error);
+    fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
+        let failed = |error| self.write_error(name, &error);
         match self.replace(name, bytes) {
-            Err(error) if is_no_space(&error) => Err(NotStored::NoSpace),
+            Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
             replaced => replaced.and_then(|()| self.fs.sync_dir(&self.dir)).map_err(failed),
         }
     }
@@ -180,25 +186,25 @@ impl<F: Fs> StateFiles<F> {
 }
 
 /// The cluster id that `CLUSTER` records for the data directory `dir`, which may be damaged and need not be open.
-pub fn cluster_id_of(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
-    let (disk, record) = ClusterRecord::decode(&read(fs, dir, CLUSTER).ok()??)?;
+pub fn read_cluster_id(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
+    let (disk, record) = ClusterRecord::decode(&read_state_file(fs, dir, CLUSTER).ok()??)?;
     record.id.filter(|_| disk_of(fs, dir).is_none_or(|own| own == disk))
 }
 
 /// The content of `LINEAGE` in the data directory `dir`, whose id is `disk`. Without it, a restored log counts as written to.
-pub(in crate::node) fn lineage_of(fs: &impl Fs, dir: &Path, disk: DiskId) -> io::Result<Option<Lineage>> {
-    let found = read(fs, dir, LINEAGE)?.and_then(|bytes| Lineage::decode(&bytes));
+pub(in crate::node) fn read_lineage(fs: &impl Fs, dir: &Path, disk: DiskId) -> io::Result<Option<Lineage>> {
+    let found = read_state_file(fs, dir, LINEAGE)?.and_then(|bytes| Lineage::decode(&bytes));
     Ok(found.filter(|(named, _)| *named == disk).map(|(_, lineage)| lineage))
 }
 
 /// Why the node in `dir` was fenced, if it was.
-pub fn fenced(fs: &impl Fs, dir: &Path) -> io::Result<Option<String>> {
+pub fn read_fence_reason(fs: &impl Fs, dir: &Path) -> io::Result<Option<String>> {
     let Some(disk) = disk_of(fs, dir) else { return Ok(None) };
-    Ok(read(fs, dir, FENCED)?.and_then(|bytes| files::decode_fenced(&bytes, disk)))
+    Ok(read_state_file(fs, dir, FENCED)?.and_then(|bytes| files::decode_fenced(&bytes, disk)))
 }
 
 /// The content of a file, if it exists. A file that is truncated at the size limit fails its checksum.
-fn read(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
+fn read_state_file(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     read_up_to(fs, dir, name, FILE_BYTES_MAX)
 }
 
@@ -235,7 +241,7 @@ mod tests {
         (StateFiles::new(fs.clone(), Path::new(DIR), wal.disk_id(), wal.guard()), wal)
     }
 
-    fn record() -> ClusterRecord {
+    fn sample_record() -> ClusterRecord {
         ClusterRecord { id: Some(ID), ..ClusterRecord::default() }
     }
 
@@ -247,9 +253,9 @@ mod tests {
         [(NodeId(3), PeerStart { disk: DiskId([3; 16]), boot: 5, memory: None, disk_space: None })].into()
     }
 
-    fn all() -> [(&'static str, StateFile); 4] {
+    fn sample_files() -> [(&'static str, StateFile); 4] {
         [
-            (CLUSTER, StateFile::Cluster(record())),
+            (CLUSTER, StateFile::Cluster(sample_record())),
             (FENCED, StateFile::Fenced("why".into())),
             (COMMIT, StateFile::Commit { mark: mark(9), sync: false }),
             (PEERS, StateFile::Peers(peers())),
@@ -261,17 +267,20 @@ mod tests {
     fn files_are_read_back_and_the_directory_is_synced_for_cluster_and_fenced_alone() {
         let fs = ModelFs::new(1);
         let (files, _wal) = open(&fs);
-        for (name, file) in all() {
+        for (name, file) in sample_files() {
             let before = fs.count(Op::SyncDir);
             assert_eq!(files.store(&file), Ok(()));
             assert_eq!(fs.count(Op::SyncDir) > before, [CLUSTER, FENCED].contains(&name), "{name}");
         }
         assert_eq!(
-            (files.cluster().unwrap(), cluster_id_of(&fs, Path::new(DIR))),
-            (Some(record()), Some(ID))
+            (files.read_cluster_record().unwrap(), read_cluster_id(&fs, Path::new(DIR))),
+            (Some(sample_record()), Some(ID))
         );
-        assert_eq!(fenced(&fs, Path::new(DIR)).unwrap().as_deref(), Some("why"));
-        assert_eq!((files.commit().unwrap(), files.peers().unwrap()), (Some(mark(9)), peers()));
+        assert_eq!(read_fence_reason(&fs, Path::new(DIR)).unwrap().as_deref(), Some("why"));
+        assert_eq!(
+            (files.read_commit_mark().unwrap(), files.read_peers().unwrap()),
+            (Some(mark(9)), peers())
+        );
     }
 
     #[test]
@@ -283,7 +292,7 @@ mod tests {
             let (renames, syncs) = (fs.count(Op::Persist), fs.count(Op::SyncData));
             files.store(&StateFile::Commit { mark: mark(index), sync }).unwrap();
             assert_eq!((fs.count(Op::Persist), fs.count(Op::SyncData) > syncs), (renames, sync));
-            assert_eq!(files.commit().unwrap(), Some(mark(index)));
+            assert_eq!(files.read_commit_mark().unwrap(), Some(mark(index)));
         }
     }
 
@@ -291,13 +300,13 @@ mod tests {
     fn files_of_another_data_directory_do_not_count_and_a_corrupt_cluster_does() {
         let (fs, dir, other) = (ModelFs::new(1), Path::new(DIR), DiskId([8; 16]));
         let (files, _wal) = open(&fs);
-        fs.put(&dir.join(CLUSTER), record().encode(other));
+        fs.put(&dir.join(CLUSTER), sample_record().encode(other));
         fs.put(&dir.join(COMMIT), files::encode_commit(other, mark(9)));
         fs.put(&dir.join(FENCED), files::encode_fenced(other, "why"));
-        assert_eq!((files.cluster().unwrap(), cluster_id_of(&fs, dir)), (None, None));
-        assert_eq!((files.commit().unwrap(), fenced(&fs, dir).unwrap()), (None, None));
+        assert_eq!((files.read_cluster_record().unwrap(), read_cluster_id(&fs, dir)), (None, None));
+        assert_eq!((files.read_commit_mark().unwrap(), read_fence_reason(&fs, dir).unwrap()), (None, None));
         fs.put(&dir.join(CLUSTER), b"torn".to_vec());
-        assert_eq!(files.cluster().unwrap(), Some(ClusterRecord::default()));
+        assert_eq!(files.read_cluster_record().unwrap(), Some(ClusterRecord::default()));
     }
 
     #[test]
@@ -306,7 +315,7 @@ mod tests {
         let (files, _wal) = open(&fs);
         drop(open(&theirs));
         theirs.files().iter().for_each(|path| fs.put(path, theirs.peek(path).unwrap()));
-        for (name, file) in all() {
+        for (name, file) in sample_files() {
             assert_eq!(files.store(&file).is_err(), [CLUSTER, FENCED].contains(&name), "{name}");
             assert_eq!(fs.peek(&Path::new(DIR).join(name)), None);
         }

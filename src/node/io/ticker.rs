@@ -7,64 +7,65 @@ use crate::node::replica::{Host, Input, Replica, SLEEP_TICKS_MAX};
 
 /// Maximum of late ticks that are made up for, so that a busy leader still sends heartbeats. Less than the shortest election
 /// timeout, because no message is received between them.
-pub const LATE_MAX: u32 = 3;
+pub const CATCH_UP_TICKS_MAX: u32 = 3;
 
 /// Turns a host's clock into ticks.
 #[derive(Debug)]
 pub struct Ticker {
-    next: Duration,
+    next_tick_at: Duration,
     /// This many ticks from `next` on are no-ops, and are deferred until the next wake-up.
-    idle: u32,
+    deferred_ticks: u32,
 }
 
 impl Ticker {
     /// For a replica that starts `now`.
     pub fn new(now: Duration) -> Self {
-        Self { next: now + TICK, idle: 0 }
+        Self { next_tick_at: now + TICK, deferred_ticks: 0 }
     }
 
     /// When the task must wake up for the next tick.
     pub fn wake_at(&self) -> Duration {
-        self.next + TICK * self.idle
+        self.next_tick_at + TICK * self.deferred_ticks
     }
 
     /// For an idle replica: defers the ticks that would do nothing, and returns [`wake_at`](Self::wake_at).
-    pub fn doze(&mut self, replica: &Replica) -> Duration {
-        self.idle = replica.acts_in().saturating_sub(1);
+    pub fn defer_idle_ticks(&mut self, replica: &Replica) -> Duration {
+        self.deferred_ticks = replica.ticks_until_next_action().saturating_sub(1);
         self.wake_at()
     }
 
     /// Gives the replica its inputs and the ticks that are due. Returns the number of ticks.
-    pub fn step(
+    pub fn deliver_inputs_and_ticks(
         &mut self,
         now: Duration,
         inputs: impl IntoIterator<Item = Input>,
         replica: &mut Replica,
         host: &mut impl Host,
     ) -> u32 {
-        let passed = now.checked_sub(self.next).map_or(0, |late| late.as_nanos() / TICK.as_nanos() + 1);
-        let deferred = self.idle.min(u32::try_from(passed).unwrap_or(u32::MAX));
+        let passed =
+            now.checked_sub(self.next_tick_at).map_or(0, |late| late.as_nanos() / TICK.as_nanos() + 1);
+        let deferred = self.deferred_ticks.min(u32::try_from(passed).unwrap_or(u32::MAX));
         // A replica that slept for longer had no timer that counts ticks.
         let put_off = deferred.min(SLEEP_TICKS_MAX);
         (0..put_off).for_each(|_| replica.step(now, Input::Tick, host));
-        self.next += TICK * deferred;
+        self.next_tick_at += TICK * deferred;
         // Inputs go before any tick that acts, so that after a pause the leader is heard before the election timeout fires.
         inputs.into_iter().for_each(|input| replica.step(now, input, host));
-        let (ticks, next) = due(self.next, now);
+        let (ticks, next_tick_at) = ticks_due(self.next_tick_at, now);
         (0..ticks).for_each(|_| replica.step(now, Input::Tick, host));
-        *self = Self { next, idle: 0 };
+        *self = Self { next_tick_at, deferred_ticks: 0 };
         put_off + ticks
     }
 }
 
 /// The number of ticks due at `now` if the next was due at `next`, and when the following tick is due. Ticks missed during a
 /// pause of the process are skipped: time in which no message could be received must not count towards a timeout.
-pub fn due(next: Duration, now: Duration) -> (u32, Duration) {
+pub fn ticks_due(next: Duration, now: Duration) -> (u32, Duration) {
     let Some(late) = now.checked_sub(next) else { return (0, next) };
     let ticks = late.as_nanos() / TICK.as_nanos() + 1;
     match u32::try_from(ticks) {
-        Ok(ticks) if ticks <= LATE_MAX => (ticks, next + TICK * ticks),
-        _ => (LATE_MAX, now + TICK),
+        Ok(ticks) if ticks <= CATCH_UP_TICKS_MAX => (ticks, next + TICK * ticks),
+        _ => (CATCH_UP_TICKS_MAX, now + TICK),
     }
 }
 
@@ -74,9 +75,9 @@ mod tests {
 
     #[test]
     fn ticks_keep_pace_and_a_pause_swallows_them() {
-        assert_eq!(due(TICK, TICK / 2), (0, TICK));
-        assert_eq!(due(TICK, TICK), (1, TICK * 2));
-        assert_eq!(due(TICK, TICK * 3 + TICK / 2), (3, TICK * 4));
-        assert_eq!(due(TICK, TICK * 100), (LATE_MAX, TICK * 101));
+        assert_eq!(ticks_due(TICK, TICK / 2), (0, TICK));
+        assert_eq!(ticks_due(TICK, TICK), (1, TICK * 2));
+        assert_eq!(ticks_due(TICK, TICK * 3 + TICK / 2), (3, TICK * 4));
+        assert_eq!(ticks_due(TICK, TICK * 100), (CATCH_UP_TICKS_MAX, TICK * 101));
     }
 }

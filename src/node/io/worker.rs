@@ -10,11 +10,11 @@ use std::time::Duration;
 use crate::node::shared::lock;
 
 /// How long a thread that is started on demand waits for more work.
-const LINGER: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// When a worker has a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Threading {
+pub enum ThreadPolicy {
     /// From its start on, so that a process that runs out of threads later does not delay heartbeats.
     Permanent,
     /// While it has work. If no thread can be started then, the sender does the work.
@@ -25,15 +25,15 @@ pub enum Threading {
 pub struct WorkSender<T: Send + 'static>(Arc<Worker<T>>);
 
 /// Waits for the end of a worker.
-pub struct WorkerEnd(Box<dyn FnOnce() -> bool + Send>);
+pub struct WorkerJoinHandle(Box<dyn FnOnce() -> bool + Send>);
 
 struct Worker<T> {
     name: &'static str,
-    state: Mutex<State<T>>,
+    state: Mutex<WorkerState<T>>,
     changed: Condvar,
 }
 
-struct State<T> {
+struct WorkerState<T> {
     queue: VecDeque<T>,
     /// `None` while a thread has it, and after it has panicked.
     run: Option<Box<dyn FnMut(T) + Send>>,
@@ -48,11 +48,11 @@ struct State<T> {
 /// A permanent thread could not be started.
 pub fn start<T: Send + 'static>(
     name: &'static str,
-    threading: Threading,
+    threading: ThreadPolicy,
     run: impl FnMut(T) + Send + 'static,
-) -> io::Result<(WorkSender<T>, WorkerEnd)> {
-    let has_thread = threading == Threading::Permanent;
-    let state = State {
+) -> io::Result<(WorkSender<T>, WorkerJoinHandle)> {
+    let has_thread = threading == ThreadPolicy::Permanent;
+    let state = WorkerState {
         queue: VecDeque::new(),
         run: Some(Box::new(run)),
         has_thread,
@@ -61,16 +61,16 @@ pub fn start<T: Send + 'static>(
     };
     let worker = Arc::new(Worker { name, state: Mutex::new(state), changed: Condvar::new() });
     if has_thread {
-        worker.spawn(Duration::MAX)?;
+        worker.spawn_thread(Duration::MAX)?;
     }
-    Ok((WorkSender(worker.clone()), WorkerEnd(Box::new(move || worker.join()))))
+    Ok((WorkSender(worker.clone()), WorkerJoinHandle(Box::new(move || worker.join()))))
 }
 
 impl<T: Send + 'static> WorkSender<T> {
     /// Starts the thread if there is none. `false`: the process cannot have another, so a sender would do the work itself.
-    pub fn has_thread(&self) -> bool {
+    pub fn ensure_thread(&self) -> bool {
         let mut state = lock(&self.0.state);
-        state.has_thread = state.has_thread || self.0.spawn(LINGER).is_ok();
+        state.has_thread = state.has_thread || self.0.spawn_thread(IDLE_TIMEOUT).is_ok();
         state.has_thread
     }
 
@@ -85,8 +85,8 @@ impl<T: Send + 'static> WorkSender<T> {
         drop(state);
         if had_thread {
             self.0.changed.notify_all();
-        } else if self.0.spawn(LINGER).is_err() {
-            self.0.work(Duration::ZERO);
+        } else if self.0.spawn_thread(IDLE_TIMEOUT).is_err() {
+            self.0.process_queue(Duration::ZERO);
         }
     }
 }
@@ -98,7 +98,7 @@ impl<T: Send + 'static> Drop for WorkSender<T> {
     }
 }
 
-impl WorkerEnd {
+impl WorkerJoinHandle {
     /// An end for which `join` waits. It returns whether a thread has panicked.
     pub fn new(join: impl FnOnce() -> bool + Send + 'static) -> Self {
         Self(Box::new(join))
@@ -111,16 +111,20 @@ impl WorkerEnd {
 }
 
 impl<T: Send + 'static> Worker<T> {
-    fn spawn(self: &Arc<Self>, linger: Duration) -> io::Result<()> {
+    fn spawn_thread(self: &Arc<Self>, linger: Duration) -> io::Result<()> {
         let worker = self.clone();
-        std::thread::Builder::new().name(self.name.into()).spawn(move || worker.work(linger)).map(drop)
+        std::thread::Builder::new()
+            .name(self.name.into())
+            .spawn(move || worker.process_queue(linger))
+            .map(drop)
     }
 
-    fn work(&self, linger: Duration) {
+    fn process_queue(&self, linger: Duration) {
         let mut run = lock(&self.state).run.take();
         loop {
-            let is_idle =
-                |state: &mut State<T>| state.queue.is_empty() && state.has_sender && !state.has_panicked;
+            let is_idle = |state: &mut WorkerState<T>| {
+                state.queue.is_empty() && state.has_sender && !state.has_panicked
+            };
             let waited = self.changed.wait_timeout_while(lock(&self.state), linger, is_idle);
             let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
             let Some(item) = state.queue.pop_front() else {
@@ -155,7 +159,7 @@ mod tests {
     fn work_is_done_in_order_across_the_end_of_a_thread() {
         let (done, results) = channel();
         let run = move |item| done.send((item, std::thread::current().id())).unwrap();
-        let (sender, end) = start("test", Threading::OnDemand, run).unwrap();
+        let (sender, end) = start("test", ThreadPolicy::OnDemand, run).unwrap();
         assert!(!lock(&sender.0.state).has_thread);
         (0..100).for_each(|item| sender.send(item));
         drop(sender.0.changed.wait_while(lock(&sender.0.state), |state| state.has_thread).unwrap());
@@ -169,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_panic_drops_what_the_worker_owns_and_is_reported() {
-        for threading in [Threading::Permanent, Threading::OnDemand] {
+        for threading in [ThreadPolicy::Permanent, ThreadPolicy::OnDemand] {
             let (done, results) = channel();
             let run = move |item| done.send(if item == 2 { panic!("planted") } else { item }).unwrap();
             let (sender, end) = start("test", threading, run).unwrap();

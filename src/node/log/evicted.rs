@@ -1,6 +1,6 @@
 //! Log entries that were evicted from memory, and the queue of reads that fetch them from sealed segments.
 //!
-//! Reading a segment may block on the disk, and so may dropping one whose file is unlinked. Both are [`ReadJob`]s for a
+//! Reading a segment may block on the disk, and so may dropping one whose file is unlinked. Both are [`SegmentJob`]s for a
 //! background thread, one read at a time: a slow disk delays only the work that needs these entries.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,40 +14,40 @@ use crate::raft::{EvictedEntries, ReadError};
 
 /// Maximum of queued reads, enough for one per member and one for the map. A read that does not fit is retried after the next
 /// one.
-const WANTED_MAX: usize = 16;
+const QUEUED_READS_MAX: usize = 16;
 
 /// The sealed segments, each with the range of it that is still part of the log.
 #[derive(Debug)]
-pub struct Evicted {
+pub struct EvictedLog {
     /// Keyed by the segment's last valid entry.
     segments: BTreeMap<Index, Arc<SealedSegment>>,
     /// Pending reads, in request order.
-    wanted: VecDeque<Wanted>,
+    queued_reads: VecDeque<QueuedRead>,
     /// The latest result. It is dropped unless the next `Ready` takes it.
-    here: Option<(Ask, Vec<Entry>)>,
+    last_result: Option<(ReadRequest, Vec<Entry>)>,
     /// Obsolete segments, to be dropped in the background.
-    gone: Vec<Arc<SealedSegment>>,
+    obsolete_segments: Vec<Arc<SealedSegment>>,
 }
 
 /// Where a read begins, and how many payload bytes it may bring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Ask {
+struct ReadRequest {
     from: Index,
     bytes_max: usize,
 }
 
 #[derive(Debug)]
-struct Wanted {
-    ask: Ask,
+struct QueuedRead {
+    request: ReadRequest,
     /// `None` while it is being read.
-    reading: Option<Reading>,
+    unstarted: Option<SegmentRead>,
     /// The log was truncated since the request, so the result may hold removed entries.
     is_stale: bool,
 }
 
 /// An entry that cannot be read back.
 #[derive(Debug)]
-pub struct Unreadable {
+pub struct UnreadableEntry {
     /// Its index.
     pub from: Index,
     /// The cause.
@@ -56,27 +56,27 @@ pub struct Unreadable {
 
 /// Work that may block on the disk.
 #[derive(Debug)]
-pub enum ReadJob {
+pub enum SegmentJob {
     /// Read entries and report [`Input::EvictedRead`].
-    Read(Reading),
+    Read(SegmentRead),
     /// Drop the segments: the file system frees an unlinked file when its last handle closes.
-    LetGo(Vec<Arc<SealedSegment>>),
+    DropSegments(Vec<Arc<SealedSegment>>),
 }
 
 /// A range of entries to read. It holds their segments, so compaction meanwhile does not affect it.
 #[derive(Debug)]
-pub struct Reading {
+pub struct SegmentRead {
     segments: BTreeMap<Index, Arc<SealedSegment>>,
-    ask: Ask,
+    request: ReadRequest,
     through: Index,
 }
 
-impl ReadJob {
+impl SegmentJob {
     /// Runs the job, blocking on the disk. Returns the input for the replica, if any.
     pub fn run(self) -> Option<Input> {
         match self {
             Self::Read(reading) => Some(Input::EvictedRead(reading.run())),
-            Self::LetGo(segments) => {
+            Self::DropSegments(segments) => {
                 drop(segments);
                 None
             }
@@ -84,9 +84,9 @@ impl ReadJob {
     }
 }
 
-impl Reading {
+impl SegmentRead {
     fn run(self) -> Result<Vec<Entry>, ReadError> {
-        let Self { segments, ask: Ask { from, bytes_max }, through } = self;
+        let Self { segments, request: ReadRequest { from, bytes_max }, through } = self;
         let (mut entries, mut bytes, mut index) = (Vec::new(), 0, from);
         while index <= through {
             let (last, segment) = segments
@@ -111,17 +111,21 @@ impl Reading {
     }
 }
 
-impl Evicted {
+impl EvictedLog {
     /// Starts with the segments found at opening, oldest first.
     pub fn new(segments: Vec<Arc<SealedSegment>>) -> Self {
-        let mut evicted =
-            Self { segments: BTreeMap::new(), wanted: VecDeque::new(), here: None, gone: Vec::new() };
-        segments.into_iter().for_each(|segment| evicted.add(segment));
+        let mut evicted = Self {
+            segments: BTreeMap::new(),
+            queued_reads: VecDeque::new(),
+            last_result: None,
+            obsolete_segments: Vec::new(),
+        };
+        segments.into_iter().for_each(|segment| evicted.add_segment(segment));
         evicted
     }
 
     /// Adds a newly sealed segment.
-    pub fn add(&mut self, segment: Arc<SealedSegment>) {
+    pub fn add_segment(&mut self, segment: Arc<SealedSegment>) {
         if segment.first() > segment.last() {
             return;
         }
@@ -131,74 +135,82 @@ impl Evicted {
             if evicted.first() < segment.first() {
                 self.segments.insert(segment.first().prev(), evicted);
             } else {
-                self.gone.push(evicted);
+                self.obsolete_segments.push(evicted);
             }
         }
-        self.gone.extend(cut);
+        self.obsolete_segments.extend(cut);
         self.segments.insert(segment.last(), segment);
     }
 
     /// Drops the segments that end at or before `through`, whose entries are no longer needed.
-    pub fn forget_through(&mut self, through: Index) {
+    pub fn drop_segments_through(&mut self, through: Index) {
         if self.segments.first_key_value().is_some_and(|(last, _)| *last <= through) {
             let kept = self.segments.split_off(&through.next());
-            self.gone.extend(std::mem::replace(&mut self.segments, kept).into_values());
+            self.obsolete_segments.extend(std::mem::replace(&mut self.segments, kept).into_values());
         }
     }
 
     /// The log was truncated: cached and pending reads are stale.
-    pub fn log_was_cut(&mut self) {
-        self.here = None;
-        self.wanted.iter_mut().for_each(|wanted| wanted.is_stale = true);
+    pub fn on_log_truncated(&mut self) {
+        self.last_result = None;
+        self.queued_reads.iter_mut().for_each(|wanted| wanted.is_stale = true);
     }
 
     /// The running read has finished. All waiting readers then repeat their requests.
     ///
     /// # Errors
     /// The read failed, and the entries are still part of the log.
-    pub fn arrived(&mut self, entries: Result<Vec<Entry>, ReadError>) -> Result<(), Unreadable> {
-        self.here = None;
-        if let Some(Wanted { ask, .. }) = self.wanted.pop_front().filter(|wanted| !wanted.is_stale) {
-            let entries = entries.map_err(|error| Unreadable { from: ask.from, error })?;
-            self.here = Some((ask, entries));
+    pub fn on_read_finished(
+        &mut self,
+        entries: Result<Vec<Entry>, ReadError>,
+    ) -> Result<(), UnreadableEntry> {
+        self.last_result = None;
+        if let Some(QueuedRead { request, .. }) =
+            self.queued_reads.pop_front().filter(|wanted| !wanted.is_stale)
+        {
+            let entries = entries.map_err(|error| UnreadableEntry { from: request.from, error })?;
+            self.last_result = Some((request, entries));
         }
         Ok(())
     }
 
     /// The background jobs to start now. Call after each `Ready`.
-    pub fn read_jobs(&mut self) -> impl Iterator<Item = ReadJob> + use<> {
-        self.here = None;
-        let gone = std::mem::take(&mut self.gone);
-        let let_go = (!gone.is_empty()).then_some(ReadJob::LetGo(gone));
-        self.new_read().into_iter().chain(let_go)
+    pub fn take_jobs(&mut self) -> impl Iterator<Item = SegmentJob> + use<> {
+        self.last_result = None;
+        let gone = std::mem::take(&mut self.obsolete_segments);
+        let let_go = (!gone.is_empty()).then_some(SegmentJob::DropSegments(gone));
+        self.take_next_read().into_iter().chain(let_go)
     }
 
     /// The read at the front of the queue, if it has not been started.
-    pub fn new_read(&mut self) -> Option<ReadJob> {
-        self.wanted.front_mut().and_then(|wanted| wanted.reading.take()).map(ReadJob::Read)
+    pub fn take_next_read(&mut self) -> Option<SegmentJob> {
+        self.queued_reads.front_mut().and_then(|wanted| wanted.unstarted.take()).map(SegmentJob::Read)
     }
 
-    fn reading(&self, ask: Ask, through: Index) -> Reading {
+    fn prepare_read(&self, request: ReadRequest, through: Index) -> SegmentRead {
         let last = self.segments.range(through..).next().map_or(through, |(last, _)| *last);
-        let segments = self.segments.range(ask.from..=last).map(|(last, segment)| (*last, segment.clone()));
-        Reading { segments: segments.collect(), ask, through }
+        let segments =
+            self.segments.range(request.from..=last).map(|(last, segment)| (*last, segment.clone()));
+        SegmentRead { segments: segments.collect(), request, through }
     }
 }
 
-impl EvictedEntries for Evicted {
+impl EvictedEntries for EvictedLog {
     fn read(
         &mut self,
         from: Index,
         through: Index,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, ReadError> {
-        let ask = Ask { from, bytes_max };
-        if let Some((_, entries)) = self.here.as_ref().filter(|(here, _)| *here == ask) {
+        let request = ReadRequest { from, bytes_max };
+        if let Some((_, entries)) = self.last_result.as_ref().filter(|(here, _)| *here == request) {
             return Ok(Some(entries.clone()));
         }
-        if self.wanted.len() < WANTED_MAX && self.wanted.iter().all(|wanted| wanted.ask != ask) {
-            let reading = Some(self.reading(ask, through));
-            self.wanted.push_back(Wanted { ask, reading, is_stale: false });
+        if self.queued_reads.len() < QUEUED_READS_MAX
+            && self.queued_reads.iter().all(|wanted| wanted.request != request)
+        {
+            let unstarted = Some(self.prepare_read(request, through));
+            self.queued_reads.push_back(QueuedRead { request, unstarted, is_stale: false });
         }
         Ok(None)
     }
@@ -216,7 +228,7 @@ mod tests {
     const PAYLOAD: usize = 500;
 
     /// A log of 64 KiB segments, which hold some 120 entries each.
-    fn log(dir: &std::path::Path) -> Wal<OsFs> {
+    fn open_log(dir: &std::path::Path) -> Wal<OsFs> {
         let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
         let options = Options::new(Some(1_000), 512);
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).expect("opens");
@@ -229,11 +241,11 @@ mod tests {
         indexes.map(|index| Entry::new(Position::new(index, term), Bytes::from(vec![7; PAYLOAD]))).collect()
     }
 
-    fn write(wal: &mut Wal<OsFs>, evicted: &mut Evicted, number: u64, batch: Batch) {
+    fn write(wal: &mut Wal<OsFs>, evicted: &mut EvictedLog, number: u64, batch: Batch) {
         wal.push(number, batch).expect("queued");
         while wal.queued() {
             let synced = wal.sync().expect("synced");
-            synced.sealed.into_iter().for_each(|segment| evicted.add(segment));
+            synced.sealed.into_iter().for_each(|segment| evicted.add_segment(segment));
             while let Some(chore) = wal.next_chore() {
                 wal.chore_done(chore.run().expect("done")).expect("taken");
             }
@@ -242,22 +254,22 @@ mod tests {
 
     /// Asks, has it read, and asks again.
     fn read(
-        evicted: &mut Evicted,
+        evicted: &mut EvictedLog,
         from: u64,
         through: u64,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, ReadError> {
-        let ask = |evicted: &mut Evicted| evicted.read(Index(from), Index(through), bytes_max);
-        assert!(ask(evicted)?.is_none(), "nobody has read it yet");
-        for read_job in evicted.read_jobs() {
+        let request = |evicted: &mut EvictedLog| evicted.read(Index(from), Index(through), bytes_max);
+        assert!(request(evicted)?.is_none(), "nobody has read it yet");
+        for read_job in evicted.take_jobs() {
             if let Some(Input::EvictedRead(entries)) = read_job.run() {
-                evicted.arrived(entries).map_err(|unreadable| unreadable.error)?;
+                evicted.on_read_finished(entries).map_err(|unreadable| unreadable.error)?;
             }
         }
-        Ok(ask(evicted)?.expect("it is here"))
+        Ok(request(evicted)?.expect("it is here"))
     }
 
-    fn terms(evicted: &mut Evicted, from: u64, through: u64) -> Vec<u64> {
+    fn read_terms(evicted: &mut EvictedLog, from: u64, through: u64) -> Vec<u64> {
         let entries = read(evicted, from, through, usize::MAX).expect("is there");
         let indexes: Vec<u64> = entries.iter().map(|entry| entry.position.index.0).collect();
         assert_eq!(indexes, (from..=through).collect::<Vec<_>>());
@@ -267,10 +279,10 @@ mod tests {
     #[test]
     fn entries_are_read_across_segments_and_within_the_bytes() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (log(dir.path()), Evicted::new(vec![]));
+        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
         assert!(evicted.segments.len() >= 3, "{}", evicted.segments.len());
-        assert_eq!(terms(&mut evicted, 1, 300), vec![1; 300]);
+        assert_eq!(read_terms(&mut evicted, 1, 300), vec![1; 300]);
         assert_eq!(read(&mut evicted, 5, 300, 3 * PAYLOAD).expect("is there").len(), 3);
         assert_eq!(read(&mut evicted, 5, 300, 1).expect("one always fits").len(), 1);
         assert!(read(&mut evicted, 399, 400, usize::MAX).is_err(), "not sealed yet");
@@ -279,7 +291,7 @@ mod tests {
     #[test]
     fn what_was_replaced_later_is_not_read() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (log(dir.path()), Evicted::new(vec![]));
+        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=130, 1), ..Batch::default() });
         let truncate = Some(Position::new(100, 1));
         write(
@@ -288,44 +300,46 @@ mod tests {
             3,
             Batch { truncate, entries: entries(101..=600, 2), ..Batch::default() },
         );
-        assert_eq!(terms(&mut evicted, 50, 100), vec![1; 51]);
-        assert_eq!(terms(&mut evicted, 101, 200), vec![2; 100]);
-        evicted.forget_through(Index(300));
+        assert_eq!(read_terms(&mut evicted, 50, 100), vec![1; 51]);
+        assert_eq!(read_terms(&mut evicted, 101, 200), vec![2; 100]);
+        evicted.drop_segments_through(Index(300));
         assert!(read(&mut evicted, 10, 20, usize::MAX).is_err(), "in the snapshot");
-        evicted.log_was_cut();
-        assert_eq!(terms(&mut evicted, 301, 310), vec![2; 10]);
+        evicted.on_log_truncated();
+        assert_eq!(read_terms(&mut evicted, 301, 310), vec![2; 10]);
     }
 
     /// Two members behind and the map ask, and ask again, while one read after another is done.
     #[test]
     fn each_range_is_read_once_in_its_turn_whatever_is_forgotten_meanwhile() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (log(dir.path()), Evicted::new(vec![]));
+        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
-        let ask = |evicted: &mut Evicted, from: u64| {
+        let request = |evicted: &mut EvictedLog, from: u64| {
             let found = evicted.read(Index(from), Index(300), PAYLOAD).expect("can be read");
             found.map(|entries| entries.iter().map(|entry| entry.position.index.0).collect::<Vec<_>>())
         };
         for from in [7, 9, 7, 9] {
-            assert_eq!(ask(&mut evicted, from), None);
+            assert_eq!(request(&mut evicted, from), None);
         }
         for turn in [7, 9] {
-            let Some(ReadJob::Read(reading)) = evicted.read_jobs().next() else { panic!("nothing to read") };
-            assert_eq!(evicted.read_jobs().count(), 0, "one read at a time");
-            evicted.forget_through(Index(300));
-            evicted.arrived(reading.run()).expect("can be read");
-            assert_eq!(ask(&mut evicted, turn), Some(vec![turn]));
+            let Some(SegmentJob::Read(reading)) = evicted.take_jobs().next() else {
+                panic!("nothing to read")
+            };
+            assert_eq!(evicted.take_jobs().count(), 0, "one read at a time");
+            evicted.drop_segments_through(Index(300));
+            evicted.on_read_finished(reading.run()).expect("can be read");
+            assert_eq!(request(&mut evicted, turn), Some(vec![turn]));
         }
-        assert_eq!(evicted.read_jobs().count(), 0, "each is read once");
+        assert_eq!(evicted.take_jobs().count(), 0, "each is read once");
         // What comes after a cut may be what was cut.
-        assert_eq!(ask(&mut evicted, 301), None);
-        let Some(ReadJob::Read(reading)) = evicted.read_jobs().next() else { panic!("nothing to read") };
-        evicted.log_was_cut();
-        evicted.arrived(reading.run()).expect("can be read");
-        assert_eq!(ask(&mut evicted, 301), None);
+        assert_eq!(request(&mut evicted, 301), None);
+        let Some(SegmentJob::Read(reading)) = evicted.take_jobs().next() else { panic!("nothing to read") };
+        evicted.on_log_truncated();
+        evicted.on_read_finished(reading.run()).expect("can be read");
+        assert_eq!(request(&mut evicted, 301), None);
         // So may what cannot be read.
-        assert_eq!(evicted.read_jobs().count(), 1);
-        evicted.log_was_cut();
-        evicted.arrived(Err(ReadError::store("damaged"))).expect("nobody needs it");
+        assert_eq!(evicted.take_jobs().count(), 1);
+        evicted.on_log_truncated();
+        evicted.on_read_finished(Err(ReadError::store("damaged"))).expect("nobody needs it");
     }
 }

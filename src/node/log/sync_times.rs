@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-const WINDOW: usize = 1024;
+const WINDOW_SYNCS: usize = 1024;
 
 /// A ring buffer of fsync latencies.
 #[derive(Debug, Default)]
@@ -15,7 +15,7 @@ impl SyncTimes {
     /// Records one sync.
     pub fn record(&mut self, took: Duration) {
         let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        let at = usize::try_from(self.count % WINDOW as u64).unwrap_or(0);
+        let at = usize::try_from(self.count % WINDOW_SYNCS as u64).unwrap_or(0);
         match self.micros.get_mut(at) {
             Some(slot) => *slot = micros,
             None => self.micros.push(micros),
@@ -29,7 +29,7 @@ impl SyncTimes {
     }
 
     /// Median and 99th percentile of the window, in microseconds; zeros before the first sync.
-    pub fn percentiles(&self) -> (u64, u64) {
+    pub fn p50_and_p99_us(&self) -> (u64, u64) {
         let mut sorted = self.micros.clone();
         sorted.sort_unstable();
         let at = |percent: usize| {
@@ -46,9 +46,9 @@ mod tests {
     #[test]
     fn the_window_forgets_the_oldest() {
         let mut times = SyncTimes::default();
-        assert_eq!(times.percentiles(), (0, 0));
-        (0..WINDOW as u64).for_each(|_| times.record(Duration::from_secs(1)));
-        (1..=WINDOW as u64).for_each(|micros| times.record(Duration::from_micros(micros)));
-        assert_eq!((times.count(), times.percentiles()), (2 * WINDOW as u64, (512, 1013)));
+        assert_eq!(times.p50_and_p99_us(), (0, 0));
+        (0..WINDOW_SYNCS as u64).for_each(|_| times.record(Duration::from_secs(1)));
+        (1..=WINDOW_SYNCS as u64).for_each(|micros| times.record(Duration::from_micros(micros)));
+        assert_eq!((times.count(), times.p50_and_p99_us()), (2 * WINDOW_SYNCS as u64, (512, 1013)));
     }
 }

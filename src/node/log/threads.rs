@@ -11,63 +11,64 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
 use raftmap_storage::{Chore, Reclaim, StoreError, Wal};
 
-use super::writer::{LogWriter, Order, Step, Turn};
+use super::writer::{LogWriter, WriterCommand, WriterOutput, WriterStep};
 use crate::node::io::inbox::Lane;
-use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
+use crate::node::io::worker::{self, ThreadPolicy, WorkSender, WorkerJoinHandle};
 use crate::node::replica::Input;
-use crate::node::shared::{CloseOnDrop, Shared, lock};
+use crate::node::shared::{CloseOnDrop, SharedState, lock};
 use crate::node::stop::StopReason;
 use crate::raft::BatchNumber;
 
 /// Hands batches to the writer, in order.
 pub struct WriterHandle<F: Fs> {
-    orders: Sender<Call<F>>,
-    writer: Weak<Mutex<Writer<F>>>,
-    submitted: Option<BatchNumber>,
+    messages: Sender<WriterMessage<F>>,
+    writer: Weak<Mutex<WriterState<F>>>,
+    last_submitted: Option<BatchNumber>,
 }
 
 /// What wakes the log's thread.
-enum Call<F: Fs> {
-    Order(Order<F>),
+enum WriterMessage<F: Fs> {
+    Command(WriterCommand<F>),
     /// The replica returns the borrowed writer with work left, or with an error.
-    GoOn(Result<(), StoreError>),
+    Resume(Result<(), StoreError>),
 }
 
 impl<F: Fs> WriterHandle<F> {
     /// Queues a batch. A writer that has stopped takes none; the node is stopping then.
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
-        self.submitted = Some(number);
-        let _stopped = self.orders.send(Call::Order(Order::Write(number, batch)));
+        self.last_submitted = Some(number);
+        let _stopped = self.messages.send(WriterMessage::Command(WriterCommand::Write(number, batch)));
     }
 
     /// Queues a step of giving disk space back.
     pub fn reclaim(&self, step: Reclaim) {
-        let _stopped = self.orders.send(Call::Order(Order::Reclaim(step)));
+        let _stopped = self.messages.send(WriterMessage::Command(WriterCommand::Reclaim(step)));
     }
 
     /// Writes and syncs a batch on this thread if the log is idle and its disk is fast; otherwise queues it.
-    pub fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+    pub fn submit_inline(&mut self, number: BatchNumber, batch: Batch) {
         let writer = self.writer.upgrade();
         let idle = writer.as_ref().and_then(|writer| writer.try_lock().ok());
-        let Some(mut writer) = idle.filter(|writer| writer.taken == self.submitted && writer.log.is_quick())
+        let Some(mut writer) =
+            idle.filter(|writer| writer.last_taken == self.last_submitted && writer.log.can_sync_inline())
         else {
             return self.submit(number, batch);
         };
-        self.submitted = Some(number);
-        match writer.at_once(number, batch) {
-            Ok(Step::Wait(_)) => {}
-            left => _ = self.orders.send(Call::GoOn(left.map(drop))),
+        self.last_submitted = Some(number);
+        match writer.write_inline(number, batch) {
+            Ok(WriterStep::Wait(_)) => {}
+            left => _ = self.messages.send(WriterMessage::Resume(left.map(drop))),
         }
     }
 }
 
 /// Stops the writer on drop, so that a node that fails to start releases its data directory. The writer first finishes the queued
 /// batches and syncs the last witness.
-pub struct StopOnDrop<F: Fs>(Sender<Call<F>>);
+pub struct StopWriterOnDrop<F: Fs>(Sender<WriterMessage<F>>);
 
-impl<F: Fs> Drop for StopOnDrop<F> {
+impl<F: Fs> Drop for StopWriterOnDrop<F> {
     fn drop(&mut self) {
-        let _stopped = self.0.send(Call::Order(Order::Stop));
+        let _stopped = self.0.send(WriterMessage::Command(WriterCommand::Stop));
     }
 }
 
@@ -76,111 +77,118 @@ pub struct WriterThreads<F: Fs> {
     /// Ends with the fault that stopped the log, if one did.
     pub writer: JoinHandle<Option<StopReason>>,
     /// Ends after the writer.
-    pub chores: WorkerEnd,
+    pub chores: WorkerJoinHandle,
     /// Drop it before waiting for them.
-    pub stop: StopOnDrop<F>,
+    pub stop: StopWriterOnDrop<F>,
 }
 
 /// Starts both threads. If the node crashes, they end at once, without a last sync.
 pub fn start<F: Fs>(
     wal: Wal<F>,
-    shared: Arc<Shared>,
-    threading: Threading,
+    shared: Arc<SharedState>,
+    threading: ThreadPolicy,
 ) -> std::io::Result<(WriterHandle<F>, WriterThreads<F>)> {
-    let (orders, received) = channel();
-    let done = orders.clone();
+    let (messages, received) = channel();
+    let done = messages.clone();
     // A panic of either thread stops the node: a leader without a disk must not stay leader.
     let close = CloseOnDrop(shared.clone());
     let (chores, chores_end) = worker::start("raftmap-chores", threading, move |chore: Chore<F>| {
         let _owned = &close;
-        let _stopped = done.send(Call::Order(Order::ChoreDone(chore.run())));
+        let _stopped = done.send(WriterMessage::Command(WriterCommand::ChoreDone(chore.run())));
     })?;
     let log = LogWriter::new(wal);
     let close = CloseOnDrop(shared.clone());
-    let writer = Arc::new(Mutex::new(Writer { log, shared, taken: None, chores, started: Instant::now() }));
-    let handle = WriterHandle { orders: orders.clone(), writer: Arc::downgrade(&writer), submitted: None };
+    let writer =
+        Arc::new(Mutex::new(WriterState { log, shared, last_taken: None, chores, started: Instant::now() }));
+    let handle =
+        WriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
     let writer_thread = std::thread::Builder::new().name("raftmap-log".into()).spawn(move || {
         let _close = close;
-        work(&writer, &received).err().map(|error| StopReason::Storage(crate::node::stop::chain(&error)))
+        run_log_thread(&writer, &received)
+            .err()
+            .map(|error| StopReason::Storage(crate::node::stop::chain(&error)))
     })?;
-    let stop = StopOnDrop(orders);
+    let stop = StopWriterOnDrop(messages);
     Ok((handle, WriterThreads { writer: writer_thread, chores: chores_end, stop }))
 }
 
 /// The log's thread. It holds the writer's lock except while it sleeps.
-fn work<F: Fs>(shared: &Mutex<Writer<F>>, calls: &Receiver<Call<F>>) -> Result<(), StoreError> {
+fn run_log_thread<F: Fs>(
+    shared: &Mutex<WriterState<F>>,
+    messages: &Receiver<WriterMessage<F>>,
+) -> Result<(), StoreError> {
     let mut writer = lock(shared);
     loop {
         // Take all orders that arrived during the last disk operation.
-        calls.try_iter().try_for_each(|call| writer.take(call))?;
+        messages.try_iter().try_for_each(|message| writer.handle_message(message))?;
         // After a panic in the middle of a write, nothing more is written.
         if writer.shared.crashed.load(Ordering::Acquire) || shared.is_poisoned() {
             return Ok(());
         }
-        match writer.turn() {
-            Step::Sync => writer.sync()?,
-            Step::SyncWitness => writer.log.sync_witness()?,
-            Step::End => return Ok(()),
-            Step::Wait(until) => {
+        match writer.poll() {
+            WriterStep::Sync => writer.sync()?,
+            WriterStep::SyncWitness => writer.log.sync_witness()?,
+            WriterStep::End => return Ok(()),
+            WriterStep::Wait(until) => {
                 let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
                 drop(writer);
-                let call = calls.recv_timeout(time).unwrap_or_else(|error| match error {
-                    RecvTimeoutError::Timeout => Call::GoOn(Ok(())),
-                    RecvTimeoutError::Disconnected => Call::Order(Order::Stop),
+                let message = messages.recv_timeout(time).unwrap_or_else(|error| match error {
+                    RecvTimeoutError::Timeout => WriterMessage::Resume(Ok(())),
+                    RecvTimeoutError::Disconnected => WriterMessage::Command(WriterCommand::Stop),
                 });
                 writer = lock(shared);
-                writer.take(call)?;
+                writer.handle_message(message)?;
             }
         }
     }
 }
 
-struct Writer<F: Fs> {
+struct WriterState<F: Fs> {
     log: LogWriter<F>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// The latest batch that the writer has taken.
-    taken: Option<BatchNumber>,
+    last_taken: Option<BatchNumber>,
     chores: WorkSender<Chore<F>>,
     started: Instant,
 }
 
-impl<F: Fs> Writer<F> {
-    fn take(&mut self, call: Call<F>) -> Result<(), StoreError> {
-        if let Call::Order(Order::Write(number, _)) = call {
-            self.taken = Some(number);
+impl<F: Fs> WriterState<F> {
+    fn handle_message(&mut self, message: WriterMessage<F>) -> Result<(), StoreError> {
+        if let WriterMessage::Command(WriterCommand::Write(number, _)) = message {
+            self.last_taken = Some(number);
         }
-        match call {
-            Call::Order(order) => self.log.take(order, self.now()),
-            Call::GoOn(result) => result,
+        match message {
+            WriterMessage::Command(command) => self.log.handle_command(command, self.now()),
+            WriterMessage::Resume(result) => result,
         }
     }
 
-    fn turn(&mut self) -> Step {
-        let Turn { tell, chore, step } = self.log.turn(self.now());
-        tell.into_iter().for_each(|input| self.tell(input));
+    fn poll(&mut self) -> WriterStep {
+        let WriterOutput { report, chore, step } = self.log.poll(self.now());
+        report.into_iter().for_each(|input| self.report_to_replica(input));
         chore.into_iter().for_each(|chore| self.chores.send(chore));
         step
     }
 
     /// One batch and one sync. Returns what is left for the log's thread.
-    fn at_once(&mut self, number: BatchNumber, batch: Batch) -> Result<Step, StoreError> {
-        self.take(Call::Order(Order::Write(number, batch)))?;
-        if self.turn() == Step::Sync {
+    fn write_inline(&mut self, number: BatchNumber, batch: Batch) -> Result<WriterStep, StoreError> {
+        self.handle_message(WriterMessage::Command(WriterCommand::Write(number, batch)))?;
+        if self.poll() == WriterStep::Sync {
             self.sync()?;
         }
-        Ok(self.turn())
+        Ok(self.poll())
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
         let synced = self.log.sync()?;
-        let news = self.log.synced(synced, self.now());
-        news.into_iter().for_each(|input| self.tell(input));
+        let reports = self.log.on_synced(synced, self.now());
+        reports.into_iter().for_each(|input| self.report_to_replica(input));
         Ok(())
     }
 
-    fn tell(&self, input: Input) {
+    fn report_to_replica(&self, input: Input) {
         // Refused only when the node is stopping, and then nothing waits for the input.
-        let _stopping = self.shared.inbox.push(Lane::Own, input);
+        let _stopping = self.shared.inbox.push(Lane::Internal, input);
     }
 
     fn now(&self) -> Duration {
@@ -207,7 +215,7 @@ mod tests {
             raftmap_storage::open(fs.clone(), Path::new("/log"), identity, options)
         };
         let (wal, _) = open().unwrap();
-        let started = start(wal, Arc::default(), Threading::Permanent).unwrap();
+        let started = start(wal, Arc::default(), ThreadPolicy::Permanent).unwrap();
         assert!(open().is_err(), "in use");
         drop(started);
         let end = Instant::now() + Duration::from_secs(60);

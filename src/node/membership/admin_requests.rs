@@ -10,7 +10,11 @@ impl Membership {
     ///
     /// # Errors
     /// See [`Raft::admin_request`].
-    pub fn admin_request(&self, admin_request: &AdminRequest, raft: &mut Raft) -> Result<(), AdminError> {
+    pub fn handle_admin_request(
+        &self,
+        admin_request: &AdminRequest,
+        raft: &mut Raft,
+    ) -> Result<(), AdminError> {
         if raft.soft_state().role != RoleKind::Leader {
             return raft.admin_request(admin_request);
         }
@@ -27,10 +31,10 @@ impl Membership {
         if let AdminRequest::Join(joiner) = admin_request {
             let advertised = self
                 .admission
-                .advertised(joiner.incarnation)
+                .advertised_address_of(joiner.incarnation)
                 .filter(|_| raft.configuration().names(joiner.incarnation));
             let own = (joiner.incarnation == self.admission.incarnation())
-                .then_some(&self.admission.own.process.address);
+                .then_some(&self.admission.local.process.address);
             if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {
                 return Err(AdminError::UnderWay {
                     waits_for: format!("its other process, at {first}, to stop"),
@@ -46,17 +50,18 @@ impl Membership {
     /// would dial the original node, and fence it.
     pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
         let own = raft.configuration().members.get(&self.admission.incarnation().id);
-        let is_recorded = !self.admission.has_moved() || own.is_none_or(|own| own.role != Role::Voter);
+        let is_recorded =
+            !self.admission.has_changed_address() || own.is_none_or(|own| own.role != Role::Voter);
         if is_recorded {
             return Ok(());
         }
-        let listed_by_init = self.init().and_then(|init| init.members.first());
+        let listed_by_init = self.pending_init().and_then(|init| init.members.first());
         let address = match (self.check_own_address(), listed_by_init) {
-            (Ok(()), _) => self.admission.own.process.address.clone(),
+            (Ok(()), _) => self.admission.local.process.address.clone(),
             (Err(AdminError::Refused(_)), Some(own)) => own.address.clone(),
-            (Err(AdminError::Refused(_)), None) if self.is_listed_at_socket() => return Ok(()),
+            (Err(AdminError::Refused(_)), None) if self.is_listed_at_own_socket() => return Ok(()),
             (Err(error), _) => return Err(error),
         };
-        raft.admin_request(&AdminRequest::Join(Joiner { address, ..self.joiner(raft) }))
+        raft.admin_request(&AdminRequest::Join(Joiner { address, ..self.own_join_request(raft) }))
     }
 }

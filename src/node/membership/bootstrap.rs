@@ -9,9 +9,9 @@
 //! | one knows it by another directory, or has a configuration that names some   | joins, and records that |
 //! | one is empty, and has heard of a cluster                                    | waits                  |
 //! | all have said hello                                                         | bootstraps             |
-//! | a majority with this node has, for [`MAJORITY_TIMEOUT`]                     | bootstraps             |
+//! | a majority with this node has, for [`MAJORITY_WAIT_ELECTION_TIMEOUTS`]                     | bootstraps             |
 //! | either, but only with those of 0.1.0, which remembers no directories        | joins                  |
-//! | none is listed, and none has called within [`ALONE_TIMEOUT`]                | bootstraps             |
+//! | none is listed, and none has called within [`SOLE_MEMBER_WAIT`]                | bootstraps             |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,29 +20,29 @@ use raftmap_storage::types::NodeId;
 
 use super::Membership;
 use super::admission::Admission;
-use super::peers::Contact;
+use super::peers::PeerHandshake;
 use crate::config::ticks;
 use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::Raft;
 use crate::raft::entry::Bootstrap;
 use crate::wire::cluster::BootstrapState;
-use crate::wire::hello::DiskMark;
+use crate::wire::hello::DiskIdPrefix;
 
 /// How long the initial members wait for a missing one, in longest election timeouts: 5 s by default. Programs that start a
 /// majority wait 10 s for a leader.
-const MAJORITY_TIMEOUT: u32 = 10;
+const MAJORITY_WAIT_ELECTION_TIMEOUTS: u32 = 10;
 /// How long a node without peers listens for members that joined an earlier data directory of its id. Two of them dial every
 /// second; a client's first call times out after 5 s by default.
-const ALONE_TIMEOUT: Duration = Duration::from_secs(3);
+const SOLE_MEMBER_WAIT: Duration = Duration::from_secs(3);
 
 /// What becomes of an empty log whose node was started without `--join`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum BootstrapDecision {
     /// Undecided so far.
     Wait,
     /// Write the bootstrap entry, although these initial members have not sent a hello.
-    Bootstrap { without: Vec<NodeId> },
+    Bootstrap { missing: Vec<NodeId> },
     /// A cluster exists, and its leader sends this node a snapshot.
     Join,
     /// A cluster may exist: these members of version 0.1.0 cannot tell.
@@ -50,48 +50,57 @@ pub(super) enum Verdict {
 }
 
 /// The tick from which a majority of the initial members is enough.
-pub(super) fn deadline(bootstrap: &Bootstrap, wait_unit_ticks: u32) -> u64 {
+pub(super) fn majority_deadline_tick(bootstrap: &Bootstrap, wait_unit_ticks: u32) -> u64 {
     match bootstrap.voters.len() {
-        1 => ticks(ALONE_TIMEOUT).into(),
-        _ => u64::from(wait_unit_ticks) * u64::from(MAJORITY_TIMEOUT),
+        1 => ticks(SOLE_MEMBER_WAIT).into(),
+        _ => u64::from(wait_unit_ticks) * u64::from(MAJORITY_WAIT_ELECTION_TIMEOUTS),
     }
 }
 
 /// Implements the table in the module documentation.
-pub(super) fn verdict(admission: &Admission, bootstrap: &Bootstrap, is_late: bool) -> Verdict {
+pub(super) fn decide_bootstrap(
+    admission: &Admission,
+    bootstrap: &Bootstrap,
+    is_late: bool,
+) -> BootstrapDecision {
     let own = admission.incarnation();
     let contacts = || admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
     // A node that can only join does not count as the initial member with its id.
-    let bootstraps = |contact: &&Contact| {
+    let bootstraps = |contact: &&PeerHandshake| {
         bootstrap.voters.contains(&contact.id) && contact.hello().protocol_min.has_static_membership()
     };
     let initial_members = || contacts().filter(bootstraps);
-    let names_directories = |contact: &Contact| {
-        contact.hello().has_begun() && contact.hello().protocol_min.has_dynamic_membership()
+    let names_directories = |contact: &PeerHandshake| {
+        contact.hello().has_log() && contact.hello().protocol_min.has_dynamic_membership()
     };
-    let knows_another =
-        |contact: &Contact| contact.hello().knows().is_some_and(|disk| disk != DiskMark::of(own.disk));
+    let knows_another = |contact: &PeerHandshake| {
+        contact.hello().receiver_disk().is_some_and(|disk| disk != DiskIdPrefix::of(own.disk))
+    };
     if contacts().any(names_directories) || initial_members().any(knows_another) {
-        return Verdict::Join;
+        return BootstrapDecision::Join;
     }
-    if admission.peers.connected().any(|contact| contact.extension().is_some_and(|said| said.awaits_leader)) {
-        return Verdict::Wait;
+    if admission
+        .peers
+        .connected()
+        .any(|contact| contact.extension().is_some_and(|extension| extension.awaits_leader))
+    {
+        return BootstrapDecision::Wait;
     }
     let is_missing = |id: &NodeId| *id != own.id && initial_members().all(|contact| contact.id != *id);
     let without: Vec<NodeId> = bootstrap.voters.iter().copied().filter(is_missing).collect();
     let is_majority = |others: usize| 2 * (others + 1) > bootstrap.voters.len();
     let have_all_come = without.is_empty() && bootstrap.voters.len() > 1;
     if !(have_all_come || is_late && is_majority(initial_members().count())) {
-        Verdict::Wait
-    } else if is_majority(initial_members().filter(|contact| contact.hello().remembers()).count()) {
-        Verdict::Bootstrap { without }
+        BootstrapDecision::Wait
+    } else if is_majority(initial_members().filter(|contact| contact.hello().remembers_peers()).count()) {
+        BootstrapDecision::Bootstrap { missing: without }
     } else {
-        Verdict::AwaitUpgrade { older: older(admission) }
+        BootstrapDecision::AwaitUpgrade { older: protocol_1_peers(admission) }
     }
 }
 
 /// The peers that support only protocol 1: they cannot send a snapshot to an empty log.
-fn older(admission: &Admission) -> Vec<NodeId> {
+fn protocol_1_peers(admission: &Admission) -> Vec<NodeId> {
     let contacts = admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
     contacts
         .filter(|contact| contact.hello().protocol_max.has_static_membership())
@@ -103,68 +112,73 @@ impl Membership {
     /// Bootstraps an empty log, or records that this node never will, once that is decided.
     pub(super) fn bootstrap_or_join(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
         if raft.has_begun() {
-            self.bootstraps_at = None;
+            self.bootstrap_deadline_tick = None;
             return;
         }
         // This also covers a crash between writing `CLUSTER` and writing the log.
-        if self.init().is_some() {
-            return self.begin([self.admission.incarnation().id].into(), raft, host);
+        if self.pending_init().is_some() {
+            return self.bootstrap_log([self.admission.incarnation().id].into(), raft, host);
         }
-        let Some(deadline) = self.bootstraps_at else {
+        let Some(deadline) = self.bootstrap_deadline_tick else {
             // Version 0.1.0 has a log from its first start on, whether or not a cluster has formed.
             if self
                 .admission
                 .peers
                 .connected()
-                .any(|peer| peer.hello().has_begun() && peer.hello().remembers())
+                .any(|peer| peer.hello().has_log() && peer.hello().remembers_peers())
             {
-                self.update_record(host, |_| {});
+                self.update_cluster_record(host, |_| {});
             }
             return;
         };
-        match verdict(&self.admission, &self.bootstrap, self.now >= deadline) {
-            Verdict::Wait => return,
-            Verdict::Bootstrap { without } => {
-                if !without.is_empty() {
-                    tracing::warn!("begins a new, empty cluster without node {}", listed(&without));
+        match decide_bootstrap(&self.admission, &self.bootstrap, self.now_tick >= deadline) {
+            BootstrapDecision::Wait => return,
+            BootstrapDecision::Bootstrap { missing } => {
+                if !missing.is_empty() {
+                    tracing::warn!("begins a new, empty cluster without node {}", format_node_ids(&missing));
                 }
-                return self.begin(self.bootstrap.voters.clone(), raft, host);
+                return self.bootstrap_log(self.bootstrap.voters.clone(), raft, host);
             }
-            Verdict::Join => {
-                self.update_record(host, |_| {});
+            BootstrapDecision::Join => {
+                self.update_cluster_record(host, |_| {});
                 tracing::info!(
                     "the log is empty, and a cluster exists: this node waits for a snapshot from the leader"
                 );
             }
-            Verdict::AwaitUpgrade { older } => tracing::warn!(
+            BootstrapDecision::AwaitUpgrade { older } => tracing::warn!(
                 "the log is empty, and a cluster exists: this node catches up once node {} is upgraded; to bootstrap a new cluster \
                  with members of version 0.1.0, start it with `NodeOptions::max_protocol` 1",
-                listed(&older)
+                format_node_ids(&older)
             ),
         }
-        self.bootstraps_at = None;
+        self.bootstrap_deadline_tick = None;
     }
 
-    fn begin(&mut self, voters: BTreeSet<NodeId>, raft: &mut Raft, host: &mut impl MembershipEffects) {
-        self.bootstraps_at = None;
+    fn bootstrap_log(
+        &mut self,
+        voters: BTreeSet<NodeId>,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) {
+        self.bootstrap_deadline_tick = None;
         self.bootstrapped_alone = voters.len() == 1;
         if let Err(error) = raft.bootstrap(&Bootstrap { voters, ..self.bootstrap.clone() }) {
             self.fault = Some(StopReason::Storage(chain(&error)));
         }
         // Peers do not remember an empty directory. Without new handshakes this node could be wiped and bootstrap again.
-        self.look_at_raft(raft, host);
-        host.reconnect();
+        self.refresh_from_raft(raft, host);
+        host.reconnect_peers();
     }
 
     /// This node's progress in bootstrapping or joining.
-    pub(super) fn state(&self, raft: &Raft) -> BootstrapState {
-        if self.init().is_some() {
+    pub(super) fn bootstrap_state(&self, raft: &Raft) -> BootstrapState {
+        if self.pending_init().is_some() {
             BootstrapState::Initializing
         } else if raft.has_begun() {
             BootstrapState::HasLog
         } else if self.has_heard_of_cluster() {
             BootstrapState::AwaitsLeader
-        } else if self.admission.own.join.is_empty() {
+        } else if self.admission.local.join.is_empty() {
             BootstrapState::AwaitsPeers
         } else {
             BootstrapState::AwaitsInit
@@ -172,6 +186,6 @@ impl Membership {
     }
 }
 
-fn listed(nodes: &[NodeId]) -> String {
+fn format_node_ids(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{Entry, NodeId};
 
-use super::files::{ClusterRecord, NotStored, StateFile};
+use super::files::{ClusterRecord, StateFile, StateFileError};
 use super::{Membership, id_entry};
 use crate::kv::StateMachine;
 use crate::node::host::MembershipEffects;
@@ -18,42 +18,42 @@ impl Membership {
     }
 
     /// The cluster id that this node would propose, while the log has none and no command either.
-    pub fn id_to_propose(&self) -> Option<ClusterUuid> {
-        self.proposed_id.filter(|_| self.cluster_id().is_none())
+    pub fn cluster_id_to_propose(&self) -> Option<ClusterUuid> {
+        self.proposed_cluster_id.filter(|_| self.cluster_id().is_none())
     }
 
     /// This command is applied to `map` next: it may be the one that gives the cluster its id.
-    pub fn before_command(
+    pub fn before_applying_command(
         &mut self,
         entry: &Entry,
         map: &StateMachine,
         raft: &mut Raft,
         host: &mut impl MembershipEffects,
     ) {
-        if self.admission.is_unwritten() {
-            self.note_write(entry, map);
+        if self.admission.has_no_writes_since_restore() {
+            self.record_if_write(entry, map);
         }
-        if self.has_writes && self.proposed_id.is_none() && !id_entry::is_pristine(map) {
+        if self.has_writes && self.proposed_cluster_id.is_none() && !id_entry::has_applied_no_command(map) {
             return;
         }
         match crate::raft::entry::command_body(&entry.payload)
-            .and_then(|body| id_entry::cluster_id(map, &body))
+            .and_then(|body| id_entry::cluster_id_in_command(map, &body))
         {
             Some(id) if self.cluster_id().is_none() => {
-                self.update_record(host, |record| {
+                self.update_cluster_record(host, |record| {
                     (record.id, record.id_entry) = (Some(id), Some(CommitMark::of(entry)))
                 });
             }
             Some(_) => {}
             None => self.has_writes = true,
         }
-        self.proposed_id = None;
-        self.look_at_raft(raft, host);
+        self.proposed_cluster_id = None;
+        self.refresh_from_raft(raft, host);
         raft.set_cluster_id(self.cluster_id());
     }
 
     /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
-    pub fn installed(
+    pub fn on_snapshot_installed(
         &mut self,
         leader: NodeId,
         map: &StateMachine,
@@ -61,43 +61,43 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) {
         self.has_writes |= id_entry::has_writes(map);
-        let theirs = self.admission.connected(leader).and_then(|contact| contact.handshake.cluster_id());
-        if !id_entry::is_pristine(map) {
-            self.proposed_id = None;
+        let theirs = self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
+        if !id_entry::has_applied_no_command(map) {
+            self.proposed_cluster_id = None;
             if self.cluster_id().is_none() && raft.configuration().cluster_id().is_none() && theirs.is_some()
             {
-                self.update_record(host, |record| record.id = theirs);
+                self.update_cluster_record(host, |record| record.id = theirs);
             }
         }
-        self.look_at_raft(raft, host);
-        raft.set_cluster_id(self.cluster_id().or(self.proposed_id));
+        self.refresh_from_raft(raft, host);
+        raft.set_cluster_id(self.cluster_id().or(self.proposed_cluster_id));
     }
 
     pub(super) fn has_heard_of_cluster(&self) -> bool {
-        self.record.is_some() || self.quarantine.is_some()
+        self.cluster_record.is_some() || self.quarantine.is_some()
     }
 
     /// Updates or creates `CLUSTER`.
-    pub(super) fn update_record(
+    pub(super) fn update_cluster_record(
         &mut self,
         host: &mut impl MembershipEffects,
         change: impl FnOnce(&mut ClusterRecord),
     ) {
-        let mut record = self.record.clone().unwrap_or_default();
+        let mut record = self.cluster_record.clone().unwrap_or_default();
         change(&mut record);
-        if self.record.as_ref() != Some(&record) {
-            (self.record, self.is_unrecorded) = (Some(record), true);
-            self.store_record(host);
+        if self.cluster_record.as_ref() != Some(&record) {
+            (self.cluster_record, self.record_needs_storing) = (Some(record), true);
+            self.store_cluster_record(host);
         }
     }
 
-    pub(super) fn store_record(&mut self, host: &mut impl MembershipEffects) {
-        let Some(record) = self.record.clone().filter(|_| self.is_unrecorded) else { return };
-        match host.store(StateFile::Cluster(record)) {
-            Ok(()) => self.is_unrecorded = false,
+    pub(super) fn store_cluster_record(&mut self, host: &mut impl MembershipEffects) {
+        let Some(record) = self.cluster_record.clone().filter(|_| self.record_needs_storing) else { return };
+        match host.store_state_file(StateFile::Cluster(record)) {
+            Ok(()) => self.record_needs_storing = false,
             // A full disk is no reason to stop: the log has the same id.
-            Err(NotStored::NoSpace) => {}
-            Err(NotStored::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
+            Err(StateFileError::NoSpace) => {}
+            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
         }
     }
 }

@@ -13,10 +13,10 @@ use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::{Body, EvictedEntries, Incarnation, Lookup, Message, Raft, RoleKind};
 use crate::wire::cluster::CommitMark;
-use crate::wire::handshake::Note;
+use crate::wire::handshake::PeerNote;
 
 /// Ticks between two writes of `COMMIT`. None is synced, and no client waits for one.
-const WRITE_EVERY: u64 = 10;
+const WRITE_INTERVAL_TICKS: u64 = 10;
 
 /// The marks of one run.
 #[derive(Debug, Default)]
@@ -24,11 +24,11 @@ pub(super) struct CommitMarks {
     /// The mark that this run started with, until this node knows again that the entry is committed.
     unconfirmed: Option<CommitMark>,
     /// The latest append from a leader that has not confirmed the mark yet.
-    held: Option<(Incarnation, Message)>,
+    held_append: Option<(Incarnation, Message)>,
     /// The latest entry that was applied.
     applied: Option<CommitMark>,
     /// An applied entry to record once it is durable here. Under load the latest applied entry may never be durable in time.
-    next: Option<CommitMark>,
+    awaiting_sync: Option<CommitMark>,
     /// The mark that this run last wrote to `COMMIT`.
     written: Option<CommitMark>,
 }
@@ -52,8 +52,8 @@ impl CommitMarks {
 
 impl Membership {
     /// Records the last entry just applied, while this node is in `term`.
-    pub fn applied(&mut self, last: &Entry, term: Term) {
-        let marks = &mut self.marks;
+    pub fn on_entry_applied(&mut self, last: &Entry, term: Term) {
+        let marks = &mut self.commit_marks;
         marks.unconfirmed.take_if(|mark| mark.position.index <= last.position.index);
         // An entry of an earlier term may be missing from a deposed leader of a term in between (Raft paper, Figure 8).
         if last.position.term == term {
@@ -61,76 +61,76 @@ impl Membership {
         }
     }
 
-    pub(super) fn write_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
-        if self.now.is_multiple_of(WRITE_EVERY) {
+    pub(super) fn maybe_store_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+        if self.now_tick.is_multiple_of(WRITE_INTERVAL_TICKS) {
             self.store_commit_mark(false, raft, host);
         }
     }
 
     /// Syncs the mark at a graceful shutdown.
-    pub fn stop(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+    pub fn sync_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         self.store_commit_mark(true, raft, host);
     }
 
     fn store_commit_mark(&mut self, sync: bool, raft: &Raft, host: &mut impl MembershipEffects) {
-        let marks = &mut self.marks;
+        let marks = &mut self.commit_marks;
         let is_durable = |mark: &CommitMark| mark.position.index <= raft.durable();
-        let durable = marks.applied.filter(is_durable).or(marks.next.filter(is_durable));
-        if durable.is_some() || marks.next.is_none() {
-            marks.next = marks.applied;
+        let durable = marks.applied.filter(is_durable).or(marks.awaiting_sync.filter(is_durable));
+        if durable.is_some() || marks.awaiting_sync.is_none() {
+            marks.awaiting_sync = marks.applied;
         }
         let due = if sync {
             durable.or(marks.written)
         } else {
             durable.filter(|mark| marks.written != Some(*mark))
         };
-        if let Some(mark) = due.filter(|_| self.admission.speaks_extension()) {
+        if let Some(mark) = due.filter(|_| self.admission.supports_extension()) {
             marks.written = Some(mark);
-            let _nothing_depends_on_it = host.store(StateFile::Commit { mark, sync });
+            let _nothing_depends_on_it = host.store_state_file(StateFile::Commit { mark, sync });
         }
     }
 
     /// The mark, if `peer` can confirm it and has not yet.
-    fn unconfirmed_by(&self, peer: NodeId) -> Option<CommitMark> {
-        let mark = self.marks.unconfirmed?;
-        let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_commit_mark)?;
+    fn mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommitMark> {
+        let mark = self.commit_marks.unconfirmed?;
+        let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_confirmed_mark)?;
         peer.contact.as_ref()?.extension().map(|_| mark)
     }
 
     /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
-    pub fn awaits_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
-        let mark = self.unconfirmed_by(peer);
-        mark.into_iter().for_each(|mark| host.note(peer, Note::Compare(mark)));
+    pub fn request_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
+        let mark = self.mark_unconfirmed_by(peer);
+        mark.into_iter().for_each(|mark| host.send_note(peer, PeerNote::CompareMark(mark)));
         mark.is_some()
     }
 
     /// The message, unless it is from a leader that has yet to confirm the mark.
-    pub(super) fn unless_unconfirmed(
+    pub(super) fn hold_until_mark_confirmed(
         &mut self,
         from: Incarnation,
         message: Message,
         host: &mut impl MembershipEffects,
     ) -> Option<Message> {
-        let Some(mark) = self.marks.unconfirmed else { return Some(message) };
+        let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
         let leads = matches!(message.body, Body::Append(_) | Body::Heartbeat { .. })
             && message.term >= mark.position.term;
-        if !leads || !self.awaits_confirmation(from.id, host) {
+        if !leads || !self.request_mark_confirmation(from.id, host) {
             return Some(message);
         }
         if matches!(message.body, Body::Append(_)) {
-            self.marks.held = Some((from, message));
+            self.commit_marks.held_append = Some((from, message));
         }
         None
     }
 
     /// Responds to peers that asked to confirm a mark, unless the entry is still being read from disk.
-    pub fn compare_commit_marks(
+    pub fn answer_mark_comparisons(
         &mut self,
         raft: &Raft,
         evicted: &mut dyn EvictedEntries,
         host: &mut impl MembershipEffects,
     ) {
-        let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.asks_about?)));
+        let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.mark_to_compare?)));
         for (peer, mark) in asked.collect::<Vec<_>>() {
             let is_absent = match raft.look_up(mark.position, evicted) {
                 Ok(Lookup::Reading) => continue,
@@ -141,36 +141,38 @@ impl Membership {
             };
             let state = raft.soft_state();
             let leads = (state.role == RoleKind::Leader).then_some(state.term);
-            self.row(peer).asks_about = None;
-            host.note(peer, Note::Compared { mark, is_absent, leads });
+            self.peer_mut(peer).mark_to_compare = None;
+            host.send_note(peer, PeerNote::MarkCompared { mark, is_absent, leader_term: leads });
         }
     }
 
     /// A peer's log has the entry of `mark`.
-    pub(super) fn confirmed(&mut self, peer: NodeId, mark: CommitMark, raft: &mut Raft) {
-        if self.unconfirmed_by(peer) != Some(mark) {
+    pub(super) fn on_mark_confirmed(&mut self, peer: NodeId, mark: CommitMark, raft: &mut Raft) {
+        if self.mark_unconfirmed_by(peer) != Some(mark) {
             return;
         }
-        self.row(peer).has_commit_mark = true;
-        if let Some((from, message)) = self.marks.held.take_if(|(from, _)| from.id == peer) {
+        self.peer_mut(peer).has_confirmed_mark = true;
+        if let Some((from, message)) = self.commit_marks.held_append.take_if(|(from, _)| from.id == peer) {
             raft.step(from, message);
         }
     }
 
     /// The leader of `term` lacks the entry of `mark`.
-    pub(super) fn contradicted(
+    pub(super) fn on_mark_contradicted(
         &mut self,
         leader: NodeId,
         term: Term,
         mark: CommitMark,
         host: &mut impl MembershipEffects,
     ) {
-        if self.unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
+        if self.mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
             return;
         }
         // A cluster that is still bootstrapping is refused once it has its own id. Until then its leader is not followed.
-        let has_id =
-            self.admission.connected(leader).is_some_and(|contact| contact.handshake.cluster_id().is_some());
+        let has_id = self
+            .admission
+            .connected_peer(leader)
+            .is_some_and(|contact| contact.handshake.cluster_id().is_some());
         if has_id || self.cluster_id().is_none() {
             let position = mark.position;
             let why = format!(

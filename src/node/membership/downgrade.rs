@@ -9,28 +9,28 @@ use crate::raft::{Raft, Version};
 
 impl Membership {
     /// A member's newest protocol version, if it was met in this run.
-    fn protocol_of(&self, id: NodeId) -> Option<Version> {
-        let own = &self.admission.own.hello;
+    fn max_protocol_of(&self, id: NodeId) -> Option<Version> {
+        let own = &self.admission.local.hello;
         let hello =
             if id == own.node { own } else { self.admission.peers.get(id)?.contact.as_ref()?.hello() };
         Some(hello.protocol_max)
     }
 
     /// The one member without which the cluster version would rise. `None`: there are several, or none.
-    pub fn sole_holder(&self, raft: &Raft) -> Option<NodeId> {
+    pub fn sole_version_holder(&self, raft: &Raft) -> Option<NodeId> {
         let configuration = raft.configuration();
         let version = Some(configuration.cluster_version).filter(|version| *version < Version::NEWEST)?;
         let members = configuration.named().map(|(id, _)| *id);
         let mut holders =
-            members.filter(|id| self.protocol_of(*id).is_some_and(|protocol| protocol <= version));
+            members.filter(|id| self.max_protocol_of(*id).is_some_and(|protocol| protocol <= version));
         holders.next().filter(|_| holders.next().is_none())
     }
 
     /// Warns when the member that held the cluster version down has been removed or replaced.
-    pub(super) fn watch_holder(&mut self, raft: &Raft) {
-        let holder = self.sole_holder(raft);
+    pub(super) fn warn_if_version_holder_left(&mut self, raft: &Raft) {
+        let holder = self.sole_version_holder(raft);
         let is_gone = |id: &NodeId| raft.configuration().member(*id).is_none();
-        if let Some(id) = std::mem::replace(&mut self.holder, holder).filter(is_gone) {
+        if let Some(id) = std::mem::replace(&mut self.version_holder, holder).filter(is_gone) {
             tracing::warn!(
                 "node {id} is no member any more, and was the last with an earlier release or `NodeOptions::max_protocol`: the \
                  cluster version rises, which ends the way back to that release"
@@ -43,7 +43,7 @@ impl Membership {
         let members = || raft.configuration().named().map(|(id, _)| *id);
         let is_older = |id: &NodeId| {
             *id != self.admission.incarnation().id
-                && !self.admission.peers.get(*id).is_some_and(Peer::knows_quota)
+                && !self.admission.peers.get(*id).is_some_and(Peer::supports_quota)
         };
         let ids: Vec<NodeId> = members().filter(is_older).collect();
         if !ids.is_empty() {
@@ -52,7 +52,7 @@ impl Membership {
         if raft.configuration().cluster_version.has_spans() {
             return Ok(());
         }
-        let keeps_it_open = |id| match self.protocol_of(id) {
+        let keeps_it_open = |id| match self.max_protocol_of(id) {
             Some(protocol) if protocol.has_spans() => None,
             Some(protocol) => Some(format!(
                 "node {id} keeps it open with `NodeOptions::max_protocol` {protocol}: restart that node without the limit first"

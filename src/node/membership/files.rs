@@ -12,22 +12,22 @@ use serde::{Deserialize, Serialize};
 
 use super::lineage::Lineage;
 use crate::codec;
-use crate::node::tables::damage::{Place, ScrubMark};
+use crate::node::tables::damage::{ScrubMark, TableOffset};
 use crate::raft::membership::configuration::ClusterUuid;
-use crate::wire::cluster::{CommitMark, Init};
+use crate::wire::cluster::{CommitMark, InitRequest};
 
 /// Maximum size of any of these files.
 pub const FILE_BYTES_MAX: usize = 32 * 1024;
 
 /// Magic and format version.
-const CLUSTER: &[u8] = b"RAFTCLUS\x01\0\0\0";
-const COMMIT: &[u8] = b"RAFTCOMM\x01\0\0\0";
-const PEERS: &[u8] = b"RAFTPEER\x01\0\0\0";
-const SCRUB: &[u8] = b"RAFTSCRB\x01\0\0\0";
+const CLUSTER_MAGIC: &[u8] = b"RAFTCLUS\x01\0\0\0";
+const COMMIT_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
+const PEERS_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
+const SCRUB_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
 /// Only once a peer has reported its disk, at a cluster version that no earlier release runs.
-const PEERS_WITH_DISKS: &[u8] = b"RAFTPEER\x02\0\0\0";
+const PEERS_WITH_DISKS_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
 /// `FENCED` is text, for the operator who decides whether to delete it.
-const FENCED: &str = "raftmap fenced 1, data directory ";
+const FENCED_PREFIX: &str = "raftmap fenced 1, data directory ";
 /// Bytes of `COMMIT`: it is overwritten in place, within one sector.
 const COMMIT_BYTES: usize = 80;
 /// Bytes of one peer in `PEERS`, and in its second version.
@@ -57,7 +57,7 @@ pub enum StateFile {
 
 /// Why a file was not written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NotStored {
+pub enum StateFileError {
     /// The disk is full. The old content stays, and a later try may succeed.
     NoSpace,
     /// The disk has failed, for this reason: the node must stop.
@@ -72,7 +72,7 @@ pub struct ClusterRecord {
     /// The entry that carried the id, at cluster version 1: the fallback commit mark.
     pub id_entry: Option<CommitMark>,
     /// The initial members, from the request of `init` until they all vote.
-    pub init: Option<Init>,
+    pub init: Option<InitRequest>,
 }
 
 /// A peer's data directory at one of its starts.
@@ -103,17 +103,17 @@ impl ClusterRecord {
     pub fn encode(&self, disk: DiskId) -> Vec<u8> {
         // A list of members is far below the limit. An empty body would be refused at the next start.
         let body = codec::encode(self, FILE_BYTES_MAX).unwrap_or_default();
-        sealed([CLUSTER, &disk.0, &body].concat())
+        append_hash([CLUSTER_MAGIC, &disk.0, &body].concat())
     }
 
     /// The data directory that the file names, and the record. `None`: the file is corrupt.
     pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
-        let (disk, body) = unsealed(bytes, CLUSTER)?.split_first_chunk()?;
-        Some((DiskId(*disk), decoded(body)?))
+        let (disk, body) = strip_magic_and_hash(bytes, CLUSTER_MAGIC)?.split_first_chunk()?;
+        Some((DiskId(*disk), decode_body(body)?))
     }
 }
 
-fn decoded<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
+fn decode_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
     codec::decode(body, FILE_BYTES_MAX).ok()
 }
 
@@ -121,12 +121,12 @@ fn decoded<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
 pub fn encode_commit(disk: DiskId, mark: CommitMark) -> Vec<u8> {
     let CommitMark { position: Position { index, term }, checksum } = mark;
     let (index, term) = (index.0.to_le_bytes(), term.0.to_le_bytes());
-    sealed([COMMIT, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
+    append_hash([COMMIT_MAGIC, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
 }
 
 /// The data directory that `COMMIT` names, and the mark. `None`: the file is torn or corrupt.
 pub fn decode_commit(bytes: &[u8]) -> Option<(DiskId, CommitMark)> {
-    let (disk, rest) = unsealed(bytes.get(..COMMIT_BYTES)?, COMMIT)?.split_first_chunk()?;
+    let (disk, rest) = strip_magic_and_hash(bytes.get(..COMMIT_BYTES)?, COMMIT_MAGIC)?.split_first_chunk()?;
     let (index, rest) = rest.split_first_chunk()?;
     let (term, checksum) = rest.split_first_chunk()?;
     let position = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(*term));
@@ -135,33 +135,36 @@ pub fn decode_commit(bytes: &[u8]) -> Option<(DiskId, CommitMark)> {
 
 /// The bytes of `SCRUB` in the data directory `disk`.
 pub fn encode_scrub(disk: DiskId, mark: &ScrubMark) -> Vec<u8> {
-    let numbers = |Place { table, offset }| [table.after, table.through, offset];
-    let all = [mark.until].into_iter().chain(numbers(mark.next)).chain(mark.suspect.map_or([0; 3], numbers));
-    sealed([SCRUB, &disk.0, &all.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
+    let numbers = |TableOffset { table, offset }| [table.after, table.through, offset];
+    let all = [mark.through_index]
+        .into_iter()
+        .chain(numbers(mark.next))
+        .chain(mark.suspect.map_or([0; 3], numbers));
+    append_hash([SCRUB_MAGIC, &disk.0, &all.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
 }
 
 /// The data directory that `SCRUB` names, and the mark. `None`: the file is torn or corrupt.
 pub fn decode_scrub(bytes: &[u8]) -> Option<(DiskId, ScrubMark)> {
-    let (disk, rest) = unsealed(bytes, SCRUB)?.split_first_chunk()?;
+    let (disk, rest) = strip_magic_and_hash(bytes, SCRUB_MAGIC)?.split_first_chunk()?;
     let (numbers, []) = rest.as_chunks() else { return None };
     let numbers = <[[u8; 8]; 7]>::try_from(numbers).ok()?.map(u64::from_le_bytes);
-    let place = |at: usize| Place {
+    let location = |at: usize| TableOffset {
         table: TableName { after: numbers[at], through: numbers[at + 1] },
         offset: numbers[at + 2],
     };
-    let suspect = Some(place(4)).filter(|place| place.table.through > 0);
-    Some((DiskId(*disk), ScrubMark { until: numbers[0], next: place(1), suspect }))
+    let suspect = Some(location(4)).filter(|location| location.table.through > 0);
+    Some((DiskId(*disk), ScrubMark { through_index: numbers[0], next: location(1), suspect }))
 }
 
 /// The bytes of `FENCED` in the data directory `disk`.
 pub fn encode_fenced(disk: DiskId, reason: &str) -> Vec<u8> {
-    format!("{FENCED}{disk}\n{reason}\n").into_bytes()
+    format!("{FENCED_PREFIX}{disk}\n{reason}\n").into_bytes()
 }
 
 /// The reason in `FENCED`, unless the file names another data directory than `disk`. A corrupt file counts.
 pub fn decode_fenced(bytes: &[u8], disk: DiskId) -> Option<String> {
     let text = String::from_utf8_lossy(bytes);
-    let named = text.strip_prefix(FENCED).and_then(|text| text.split_once('\n'));
+    let named = text.strip_prefix(FENCED_PREFIX).and_then(|text| text.split_once('\n'));
     match named {
         Some((named, reason)) => (named == disk.to_string()).then(|| reason.trim_end().to_owned()),
         None => Some("the reason cannot be read".into()),
@@ -171,19 +174,20 @@ pub fn decode_fenced(bytes: &[u8], disk: DiskId) -> Option<String> {
 /// The bytes of `PEERS`.
 pub fn encode_peers(peers: &PeerStarts) -> Vec<u8> {
     let has_disks = peers.values().any(|peer| peer.disk_space.is_some());
-    let mut bytes = if has_disks { PEERS_WITH_DISKS } else { PEERS }.to_vec();
+    let mut bytes = if has_disks { PEERS_WITH_DISKS_MAGIC } else { PEERS_MAGIC }.to_vec();
     for (node, PeerStart { disk, boot, memory, disk_space }) in peers {
         bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
         bytes.extend(memory.unwrap_or(0).to_le_bytes());
         bytes.extend(has_disks.then(|| disk_space.unwrap_or(0).to_le_bytes()).into_iter().flatten());
     }
-    sealed(bytes)
+    append_hash(bytes)
 }
 
 /// The content of `PEERS`. `None`: the file is corrupt.
 pub fn decode_peers(bytes: &[u8]) -> Option<PeerStarts> {
-    let mut versions = [PEERS, PEERS_WITH_DISKS].into_iter().zip(PEER_BYTES);
-    let peers = versions.find_map(|(magic, length)| Some(unsealed(bytes, magic)?.chunks_exact(length)))?;
+    let mut versions = [PEERS_MAGIC, PEERS_WITH_DISKS_MAGIC].into_iter().zip(PEER_BYTES);
+    let peers = versions
+        .find_map(|(magic, length)| Some(strip_magic_and_hash(bytes, magic)?.chunks_exact(length)))?;
     let known = |number: &[u8; 8]| Some(u64::from_le_bytes(*number)).filter(|number| *number > 0);
     let peer = |peer: &[u8]| {
         let (node, rest) = peer.split_first_chunk()?;
@@ -197,14 +201,14 @@ pub fn decode_peers(bytes: &[u8]) -> Option<PeerStarts> {
 }
 
 /// The bytes, followed by their BLAKE3.
-pub(in crate::node) fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
+pub(in crate::node) fn append_hash(mut bytes: Vec<u8>) -> Vec<u8> {
     let hash = blake3::hash(&bytes);
     bytes.extend(hash.as_bytes());
     bytes
 }
 
 /// The bytes between the magic and the hash, if both are valid.
-pub(in crate::node) fn unsealed<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
+pub(in crate::node) fn strip_magic_and_hash<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
     let (content, hash) = bytes.split_last_chunk::<{ blake3::OUT_LEN }>()?;
     content.strip_prefix(magic).filter(|_| blake3::hash(content) == *hash)
 }
@@ -223,7 +227,7 @@ pub(in crate::node) mod tests {
 
     /// The bytes before the hash are these, and the file is refused with any bit flipped or any end cut off.
     #[track_caller]
-    pub(in crate::node) fn check<T: std::fmt::Debug + PartialEq>(
+    pub(in crate::node) fn check_golden_file<T: std::fmt::Debug + PartialEq>(
         bytes: &[u8],
         golden: &str,
         decode: impl Fn(&[u8]) -> Option<T>,
@@ -249,29 +253,35 @@ pub(in crate::node) mod tests {
         let record = ClusterRecord {
             id: Some(ClusterUuid::from_bytes([7; 16])),
             id_entry: Some(MARK),
-            init: Some(Init { members: vec![member] }),
+            init: Some(InitRequest { members: vec![member] }),
         };
         let (disk, id) = ("d1".repeat(16), "07".repeat(16));
         let golden = format!("52414654434c555301000000{disk}01{id}010903fc0d0c0b0a010102{disk}03613a31");
-        check(&record.encode(DISK), &golden, ClusterRecord::decode, (DISK, record.clone()));
+        check_golden_file(&record.encode(DISK), &golden, ClusterRecord::decode, (DISK, record.clone()));
     }
 
     #[test]
     fn commit_has_these_bytes() {
         let golden =
             format!("52414654434f4d4d01000000{}090000000000000003000000000000000d0c0b0a", "d1".repeat(16));
-        check(&encode_commit(DISK, MARK), &golden, decode_commit, (DISK, MARK));
+        check_golden_file(&encode_commit(DISK, MARK), &golden, decode_commit, (DISK, MARK));
     }
 
     #[test]
     fn scrub_has_these_bytes() {
-        let place =
-            |first| Place { table: TableName { after: first, through: first + 1 }, offset: first + 2 };
+        let location =
+            |first| TableOffset { table: TableName { after: first, through: first + 1 }, offset: first + 2 };
         let (head, disk) = ("524146545343524201000000", "d1".repeat(16));
-        for (suspect, numbers) in [(Some(place(5)), [1, 2, 3, 4, 5, 6, 7]), (None, [1, 2, 3, 4, 0, 0, 0])] {
-            let mark = ScrubMark { until: 1, next: place(2), suspect };
+        for (suspect, numbers) in [(Some(location(5)), [1, 2, 3, 4, 5, 6, 7]), (None, [1, 2, 3, 4, 0, 0, 0])]
+        {
+            let mark = ScrubMark { through_index: 1, next: location(2), suspect };
             let golden = numbers.map(|number| format!("0{number}00000000000000")).concat();
-            check(&encode_scrub(DISK, &mark), &format!("{head}{disk}{golden}"), decode_scrub, (DISK, mark));
+            check_golden_file(
+                &encode_scrub(DISK, &mark),
+                &format!("{head}{disk}{golden}"),
+                decode_scrub,
+                (DISK, mark),
+            );
         }
     }
 
@@ -284,12 +294,12 @@ pub(in crate::node) mod tests {
         let golden = "524146545045455201000000\
                       0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d107000000000000000000000001000000\
                       0300000000000000d3d3d3d3d3d3d3d3d3d3d3d3d3d3d3d301000000000000000000000000000000";
-        check(&encode_peers(&peers), golden, decode_peers, peers.clone());
+        check_golden_file(&encode_peers(&peers), golden, decode_peers, peers.clone());
         let peers =
             PeerStarts::from([(NodeId(1), PeerStart { disk_space: Some(5 << 32), ..peers[&NodeId(1)] })]);
         let golden = "524146545045455202000000\
                       0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1070000000000000000000000010000000000000005000000";
-        check(&encode_peers(&peers), golden, decode_peers, peers.clone());
+        check_golden_file(&encode_peers(&peers), golden, decode_peers, peers.clone());
     }
 
     #[test]

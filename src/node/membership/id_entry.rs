@@ -7,19 +7,22 @@ use crate::kv::{LogTime, Owner, Proposal, Request, SessionId, StateMachine};
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// The log time of the entry. It is not 0, so that a map shows that the entry was applied, also in a snapshot.
-const AT: LogTime = LogTime(1);
+const ID_ENTRY_LOG_TIME: LogTime = LogTime(1);
 
 /// The entry's content.
-pub fn proposal(id: ClusterUuid) -> Proposal {
-    Proposal { at: AT, request: Request::Close { owner: Owner(id.to_bytes()), session: SessionId(0) } }
+pub fn cluster_id_proposal(id: ClusterUuid) -> Proposal {
+    Proposal {
+        at: ID_ENTRY_LOG_TIME,
+        request: Request::Close { owner: Owner(id.to_bytes()), session: SessionId(0) },
+    }
 }
 
 /// The id that the command with this `body` gives its cluster, if it is applied to `map` next.
-pub fn cluster_id(map: &StateMachine, body: &[u8]) -> Option<ClusterUuid> {
-    if !is_pristine(map) {
+pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterUuid> {
+    if !has_applied_no_command(map) {
         return None;
     }
-    let Ok(Proposal { at: AT, request: Request::Close { owner, session: SessionId(0) } }) =
+    let Ok(Proposal { at: ID_ENTRY_LOG_TIME, request: Request::Close { owner, session: SessionId(0) } }) =
         Proposal::decode(body, map.limits())
     else {
         return None;
@@ -28,13 +31,13 @@ pub fn cluster_id(map: &StateMachine, body: &[u8]) -> Option<ClusterUuid> {
 }
 
 /// Whether no command was applied to the map, not even this entry.
-pub fn is_pristine(map: &StateMachine) -> bool {
-    map.log_time() < AT && !has_writes(map)
+pub fn has_applied_no_command(map: &StateMachine) -> bool {
+    map.log_time() < ID_ENTRY_LOG_TIME && !has_writes(map)
 }
 
 /// Whether a client's command was applied to the map.
 pub fn has_writes(map: &StateMachine) -> bool {
-    map.log_time() > AT || map.sessions_len() > 0 || !map.is_empty()
+    map.log_time() > ID_ENTRY_LOG_TIME || map.sessions_len() > 0 || !map.is_empty()
 }
 
 #[cfg(test)]
@@ -48,14 +51,14 @@ mod tests {
     fn only_the_first_command_of_a_log_gives_an_id() {
         let (mut map, id) = (StateMachine::new(Limits::default()), ClusterUuid::from_bytes([7; 16]));
         let mut body = Vec::new();
-        proposal(id).encode_into(&mut body, map.limits()).unwrap();
+        cluster_id_proposal(id).encode_into(&mut body, map.limits()).unwrap();
         assert_eq!(body, [[1, 1].as_slice(), &[7; 16], &[0]].concat(), "the bytes are a format");
-        assert_eq!(cluster_id(&map, &body), Some(id));
+        assert_eq!(cluster_id_in_command(&map, &body), Some(id));
         let mut used = StateMachine::new(Limits::default());
-        map.apply(Position::new(1, 1), proposal(id)).unwrap();
-        assert_eq!((cluster_id(&map, &body), has_writes(&map)), (None, false));
+        map.apply(Position::new(1, 1), cluster_id_proposal(id)).unwrap();
+        assert_eq!((cluster_id_in_command(&map, &body), has_writes(&map)), (None, false));
         let open = Proposal { at: LogTime(0), request: Request::Open { owner: Owner::default() } };
         used.apply(Position::new(1, 1), open).unwrap();
-        assert_eq!((cluster_id(&used, &body), has_writes(&used)), (None, true));
+        assert_eq!((cluster_id_in_command(&used, &body), has_writes(&used)), (None, true));
     }
 }

@@ -2,26 +2,26 @@
 //! at first, adds the other initial members as learners, and serves once they all vote.
 
 use super::Membership;
-use super::files::{ClusterRecord, NotStored, StateFile};
+use super::files::{ClusterRecord, StateFile, StateFileError};
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
 use crate::raft::membership::request::{AdminRequest, Joiner, WantedRole};
 use crate::raft::{Raft, Version};
-use crate::wire::cluster::{BootstrapState, Init};
+use crate::wire::cluster::{BootstrapState, InitRequest};
 
 impl Membership {
     /// Bootstraps a cluster for `raftmap init`. The list of members is durable when this returns.
     ///
     /// # Errors
     /// Why nothing was done.
-    pub fn request_init(
+    pub fn handle_init_request(
         &mut self,
-        init: Init,
+        init: InitRequest,
         raft: &mut Raft,
         host: &mut impl MembershipEffects,
     ) -> Result<(), String> {
         let own = self.admission.incarnation();
-        if self.state(raft) != BootstrapState::AwaitsInit {
+        if self.bootstrap_state(raft) != BootstrapState::AwaitsInit {
             return Err(format!("node {} does not wait for init", own.id));
         }
         let ids = || init.members.iter().map(|member| member.incarnation.id);
@@ -34,10 +34,10 @@ impl Membership {
             ));
         }
         let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
-        match host.store(StateFile::Cluster(record.clone())) {
-            Ok(()) => self.record = Some(record),
-            Err(NotStored::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
-            Err(NotStored::Failed(why)) => {
+        match host.store_state_file(StateFile::Cluster(record.clone())) {
+            Ok(()) => self.cluster_record = Some(record),
+            Err(StateFileError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
+            Err(StateFileError::Failed(why)) => {
                 self.fault = Some(StopReason::Storage(why.clone()));
                 return Err(why);
             }
@@ -50,25 +50,25 @@ impl Membership {
     }
 
     /// The request of `init`, until all initial members vote.
-    pub(super) fn init(&self) -> Option<&Init> {
-        self.record.as_ref()?.init.as_ref()
+    pub(super) fn pending_init(&self) -> Option<&InitRequest> {
+        self.cluster_record.as_ref()?.init.as_ref()
     }
 
     /// Whether this node has bootstrapped a cluster for `init`, and is still its only voter.
     pub(super) fn awaits_initial_members(&self, raft: &Raft) -> bool {
-        self.init().is_some_and(|init| {
+        self.pending_init().is_some_and(|init| {
             !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))
         })
     }
 
     /// Takes the next step towards a configuration in which all initial members vote.
     pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
-        let Some(init) = self.init() else { return };
+        let Some(init) = self.pending_init() else { return };
         let (own, settled) = (self.admission.incarnation(), raft.settled_configuration());
         let has_others = settled.voters().any(|voter| voter.id != own.id);
         if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
             raft.set_initial_voters(Vec::new());
-            return self.update_record(host, |record| record.init = None);
+            return self.update_cluster_record(host, |record| record.init = None);
         }
         if raft.configuration().voters().count() > 1 {
             return raft.set_initial_voters(Vec::new());

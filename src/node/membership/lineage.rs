@@ -1,12 +1,12 @@
 //! The file `LINEAGE`: what a restored data directory was made from, and whether it holds anything else yet.
 //!
-//! The file never vouches for the log after [`Lineage::unwritten_through`]. So no write waits for it, and a release that does not
+//! The file never vouches for the log after [`Lineage::no_writes_through`]. So no write waits for it, and a release that does not
 //! know the file may write to the log.
 
 use raftmap_storage::types::{DiskId, Entry, Index, Position};
 use serde::{Deserialize, Serialize};
 
-use super::files::{FILE_BYTES_MAX, sealed, unsealed};
+use super::files::{FILE_BYTES_MAX, append_hash, strip_magic_and_hash};
 use crate::codec;
 use crate::kv::{Limits, Proposal, Request};
 use crate::raft::entry::{self, Kind};
@@ -20,45 +20,47 @@ const MAGIC: &[u8] = b"RAFTLINE\x01\0\0\0";
 pub struct Lineage {
     /// The cluster of the sources, if they showed one.
     pub parent: Option<ClusterUuid>,
-    /// See [`Account::base`](crate::wire::restored::Account::base).
+    /// See [`RestoredClusterInfo::base`](crate::wire::restored::RestoredClusterInfo::base).
     pub base: Position,
     /// No entry up to this index is a write. `None`: one is, or the cluster has grown, or the directory has only joined it.
-    pub unwritten_through: Option<Index>,
+    pub no_writes_through: Option<Index>,
     /// A checksum of what operators had set in the configuration: a change of that counts as a write.
-    settings: u32,
+    settings_checksum: u32,
     /// The node's wait for siblings has ended once.
     pub has_served: bool,
     /// The node has stopped for a sibling, and its next start sets this directory's files aside.
-    pub gives_way: bool,
+    pub has_yielded: bool,
 }
 
 impl Lineage {
     /// Of a directory that a restore has just made, with this first configuration.
-    pub fn restored(configuration: &Configuration, base: Position) -> Self {
+    pub fn for_restore(configuration: &Configuration, base: Position) -> Self {
         Self {
             parent: configuration.parent_id(),
             base,
-            unwritten_through: Some(base.index),
-            settings: settings(configuration),
+            no_writes_through: Some(base.index),
+            settings_checksum: settings_checksum(configuration),
             has_served: false,
-            gives_way: false,
+            has_yielded: false,
         }
     }
 
     /// Of a directory that has joined a restored cluster.
-    pub(super) fn joined(configuration: &Configuration, base: Position) -> Self {
-        Self { unwritten_through: None, ..Self::restored(configuration, base) }
+    pub(super) fn for_joined_cluster(configuration: &Configuration, base: Position) -> Self {
+        Self { no_writes_through: None, ..Self::for_restore(configuration, base) }
     }
 
     /// Whether the newest configuration has one voter, and the removed nodes, the revoked keys and the quota of the restore.
-    pub fn is_unchanged_by(&self, newest: &Configuration) -> bool {
-        newest.voters().count() == 1 && !newest.is_joint() && settings(newest) == self.settings
+    pub fn matches_configuration(&self, newest: &Configuration) -> bool {
+        newest.voters().count() == 1
+            && !newest.is_joint()
+            && settings_checksum(newest) == self.settings_checksum
     }
 
     /// Whether this restore has every committed entry that `other` has.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(super) fn includes_entries_of(&self, other: &Self) -> bool {
         // Sources without a cluster id may be of any cluster.
-        let is_later = self.parent.is_some() && recency(self.base) > recency(other.base);
+        let is_later = self.parent.is_some() && recency_key(self.base) > recency_key(other.base);
         self.parent == other.parent && (self.base == other.base || is_later)
     }
 
@@ -66,27 +68,27 @@ impl Lineage {
     pub fn encode(&self, disk: DiskId) -> Vec<u8> {
         // Far below the limit. An empty body would be ignored at the next start.
         let body = codec::encode(self, FILE_BYTES_MAX).unwrap_or_default();
-        sealed([MAGIC, &disk.0, &body].concat())
+        append_hash([MAGIC, &disk.0, &body].concat())
     }
 
     /// The data directory that the file names, and its content. `None`: the file is corrupt.
     pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
-        let (disk, body) = unsealed(bytes, MAGIC)?.split_first_chunk()?;
+        let (disk, body) = strip_magic_and_hash(bytes, MAGIC)?.split_first_chunk()?;
         Some((DiskId(*disk), codec::decode(body, FILE_BYTES_MAX).ok()?))
     }
 }
 
-fn settings(configuration: &Configuration) -> u32 {
+fn settings_checksum(configuration: &Configuration) -> u32 {
     codec::checksum(&(&configuration.closed, &configuration.revoked, configuration.quota))
 }
 
 /// The key by which elections compare logs (Raft paper 5.4.1).
-pub(super) fn recency(base: Position) -> (u64, u64) {
+pub(super) fn recency_key(base: Position) -> (u64, u64) {
     (base.term.0, base.index.0)
 }
 
 /// Whether an entry is, or may be, a client's write. Sessions and the passing of log time are none.
-pub fn is_write(entry: &Entry, limits: &Limits) -> bool {
+pub fn is_client_write(entry: &Entry, limits: &Limits) -> bool {
     match entry::kind(&entry.payload) {
         Ok(Kind::NoOp | Kind::Bootstrap | Kind::Configuration) => false,
         Ok(Kind::Span) | Err(_) => true,

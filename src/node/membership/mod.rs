@@ -33,19 +33,19 @@ use std::sync::Arc;
 use raftmap_storage::types::NodeId;
 
 use self::addresses::AddressBook;
-pub use self::addresses::Responder;
-pub use self::admission::{Admission, Cause, Own, Refusal};
+pub use self::addresses::ProbeResult;
+pub use self::admission::{Admission, HandshakeRefusal, LocalNode, RefusalCause};
 use self::admission::{LogView, legacy};
 use self::commit_mark::CommitMarks;
 pub use self::connections::PeerEvent;
 use self::files::{ClusterRecord, PeerStarts, StateFile};
-use self::join::Join;
-pub use self::join::{LeaderAnswer, Question};
+use self::join::JoinState;
+pub use self::join::{LeaderRequest, LeaderResponse};
 use self::lineage::Lineage;
-pub use self::peers::Contact;
-use self::peers::{Peer, Peers};
-pub use self::repair::{Whereabouts, check_repair};
-pub use self::siblings::Awaits;
+pub use self::peers::PeerHandshake;
+use self::peers::{Peer, PeerTable};
+pub use self::repair::{MemberLocation, check_may_quarantine};
+pub use self::siblings::RestoreWait;
 use self::siblings::Siblings;
 use crate::kv::StateMachine;
 use crate::node::host::{MembershipEffects, Observation};
@@ -57,16 +57,16 @@ use crate::raft::{Raft, Version};
 use crate::wire::cluster::{ClusterInfo, CommitMark};
 
 /// Ticks between two tries to write `CLUSTER` on a full disk.
-const RETRY_EVERY: u64 = 100;
+const RETRY_INTERVAL_TICKS: u64 = 100;
 
 /// Ticks between two checks of this node's memory limit, which may change while it runs.
-const MEMORY_EVERY: u64 = 300;
+const MEMORY_CHECK_INTERVAL_TICKS: u64 = 300;
 
 /// The membership settings that a node starts with.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct MembershipSettings {
     /// The node's own hello, process and addresses.
-    pub own: Own,
+    pub local: LocalNode,
     /// The address of its socket. `None`: it has no network.
     pub listen: Option<SocketAddr>,
     /// The data directory's path, for messages.
@@ -78,16 +78,16 @@ pub struct Settings {
     /// The unit of the wait for missing initial members. Outside tests, the longest election timeout.
     pub wait_unit_ticks: u32,
     /// A random cluster id, in case this node is the one to propose it.
-    pub drawn_id: ClusterUuid,
+    pub random_cluster_id: ClusterUuid,
     /// How long a restored sole voter waits for an answer from its addresses.
     pub startup_wait_ticks: u32,
 }
 
 /// The state that a node finds in its data directory at startup, besides the log.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct RecoveredMembership {
     /// The content of `CLUSTER`.
-    pub record: Option<ClusterRecord>,
+    pub cluster_record: Option<ClusterRecord>,
     /// The committed entry that the file `COMMIT` names, if the log has that entry.
     pub commit_mark: Option<CommitMark>,
     /// The content of `PEERS`.
@@ -127,59 +127,71 @@ pub enum NotServing {
 pub struct Membership {
     admission: Arc<Admission>,
     /// The host's copy of the admission is out of date.
-    is_unpublished: bool,
-    /// [`Admission::stands_back`], cached because every message needs it.
-    stands_back: bool,
-    /// [`Admission::replaced`], cached because every message of a leader needs it.
-    replaced: Vec<NodeId>,
+    admission_needs_publishing: bool,
+    /// [`Admission::is_suspended_as_duplicate`], cached because every message needs it.
+    is_suspended_as_duplicate: bool,
+    /// [`Admission::replaced_peers`], cached because every message of a leader needs it.
+    replaced_peers: Vec<NodeId>,
     dir: String,
     /// Ticks since the start.
-    now: u64,
+    now_tick: u64,
     /// The content of `CLUSTER`.
-    record: Option<ClusterRecord>,
+    cluster_record: Option<ClusterRecord>,
     /// The file lacks the latest change: the disk is full.
-    is_unrecorded: bool,
+    record_needs_storing: bool,
     quarantine: Option<Quarantine>,
     bootstrap: Bootstrap,
     /// While this node may bootstrap by its command line: the tick from which a majority is enough.
-    bootstraps_at: Option<u64>,
+    bootstrap_deadline_tick: Option<u64>,
     bootstrapped_alone: bool,
     /// The cluster id that this node proposes, until the log has an id or any other command.
-    proposed_id: Option<ClusterUuid>,
+    proposed_cluster_id: Option<ClusterUuid>,
     has_writes: bool,
     has_advised_join: bool,
     /// The [`sole_holder`](Self::sole_holder) at the latest tick.
-    holder: Option<NodeId>,
-    join: Join,
+    version_holder: Option<NodeId>,
+    join: JoinState,
     addresses: AddressBook,
-    marks: CommitMarks,
+    commit_marks: CommitMarks,
     siblings: Siblings,
     fault: Option<StopReason>,
 }
 
 impl Membership {
     /// The membership of a node that starts with this log and this map.
-    pub fn new(settings: Settings, found: Found, raft: &mut Raft, map: &StateMachine) -> Self {
-        let Settings {
-            own,
+    pub fn new(
+        settings: MembershipSettings,
+        found: RecoveredMembership,
+        raft: &mut Raft,
+        map: &StateMachine,
+    ) -> Self {
+        let MembershipSettings {
+            local,
             listen,
             dir,
             wanted_role,
             bootstrap,
             wait_unit_ticks,
-            drawn_id,
+            random_cluster_id,
             startup_wait_ticks,
         } = settings;
-        let Found { record, commit_mark, last_starts, quarantine, has_writes, bootstrapped_alone, lineage } =
-            found;
-        let (is_empty, joins) = (!raft.has_begun(), !own.join.is_empty());
-        let may_bootstrap = is_empty && !joins && record.is_none() && quarantine.is_none();
-        let has_id = record.as_ref().is_some_and(|record| record.id.is_some());
-        let peers = Peers::new(legacy::inherit(last_starts, has_id, raft));
+        let RecoveredMembership {
+            cluster_record,
+            commit_mark,
+            last_starts,
+            quarantine,
+            has_writes,
+            bootstrapped_alone,
+            lineage,
+        } = found;
+        let (is_empty, joins) = (!raft.has_begun(), !local.join.is_empty());
+        let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
+        let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
+        let peers = PeerTable::new(legacy::initial_peer_starts(last_starts, has_id, raft));
         let log = LogView {
             newest: raft.configuration().clone(),
-            settled: raft.settled_configuration().clone(),
-            positions: raft.configuration_positions(),
+            committed: raft.settled_configuration().clone(),
+            configuration_positions: raft.configuration_positions(),
             cluster_id: None,
             has_writes: false,
             awaits_leader: false,
@@ -187,33 +199,35 @@ impl Membership {
             has_leader: false,
             is_in_startup_check: false,
         };
-        let admission = Admission::new(own, log, peers, lineage);
+        let admission = Admission::new(local, log, peers, lineage);
         let mut membership = Self {
-            is_unpublished: true,
-            stands_back: false,
-            replaced: Vec::new(),
+            admission_needs_publishing: true,
+            is_suspended_as_duplicate: false,
+            replaced_peers: Vec::new(),
             dir,
-            now: 0,
-            record,
-            is_unrecorded: false,
+            now_tick: 0,
+            cluster_record,
+            record_needs_storing: false,
             quarantine,
-            bootstraps_at: may_bootstrap.then(|| bootstrap::deadline(&bootstrap, wait_unit_ticks)),
+            bootstrap_deadline_tick: may_bootstrap
+                .then(|| bootstrap::majority_deadline_tick(&bootstrap, wait_unit_ticks)),
             bootstrap,
             bootstrapped_alone,
-            proposed_id: (admission.speaks_extension() && id_entry::is_pristine(map)).then_some(drawn_id),
+            proposed_cluster_id: (admission.supports_extension() && id_entry::has_applied_no_command(map))
+                .then_some(random_cluster_id),
             has_writes: has_writes || id_entry::has_writes(map),
             has_advised_join: false,
-            holder: None,
-            join: Join::new(wanted_role, is_empty && joins),
+            version_holder: None,
+            join: JoinState::new(wanted_role, is_empty && joins),
             addresses: AddressBook::new(listen),
-            marks: CommitMarks::new(commit_mark),
+            commit_marks: CommitMarks::new(commit_mark),
             siblings: Siblings::new(&admission, startup_wait_ticks.into()),
             fault: None,
             admission: Arc::new(admission),
         };
-        Arc::make_mut(&mut membership.admission).log = membership.view(raft);
-        membership.decide_wait();
-        raft.set_cluster_id(membership.cluster_id().or(membership.proposed_id));
+        Arc::make_mut(&mut membership.admission).log = membership.log_view(raft);
+        membership.update_restore_wait();
+        raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
         // A log of release 0.1.0 gets no cluster id once it has writes. Any other is still at version 1 because its first start was
         // cut short, and was not upgraded.
         if raft.configuration().cluster_version.has_static_membership() && (has_id || !membership.has_writes)
@@ -234,64 +248,67 @@ impl Membership {
     }
 
     /// Whether this node stays in its startup check, regardless of timeouts.
-    pub fn is_held(&self, raft: &Raft) -> bool {
-        self.stands_back && raft.is_in_startup_check()
+    pub fn is_held_in_startup_check(&self, raft: &Raft) -> bool {
+        self.is_suspended_as_duplicate && raft.is_in_startup_check()
     }
 
     /// Whether the next tick may do something.
-    pub fn is_busy(&self) -> bool {
-        self.bootstraps_at.is_some() || self.init().is_some() || self.siblings.waits_for.is_some()
+    pub fn needs_next_tick(&self) -> bool {
+        self.bootstrap_deadline_tick.is_some()
+            || self.pending_init().is_some()
+            || self.siblings.waits_for.is_some()
     }
 
     /// Whether no tick has an effect before the next input: no other node is known, and the configuration and the state files
     /// are up to date.
-    pub fn is_at_rest(&self) -> bool {
-        (self.marks.is_written() || !self.admission.speaks_extension())
+    pub fn is_quiescent(&self) -> bool {
+        (self.commit_marks.is_written() || !self.admission.supports_extension())
             && self.admission.peers.iter().next().is_none()
-            && self.admission.sought.is_empty()
-            && !self.admission.has_moved()
+            && self.admission.seed_addresses.is_empty()
+            && !self.admission.has_changed_address()
             && self.quarantine.is_none()
-            && self.id_to_propose().is_none()
-            && !self.is_unrecorded
+            && self.cluster_id_to_propose().is_none()
+            && !self.record_needs_storing
     }
 
     /// What keeps this node out of its cluster, as it was logged.
-    pub fn waits_for(&self, raft: &Raft) -> Option<String> {
+    pub fn wait_reason(&self, raft: &Raft) -> Option<String> {
         let refusing =
-            self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(Cause::SecondProcess));
-        let second = refusing.and_then(|(_, peer)| Some(peer.logged.as_ref()?.0.clone()));
-        let init = || self.init().filter(|_| self.awaits_initial_members(raft)).and(raft.waits_for());
+            self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(RefusalCause::SecondProcess));
+        let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
+        let init = || self.pending_init().filter(|_| self.awaits_initial_members(raft)).and(raft.waits_for());
         let second = second.or_else(|| self.siblings.waits_for.clone());
         second.or_else(|| Some(format!("init waits for {}", init()?))).or_else(|| self.join.waits_for.clone())
     }
 
     /// Why this node, if it leads, answers no write and no confirmed read yet.
-    pub fn not_serving(&self, raft: &Raft) -> Option<NotServing> {
+    pub fn not_serving_reason(&self, raft: &Raft) -> Option<NotServing> {
         if self.awaits_initial_members(raft) {
             return Some(NotServing::Initializing);
         }
         if self.siblings.waits_for.is_some() {
             return Some(NotServing::Restored);
         }
-        self.id_to_propose().map(|_| NotServing::NoClusterId)
+        self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
     }
 
     /// This node's id.
-    pub fn id(&self) -> NodeId {
-        self.admission.own.hello.node
+    pub fn node_id(&self) -> NodeId {
+        self.admission.local.hello.node
     }
 
     /// The boot counter of a peer when it was last met in this run; 0 if it was not.
-    pub fn boot_of(&self, peer: NodeId) -> u64 {
+    pub fn boot_count_of(&self, peer: NodeId) -> u64 {
         let contact = self.admission.peers.get(peer).and_then(|peer| peer.contact.as_ref());
         contact.map_or(0, |contact| contact.hello().boot)
     }
 
     /// Which cluster this node belongs to.
-    pub fn info(&self, raft: &Raft) -> ClusterInfo {
+    pub fn cluster_info(&self, raft: &Raft) -> ClusterInfo {
         let incarnation = self.admission.incarnation();
-        let (cluster_id, state) = (self.cluster_id(), self.state(raft));
-        let (advises_join, is_learner) = (self.advises_join(), self.join.asked == WantedRole::Copy);
+        let (cluster_id, state) = (self.cluster_id(), self.bootstrap_state(raft));
+        let (advises_join, is_learner) =
+            (self.should_advise_join(), self.join.configured_role == WantedRole::Copy);
         ClusterInfo {
             node: incarnation.id.0,
             disk: incarnation.disk,
@@ -304,15 +321,15 @@ impl Membership {
 
     /// One tick has passed.
     pub fn tick(&mut self, raft: &mut Raft, host: &mut (impl MembershipEffects + Observation)) {
-        if self.now.is_multiple_of(MEMORY_EVERY) {
-            self.set_memory(host.memory(), host);
+        if self.now_tick.is_multiple_of(MEMORY_CHECK_INTERVAL_TICKS) {
+            self.set_own_memory_limit(host.usable_memory(), host);
         }
-        self.now += 1;
-        if self.now.is_multiple_of(RETRY_EVERY) {
-            self.forget_refusals();
-            self.forget_dialled();
-            self.store_record(host);
-            if !self.has_advised_join && self.advises_join() {
+        self.now_tick += 1;
+        if self.now_tick.is_multiple_of(RETRY_INTERVAL_TICKS) {
+            self.expire_refusals();
+            self.expire_dialled_clusters();
+            self.store_cluster_record(host);
+            if !self.has_advised_join && self.should_advise_join() {
                 self.has_advised_join = true;
                 tracing::warn!(
                     "this node was started without `NodeOptions::join`, and would bootstrap a second cluster if data directories were \
@@ -320,44 +337,44 @@ impl Membership {
                 );
             }
         }
-        self.watch_holder(raft);
+        self.warn_if_version_holder_left(raft);
         self.bootstrap_or_join(raft, host);
-        self.look_at_raft(raft, host);
-        self.tend_addresses(host);
+        self.refresh_from_raft(raft, host);
+        self.check_addresses(host);
         self.add_initial_members(raft, host);
-        self.tend_siblings(raft, host);
-        self.tend_join(raft, host);
-        self.write_commit_mark(raft, host);
+        self.resolve_siblings(raft, host);
+        self.check_own_membership(raft, host);
+        self.maybe_store_commit_mark(raft, host);
     }
 
     /// Takes in what has changed in Raft: the configuration, the leader, the end of the startup check.
-    pub fn look_at_raft(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
-        let (before, view) = (&self.admission.log, self.view(raft));
-        let has_other_log = (before.cluster_id, before.has_begun(), before.awaits_leader)
-            != (view.cluster_id, view.has_begun(), view.awaits_leader);
+    pub fn refresh_from_raft(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+        let (before, view) = (&self.admission.log, self.log_view(raft));
+        let has_other_log = (before.cluster_id, before.has_log(), before.awaits_leader)
+            != (view.cluster_id, view.has_log(), view.awaits_leader);
         // A member that has just started learns only now that it must not replicate to an older release.
-        let is_raised = view.settled.cluster_version.has_spans()
-            && view.settled.cluster_version > before.settled.cluster_version;
-        if !before.is_like(&view) {
+        let is_raised = view.committed.cluster_version.has_spans()
+            && view.committed.cluster_version > before.committed.cluster_version;
+        if !before.is_same_as(&view) {
             self.admission_mut().log = view;
         }
-        let recorded = self.record.as_ref().and_then(|record| record.id);
+        let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
         if let Some(id) = self.cluster_id().filter(|id| recorded != Some(*id)) {
-            self.update_record(host, |record| (record.id, record.id_entry) = (Some(id), None));
+            self.update_cluster_record(host, |record| (record.id, record.id_entry) = (Some(id), None));
         }
-        let stood_back = self.stands_back;
-        if self.is_unpublished {
-            self.stands_back = self.admission.stands_back();
+        let stood_back = self.is_suspended_as_duplicate;
+        if self.admission_needs_publishing {
+            self.is_suspended_as_duplicate = self.admission.is_suspended_as_duplicate();
         }
-        if has_other_log || is_raised || self.stands_back && !stood_back {
-            self.admit_again(host);
+        if has_other_log || is_raised || self.is_suspended_as_duplicate && !stood_back {
+            self.recheck_connections(host);
         }
         if has_other_log {
-            self.admission.peers.connected().for_each(|peer| self.renew_handshake(peer, host));
+            self.admission.peers.connected().for_each(|peer| self.resend_handshake(peer, host));
         }
-        if std::mem::take(&mut self.is_unpublished) {
-            self.replaced = self.admission.replaced().collect();
-            host.admission(&self.admission);
+        if std::mem::take(&mut self.admission_needs_publishing) {
+            self.replaced_peers = self.admission.replaced_peers().collect();
+            host.publish_admission(&self.admission);
         }
     }
 
@@ -366,7 +383,7 @@ impl Membership {
         if self.fault.is_some() {
             return;
         }
-        let outcome = match host.store(StateFile::Fenced(why.into())) {
+        let outcome = match host.store_state_file(StateFile::Fenced(why.into())) {
             Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
             Err(_) => "the file FENCED could not be written, so do not start it again".into(),
         };
@@ -375,16 +392,20 @@ impl Membership {
         )));
     }
 
-    fn view(&self, raft: &Raft) -> LogView {
+    fn log_view(&self, raft: &Raft) -> LogView {
         let (newest, settled, has_begun) =
             (raft.configuration(), raft.settled_configuration(), raft.has_begun());
         let before = &self.admission.log;
-        let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.settled, settled);
-        let recorded = self.record.as_ref().and_then(|record| record.id);
+        let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, settled);
+        let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
         LogView {
             newest: newest.clone(),
-            settled: settled.clone(),
-            positions: if is_same { before.positions } else { raft.configuration_positions() },
+            committed: settled.clone(),
+            configuration_positions: if is_same {
+                before.configuration_positions
+            } else {
+                raft.configuration_positions()
+            },
             cluster_id: settled.cluster_id().or(recorded).filter(|_| has_begun),
             has_writes: self.has_writes,
             awaits_leader: !has_begun && self.has_heard_of_cluster(),
@@ -395,25 +416,25 @@ impl Membership {
     }
 
     /// Whether the command line would bootstrap, and a member is on another host.
-    fn advises_join(&self) -> bool {
-        let own = &self.admission.own;
+    fn should_advise_join(&self) -> bool {
+        let own = &self.admission.local;
         let host = |address: &Address| address.as_str().rsplit_once(':').map(|(host, _)| host.to_owned());
         let is_elsewhere =
             |address: &&Address| !address.is_loopback() && host(address) != host(&own.process.address);
         let others =
             || self.admission.addresses_to_dial().into_iter().filter(|(id, _)| *id != own.hello.node);
         let could_join =
-            own.join.is_empty() && self.admission.speaks_extension() && self.admission.log.has_begun();
+            own.join.is_empty() && self.admission.supports_extension() && self.admission.log.has_log();
         could_join && others().any(|(_, addresses)| addresses.iter().any(is_elsewhere))
     }
 
     fn admission_mut(&mut self) -> &mut Admission {
-        self.is_unpublished = true;
+        self.admission_needs_publishing = true;
         Arc::make_mut(&mut self.admission)
     }
 
-    fn row(&mut self, id: NodeId) -> &mut Peer {
+    fn peer_mut(&mut self, id: NodeId) -> &mut Peer {
         let Admission { peers, log, .. } = self.admission_mut();
-        peers.row(id, &log.newest)
+        peers.get_or_insert(id, &log.newest)
     }
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::admission::Cause;
+use super::admission::RefusalCause;
 use super::files::{PeerStart, PeerStarts};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, Configuration, MEMBERS_MAX};
 use crate::wire::cluster::CommitMark;
-use crate::wire::handshake::{Extension, Handshake};
+use crate::wire::handshake::{Handshake, HandshakeExtension};
 use crate::wire::hello::Hello;
 
 /// Maximum size of the table. At the limit, peers that are neither members nor connected are dropped.
@@ -19,25 +19,25 @@ const PEERS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// One handshake of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Contact {
+pub struct PeerHandshake {
     /// The peer's node id, by its certificate.
     pub id: NodeId,
     /// The socket address at the other end of the connection.
     pub socket: SocketAddr,
     /// The address that this node dialled. `None`: the connection is inbound.
-    pub dialled: Option<Address>,
+    pub dialled_address: Option<Address>,
     /// The peer's handshake.
     pub handshake: Arc<Handshake>,
 }
 
-impl Contact {
+impl PeerHandshake {
     /// The part of the handshake that every version sends.
     pub fn hello(&self) -> &Hello {
         &self.handshake.hello
     }
 
     /// The part that members of version 0.3.0 add.
-    pub fn extension(&self) -> Option<&Extension> {
+    pub fn extension(&self) -> Option<&HandshakeExtension> {
         self.handshake.extension.as_ref()
     }
 
@@ -55,38 +55,38 @@ pub(super) struct Peer {
     /// `last_start` was met before both sides had a cluster id, and may yet turn out to be of another cluster.
     pub(super) is_unconfirmed: bool,
     /// The latest handshake that was admitted in this run.
-    pub(super) contact: Option<Contact>,
-    pub(super) connection: Connection,
+    pub(super) contact: Option<PeerHandshake>,
+    pub(super) connection: ConnectionState,
     /// Why its latest handshake was refused, and at which tick. Cleared when it connects.
-    pub(super) refused: Option<(Cause, u64)>,
+    pub(super) last_refusal: Option<(RefusalCause, u64)>,
     /// The latest error that was logged about it, and at which tick.
-    pub(super) logged: Option<(String, u64)>,
+    pub(super) last_error: Option<(String, u64)>,
     /// The error before that: two processes that take turns under one id cause two.
-    pub(super) logged_before: Option<(String, u64)>,
+    pub(super) previous_error: Option<(String, u64)>,
     /// The peer has confirmed this node's commit mark on this connection.
-    pub(super) has_commit_mark: bool,
+    pub(super) has_confirmed_mark: bool,
     /// The mark that the peer asked to confirm, while its entry is read from disk.
-    pub(super) asks_about: Option<CommitMark>,
+    pub(super) mark_to_compare: Option<CommitMark>,
 }
 
 /// The state of the connection to a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Connection {
+pub(super) enum ConnectionState {
     #[default]
     Down,
     Up,
     /// This node has closed it: messages that are still queued from it are dropped.
-    Expelled,
+    ClosedByUs,
 }
 
 impl Peer {
     /// Its handshake, while it is connected.
-    pub(super) fn connected(&self) -> Option<&Contact> {
-        self.contact.as_ref().filter(|_| self.connection == Connection::Up)
+    pub(super) fn handshake_if_connected(&self) -> Option<&PeerHandshake> {
+        self.contact.as_ref().filter(|_| self.connection == ConnectionState::Up)
     }
 
     /// The memory that it may use, by its latest handshake in this run or an earlier one.
-    pub(super) fn memory(&self) -> Option<u64> {
+    pub(super) fn memory_limit(&self) -> Option<u64> {
         match &self.contact {
             Some(contact) => contact.extension()?.memory,
             None => self.last_start?.memory,
@@ -94,19 +94,21 @@ impl Peer {
     }
 
     /// Whether it ran version 0.3.0 or later when it was last met.
-    pub(super) fn knows_quota(&self) -> bool {
-        self.contact.as_ref().map_or_else(|| self.memory().is_some(), |contact| contact.extension().is_some())
+    pub(super) fn supports_quota(&self) -> bool {
+        self.contact
+            .as_ref()
+            .map_or_else(|| self.memory_limit().is_some(), |contact| contact.extension().is_some())
     }
 
-    pub(super) fn is_refused_for(&self, cause: Cause) -> bool {
-        self.refused.is_some_and(|(found, _)| found == cause)
+    pub(super) fn is_refused_for(&self, cause: RefusalCause) -> bool {
+        self.last_refusal.is_some_and(|(found, _)| found == cause)
     }
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Peers(BTreeMap<NodeId, Peer>);
+pub(super) struct PeerTable(BTreeMap<NodeId, Peer>);
 
-impl Peers {
+impl PeerTable {
     pub(super) fn new(last_starts: PeerStarts) -> Self {
         let peer = |(id, last_start)| (id, Peer { last_start: Some(last_start), ..Peer::default() });
         Self(last_starts.into_iter().map(peer).collect())
@@ -121,14 +123,16 @@ impl Peers {
     }
 
     /// The handshakes of all peers that are connected.
-    pub(super) fn connected(&self) -> impl Iterator<Item = &Contact> {
-        self.0.values().filter_map(Peer::connected)
+    pub(super) fn connected(&self) -> impl Iterator<Item = &PeerHandshake> {
+        self.0.values().filter_map(Peer::handshake_if_connected)
     }
 
     /// The row of a peer, which is added if there is none. The transport bounds how many are connected.
-    pub(super) fn row(&mut self, id: NodeId, configuration: &Configuration) -> &mut Peer {
+    pub(super) fn get_or_insert(&mut self, id: NodeId, configuration: &Configuration) -> &mut Peer {
         if self.0.len() >= PEERS_MAX && !self.0.contains_key(&id) {
-            self.0.retain(|id, peer| configuration.member(*id).is_some() || peer.connected().is_some());
+            self.0.retain(|id, peer| {
+                configuration.member(*id).is_some() || peer.handshake_if_connected().is_some()
+            });
         }
         self.0.entry(id).or_default()
     }

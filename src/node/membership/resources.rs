@@ -3,7 +3,7 @@
 use raftmap_storage::types::NodeId;
 
 use super::Membership;
-use super::peers::Contact;
+use super::peers::PeerHandshake;
 use crate::config::MEMBER_MEMORY_MIN;
 use crate::node::host::MembershipEffects;
 use crate::raft::Incarnation;
@@ -12,8 +12,8 @@ impl Membership {
     /// The connected peers that take reports of tables.
     pub fn peers_with_tables(&self) -> impl Iterator<Item = NodeId> {
         let takes_them =
-            |peer: &&Contact| peer.extension().is_some() && peer.hello().protocol_max.has_tables();
-        let own = self.admission.own.hello.protocol_max;
+            |peer: &&PeerHandshake| peer.extension().is_some() && peer.hello().protocol_max.has_tables();
+        let own = self.admission.local.hello.protocol_max;
         self.admission
             .peers
             .connected()
@@ -28,34 +28,38 @@ impl Membership {
     }
 
     /// The smallest memory of a voter, and that voter.
-    pub fn smallest_memory(&self) -> Option<(u64, NodeId)> {
-        self.voters_memory().min()
+    pub fn smallest_voter_memory(&self) -> Option<(u64, NodeId)> {
+        self.voter_memory_limits().min()
     }
 
     /// The memory of each voter that has a limit, as it has last told it. One that is down must fit when it returns.
-    pub fn voters_memory(&self) -> impl Iterator<Item = (u64, NodeId)> {
+    pub fn voter_memory_limits(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let admission = &self.admission;
         // Release 0.3.0 reports any number that it is given, also one in which no member runs, unless this one does.
         let least =
             if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
-        let of = move |voter: Incarnation| self.memory_of(voter.id).filter(|memory| *memory >= least);
+        let of = move |voter: Incarnation| self.memory_limit_of(voter.id).filter(|memory| *memory >= least);
         admission.log.newest.voters().filter_map(move |voter| Some((of(voter)?, voter.id)))
     }
 
     /// The memory limit of this node or of a peer, as it has last told it.
-    pub fn memory_of(&self, node: NodeId) -> Option<u64> {
-        if node == self.id() { self.memory() } else { self.admission.peers.get(node)?.memory() }
+    pub fn memory_limit_of(&self, node: NodeId) -> Option<u64> {
+        if node == self.node_id() {
+            self.own_memory_limit()
+        } else {
+            self.admission.peers.get(node)?.memory_limit()
+        }
     }
 
     /// The memory that this node may use, as it was last looked up.
-    pub fn memory(&self) -> Option<u64> {
+    pub fn own_memory_limit(&self) -> Option<u64> {
         self.admission.memory
     }
 
-    pub(super) fn set_memory(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
+    pub(super) fn set_own_memory_limit(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
         if self.admission.memory != memory {
             self.admission_mut().memory = memory;
-            self.admission.peers.connected().for_each(|peer| self.renew_handshake(peer, host));
+            self.admission.peers.connected().for_each(|peer| self.resend_handshake(peer, host));
         }
     }
 }

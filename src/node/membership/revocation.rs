@@ -11,7 +11,7 @@ use crate::raft::membership::configuration::Configuration;
 ///
 /// # Errors
 /// The reason why the key cannot be revoked.
-pub(in crate::node) fn check(
+pub(in crate::node) fn check_revocation(
     key: [u8; 32],
     configuration: &Configuration,
     own: Fingerprint,
@@ -45,7 +45,7 @@ mod tests {
         let mut keys: BTreeMap<u64, Fingerprint> =
             ids.into_iter().map(|id| (id, Fingerprint([id as u8; 32]))).collect();
         let may = |key, configuration: &Configuration, keys: &_| {
-            check([key; 32], configuration, Fingerprint([1; 32]), keys)
+            check_revocation([key; 32], configuration, Fingerprint([1; 32]), keys)
         };
         assert!(may(1, &configuration, &keys).unwrap_err().contains("the leader uses"));
         assert_eq!(may(3, &configuration, &keys), Ok(()));

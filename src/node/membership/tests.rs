@@ -8,17 +8,17 @@ use raftmap_storage::types::{
     ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Position, SnapshotId, Term,
 };
 
-use super::files::NotStored;
 use super::files::PeerStart;
+use super::files::StateFileError;
 use super::*;
 use crate::kv::Limits;
-use crate::node::log::evicted::Evicted;
+use crate::node::log::evicted::EvictedLog;
 use crate::raft::Version;
 use crate::raft::entry::no_op;
 use crate::raft::membership::configuration::{Configuration, LOST_DISK, Member, Role};
 use crate::raft::{Body, Config, Greeting, Incarnation, Message, Restored, Start};
-use crate::wire::handshake::{Handshake, Note, Process};
-use crate::wire::hello::{DiskMark, Hello};
+use crate::wire::handshake::{Handshake, PeerNote, ProcessInfo};
+use crate::wire::hello::{DiskIdPrefix, Hello};
 
 mod addresses;
 mod admission;
@@ -29,12 +29,12 @@ mod legacy;
 mod siblings;
 
 /// Two cluster ids.
-const A: ClusterUuid = ClusterUuid::from_bytes([0xAA; 16]);
-const B: ClusterUuid = ClusterUuid::from_bytes([0xBB; 16]);
+const CLUSTER_A: ClusterUuid = ClusterUuid::from_bytes([0xAA; 16]);
+const CLUSTER_B: ClusterUuid = ClusterUuid::from_bytes([0xBB; 16]);
 /// Nodes 1 to 3, each on the data directory of its own number.
-const THREE: &[(u64, u8)] = &[(1, 1), (2, 2), (3, 3)];
+const THREE_VOTERS: &[(u64, u8)] = &[(1, 1), (2, 2), (3, 3)];
 /// Ticks of the longest election timeout.
-const ELECTION: u32 = 50;
+const ELECTION_TICKS: u32 = 50;
 
 fn disk(byte: u8) -> DiskId {
     DiskId([byte; 16])
@@ -45,12 +45,12 @@ fn address(id: u64) -> Address {
 }
 
 /// Where a node is that has moved, or a copy of it.
-fn elsewhere(id: u64) -> Address {
+fn moved_address(id: u64) -> Address {
     address(1000 + id)
 }
 
 /// A configuration of level 2 with these voters on these data directories.
-fn named(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Configuration {
+fn configuration_with_disks(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Configuration {
     let member = |&(id, on): &(u64, u8)| {
         (NodeId(id), Member { disk: disk(on), role: Role::Voter, address: Some(address(id)) })
     };
@@ -65,7 +65,7 @@ fn named(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Configuration {
 
 /// A node's command line and data directory.
 #[derive(Clone)]
-pub(in crate::node) struct Plan {
+pub(in crate::node) struct NodeSetup {
     id: u64,
     disk: DiskId,
     boot: u64,
@@ -77,7 +77,7 @@ pub(in crate::node) struct Plan {
     peers: BTreeMap<NodeId, Address>,
     joins: bool,
     /// Stands for the hash of its bootstrap entry.
-    terms: u8,
+    bootstrap_hash_byte: u8,
     /// Without members the log is empty. At level 1 this is the bootstrap entry, otherwise a snapshot at `snapshot`.
     committed: Configuration,
     snapshot: Position,
@@ -86,13 +86,13 @@ pub(in crate::node) struct Plan {
     /// Entries at the log's end.
     no_ops: u64,
     is_in_startup_check: bool,
-    found: Found,
+    recovered: RecoveredMembership,
 }
 
-impl Plan {
+impl NodeSetup {
     /// An empty node whose command line lists nodes 1 to 3.
     pub(in crate::node) fn empty(id: u64) -> Self {
-        let plan = Self {
+        let setup = Self {
             id,
             disk: disk(id as u8),
             boot: 1,
@@ -102,69 +102,69 @@ impl Plan {
             max_protocol: Version::V2,
             peers: BTreeMap::new(),
             joins: false,
-            terms: 0,
+            bootstrap_hash_byte: 0,
             committed: Configuration::first(&[].into()),
             snapshot: Position::new(5, 1),
             uncommitted: None,
             no_ops: 0,
             is_in_startup_check: false,
-            found: Found::default(),
+            recovered: RecoveredMembership::default(),
         };
-        plan.listing(1..=3)
+        setup.with_peers(1..=3)
     }
 
     /// An empty node that was started with `--join`.
     fn joiner(id: u64) -> Self {
-        Self { joins: true, ..Self::empty(id) }.listing([id])
+        Self { joins: true, ..Self::empty(id) }.with_peers([id])
     }
 
     /// A node with the bootstrap entry of nodes 1 to 3 and itself.
-    pub(in crate::node) fn level_1(id: u64) -> Self {
+    pub(in crate::node) fn at_version_1(id: u64) -> Self {
         Self { committed: Configuration::first(&[1, 2, 3, id].map(NodeId).into()), ..Self::empty(id) }
     }
 
     /// A node whose snapshot has this configuration.
-    fn level_2(id: u64, committed: Configuration) -> Self {
+    fn at_version_2(id: u64, committed: Configuration) -> Self {
         Self { committed, ..Self::empty(id) }
     }
 
-    pub(in crate::node) fn listing(self, ids: impl IntoIterator<Item = u64>) -> Self {
+    pub(in crate::node) fn with_peers(self, ids: impl IntoIterator<Item = u64>) -> Self {
         Self { peers: ids.into_iter().map(|id| (NodeId(id), address(id))).collect(), ..self }
     }
 
-    pub(in crate::node) fn on(self, byte: u8) -> Self {
+    pub(in crate::node) fn on_disk(self, byte: u8) -> Self {
         Self { disk: disk(byte), process: byte.into(), ..self }
     }
 
-    pub(in crate::node) fn speaking(self, max_protocol: u32) -> Self {
+    pub(in crate::node) fn with_max_protocol(self, max_protocol: u32) -> Self {
         Self { max_protocol: Version(max_protocol), ..self }
     }
 
-    fn at_boot(self, boot: u64) -> Self {
+    fn with_boot_count(self, boot: u64) -> Self {
         Self { boot, ..self }
     }
 
     /// Another process of the same data directory, at another address.
-    fn copied(self) -> Self {
-        Self { process: self.process + 1000, address: elsewhere(self.id), ..self }
+    fn as_copy_elsewhere(self) -> Self {
+        Self { process: self.process + 1000, address: moved_address(self.id), ..self }
     }
 
     /// `PEERS` has this peer on this data directory, at its fourth start.
-    fn knowing(mut self, peer: u64, on: u8) -> Self {
-        self.found
+    fn with_known_peer(mut self, peer: u64, on: u8) -> Self {
+        self.recovered
             .last_starts
             .insert(NodeId(peer), PeerStart { disk: disk(on), boot: 4, memory: None, disk_space: None });
         self
     }
 
     /// `CLUSTER` has this id.
-    fn of_cluster(mut self, id: ClusterUuid) -> Self {
-        self.found.record = Some(ClusterRecord { id: Some(id), ..ClusterRecord::default() });
+    fn with_cluster_id(mut self, id: ClusterUuid) -> Self {
+        self.recovered.cluster_record = Some(ClusterRecord { id: Some(id), ..ClusterRecord::default() });
         self
     }
 
     fn with_writes(mut self) -> Self {
-        self.found.has_writes = true;
+        self.recovered.has_writes = true;
         self
     }
 
@@ -174,7 +174,7 @@ impl Plan {
     }
 
     /// The membership of this node over a core and a map of the caller's.
-    pub(in crate::node) fn membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
+    pub(in crate::node) fn new_membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
         let hello = Hello {
             protocol_min: if self.joins { Version::V2 } else { Version::V1 },
             protocol_max: self.max_protocol,
@@ -184,25 +184,25 @@ impl Plan {
             disk: self.disk,
             boot: self.boot,
             group: 0,
-            bootstrap: [self.terms; 32],
-            terms: format!("terms {}", self.terms),
+            bootstrap: [self.bootstrap_hash_byte; 32],
+            settings_text: format!("terms {}", self.bootstrap_hash_byte),
         };
-        let process = Process { id: self.process, address: self.address.clone() };
+        let process = ProcessInfo { id: self.process, address: self.address.clone() };
         let join = (1..=3).filter(|_| self.joins).map(address).collect();
-        let settings = Settings {
-            own: Own { hello, process, peers: self.peers.clone(), join },
+        let settings = MembershipSettings {
+            local: LocalNode { hello, process, peers: self.peers.clone(), join },
             listen: self.listen,
             dir: "/data".into(),
             wanted_role: WantedRole::Vote { replacing: None },
             bootstrap: self.bootstrap(self.peers.keys().copied().collect()),
-            wait_unit_ticks: ELECTION,
-            startup_wait_ticks: 2 * ELECTION,
-            drawn_id: ClusterUuid::from_bytes([self.id as u8; 16]),
+            wait_unit_ticks: ELECTION_TICKS,
+            startup_wait_ticks: 2 * ELECTION_TICKS,
+            random_cluster_id: ClusterUuid::from_bytes([self.id as u8; 16]),
         };
-        Membership::new(settings, self.found.clone(), raft, map)
+        Membership::new(settings, self.recovered.clone(), raft, map)
     }
 
-    fn restored(&self) -> Restored {
+    fn restored_raft_state(&self) -> Restored {
         if self.committed.members.is_empty() {
             return Restored::default();
         }
@@ -234,7 +234,7 @@ impl Plan {
         }
     }
 
-    fn start(&self) -> Node {
+    fn start(&self) -> TestNode {
         let config = Config {
             id: NodeId(self.id),
             disk: self.disk,
@@ -243,12 +243,12 @@ impl Plan {
             addresses: self.peers.clone(),
             ..crate::node::tests::raft_config(self.id, None)
         };
-        let mut raft = Raft::new(config, self.restored()).unwrap();
+        let mut raft = Raft::new(config, self.restored_raft_state()).unwrap();
         while raft.is_in_startup_check() && !self.is_in_startup_check {
             raft.tick();
         }
-        let membership = self.membership(&mut raft, &StateMachine::new(Limits::default()));
-        Node { membership, raft, host: Recorder::default() }
+        let membership = self.new_membership(&mut raft, &StateMachine::new(Limits::default()));
+        TestNode { membership, raft, host: RecordingHost::default() }
     }
 
     /// The admission with which this node starts.
@@ -258,24 +258,24 @@ impl Plan {
 
     /// Its first handshake to node 1.
     fn handshake(&self) -> Handshake {
-        self.admission().handshake(NodeId(1), address(1).socket().unwrap())
+        self.admission().handshake_for(NodeId(1), address(1).socket().unwrap())
     }
 }
 
 /// What a node has asked of its host.
 #[derive(Default)]
-struct Recorder {
+struct RecordingHost {
     files: Vec<StateFile>,
     /// Why no file is written.
-    fails: Option<NotStored>,
-    notes: Vec<(NodeId, Note)>,
+    store_error: Option<StateFileError>,
+    notes: Vec<(NodeId, PeerNote)>,
     disconnected: Vec<NodeId>,
     has_deleted_quarantine: bool,
     probes: Vec<Address>,
 }
 
-impl MembershipEffects for Recorder {
-    fn note(&mut self, to: NodeId, note: Note) {
+impl MembershipEffects for RecordingHost {
+    fn send_note(&mut self, to: NodeId, note: PeerNote) {
         self.notes.push((to, note));
     }
 
@@ -283,12 +283,12 @@ impl MembershipEffects for Recorder {
         self.disconnected.push(peer);
     }
 
-    fn probe(&mut self, address: Address) {
+    fn probe_address(&mut self, address: Address) {
         self.probes.push(address);
     }
 
-    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
-        self.fails.clone().map_or(Ok(()), Err)?;
+    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
+        self.store_error.clone().map_or(Ok(()), Err)?;
         self.files.push(file);
         Ok(())
     }
@@ -297,68 +297,78 @@ impl MembershipEffects for Recorder {
         self.has_deleted_quarantine = true;
     }
 
-    fn admission(&mut self, _admission: &Arc<Admission>) {}
-    fn reconnect(&mut self) {}
-    fn ask_leader(&mut self, _question: Question) {}
+    fn publish_admission(&mut self, _admission: &Arc<Admission>) {}
+    fn reconnect_peers(&mut self) {}
+    fn send_to_leader(&mut self, _question: LeaderRequest) {}
 }
 
-impl Observation for Recorder {}
+impl Observation for RecordingHost {}
 
-struct Node {
+struct TestNode {
     membership: Membership,
     raft: Raft,
-    host: Recorder,
+    host: RecordingHost,
 }
 
-impl Node {
+impl TestNode {
     fn admission(&self) -> &Admission {
         &self.membership.admission
     }
 
     /// A handshake that a peer sends from its own address.
-    fn contact(&self, handshake: Handshake) -> Contact {
+    fn inbound_handshake(&self, handshake: Handshake) -> PeerHandshake {
         let id = handshake.hello.node;
-        let from = handshake.extension.as_ref().map_or(address(id.0), |said| said.process.address.clone());
-        self.admission().contact(id, from.socket().unwrap(), None, handshake)
+        let from =
+            handshake.extension.as_ref().map_or(address(id.0), |extension| extension.process.address.clone());
+        self.admission().new_contact(id, from.socket().unwrap(), None, handshake)
     }
 
-    fn event(&mut self, event: PeerEvent) {
-        self.membership.on_event(event, &mut self.raft, &mut Evicted::new(Vec::new()), &mut self.host);
+    fn deliver_event(&mut self, event: PeerEvent) {
+        self.membership.on_peer_event(
+            event,
+            &mut self.raft,
+            &mut EvictedLog::new(Vec::new()),
+            &mut self.host,
+        );
     }
 
     /// Judges a handshake as the network does, and reports it.
-    fn judge(&mut self, contact: Contact) -> Result<(), Refusal> {
-        let verdict = self.admission().judge(&contact);
-        self.event(match verdict.clone() {
+    fn check_and_report(&mut self, contact: PeerHandshake) -> Result<(), HandshakeRefusal> {
+        let verdict = self.admission().check_new_connection(&contact);
+        self.deliver_event(match verdict.clone() {
             Ok(()) => PeerEvent::Connected(contact),
             Err(refusal) => PeerEvent::Refused(contact, refusal),
         });
         // A longer reason is cut off in the packet that closes the connection.
-        verdict.inspect_err(|refusal| assert!(refusal.words.len() <= 300, "{refusal:?}"))
+        verdict.inspect_err(|refusal| assert!(refusal.message.len() <= 300, "{refusal:?}"))
     }
 
     /// A peer calls. Returns why it is refused.
-    fn meet(&mut self, peer: &Node) -> Option<Cause> {
-        self.meet_from(self.admission().own.process.address.clone(), peer)
+    fn accept(&mut self, peer: &TestNode) -> Option<RefusalCause> {
+        self.accept_seen_at(self.admission().local.process.address.clone(), peer)
     }
 
     /// A peer that sees this node at `seen_at` calls. Returns why the peer is refused.
-    fn meet_from(&mut self, seen_at: Address, peer: &Node) -> Option<Cause> {
-        let said =
-            peer.admission().calling_handshake(self.admission().incarnation().id, seen_at.socket().unwrap());
-        let contact = self.contact(said);
-        self.judge(contact).err().map(|refusal| refusal.cause)
+    fn accept_seen_at(&mut self, seen_at: Address, peer: &TestNode) -> Option<RefusalCause> {
+        let extension = peer
+            .admission()
+            .outbound_handshake_for(self.admission().incarnation().id, seen_at.socket().unwrap());
+        let contact = self.inbound_handshake(extension);
+        self.check_and_report(contact).err().map(|refusal| refusal.cause)
     }
 
     /// This node dials a peer at the address of its id. Returns why the peer is refused.
-    fn dial(&mut self, peer: &Node) -> Option<Cause> {
-        let own = &self.admission().own;
-        let said = peer.admission().handshake(own.hello.node, own.process.address.socket().unwrap());
-        let contact = Contact { dialled: Some(address(said.hello.node.0)), ..self.contact(said) };
-        if self.admission().judge(&contact).is_ok() {
-            self.event(PeerEvent::Dialled(contact.clone()));
+    fn dial(&mut self, peer: &TestNode) -> Option<RefusalCause> {
+        let own = &self.admission().local;
+        let extension = peer.admission().handshake_for(own.hello.node, own.process.address.socket().unwrap());
+        let contact = PeerHandshake {
+            dialled_address: Some(address(extension.hello.node.0)),
+            ..self.inbound_handshake(extension)
+        };
+        if self.admission().check_new_connection(&contact).is_ok() {
+            self.deliver_event(PeerEvent::Dialled(contact.clone()));
         }
-        self.judge(contact).err().map(|refusal| refusal.cause)
+        self.check_and_report(contact).err().map(|refusal| refusal.cause)
     }
 
     /// Time passes for the membership alone: Raft keeps its leader.
@@ -367,24 +377,24 @@ impl Node {
     }
 
     /// Before this, Raft hears nothing on a new connection.
-    fn greeted_by(&mut self, peer: u64) {
+    fn receive_greeting(&mut self, peer: u64) {
         let greeting =
             Greeting { to: Start::default(), last: Position::ZERO, voters: Vec::new(), known: None };
         self.raft
             .step(incarnation(peer), Message { term: Term(1), body: Body::Greeting(Box::new(greeting)) });
     }
 
-    fn follow(&mut self, leader: u64) {
+    fn follow_leader(&mut self, leader: u64) {
         let message = heartbeat(self.raft.soft_state().term);
-        self.greeted_by(leader);
+        self.receive_greeting(leader);
         self.raft.step(incarnation(leader), message);
-        self.membership.look_at_raft(&self.raft, &mut self.host);
+        self.membership.refresh_from_raft(&self.raft, &mut self.host);
         assert!(self.admission().log.has_leader);
     }
 
     fn lose_leader(&mut self) {
-        (0..2 * ELECTION).for_each(|_| self.raft.tick());
-        self.membership.look_at_raft(&self.raft, &mut self.host);
+        (0..2 * ELECTION_TICKS).for_each(|_| self.raft.tick());
+        self.membership.refresh_from_raft(&self.raft, &mut self.host);
         assert!(!self.admission().log.has_leader);
     }
 
@@ -397,8 +407,8 @@ impl Node {
     }
 
     /// The latest error that was logged about a peer, and its tick.
-    fn logged(&self, peer: u64) -> Option<(String, u64)> {
-        self.admission().peers.get(NodeId(peer))?.logged.clone()
+    fn last_error_about(&self, peer: u64) -> Option<(String, u64)> {
+        self.admission().peers.get(NodeId(peer))?.last_error.clone()
     }
 }
 

@@ -20,16 +20,17 @@ pub struct ClusterView {
     pub members: Vec<MemberStatus>,
 }
 
-type Next = Pin<Box<dyn Future<Output = Option<(ClusterView, watch::Receiver<ClusterView>)>> + Send>>;
+type NextViewFuture =
+    Pin<Box<dyn Future<Output = Option<(ClusterView, watch::Receiver<ClusterView>)>> + Send>>;
 
 /// The current [`ClusterView`], then each one that differs: see [`Monitor::changes`](super::Monitor::changes). A slow reader
 /// skips to the latest. The stream ends when the node has stopped.
-pub struct ClusterChanges(Option<Next>);
+pub struct ClusterChanges(Option<NextViewFuture>);
 
 impl ClusterChanges {
     pub(super) fn new(mut views: watch::Receiver<ClusterView>) -> Self {
         views.mark_changed();
-        Self(Some(after(views)))
+        Self(Some(next_view(views)))
     }
 
     pub(super) fn ended() -> Self {
@@ -42,7 +43,7 @@ impl ClusterChanges {
     }
 }
 
-fn after(mut views: watch::Receiver<ClusterView>) -> Next {
+fn next_view(mut views: watch::Receiver<ClusterView>) -> NextViewFuture {
     Box::pin(async move {
         views.changed().await.ok()?;
         let view = views.borrow_and_update().clone();
@@ -56,7 +57,7 @@ impl Stream for ClusterChanges {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<ClusterView>> {
         let Some(next) = &mut self.0 else { return Poll::Ready(None) };
         let (view, views) = ready!(next.as_mut().poll(context)).unzip();
-        self.0 = views.map(after);
+        self.0 = views.map(next_view);
         Poll::Ready(view)
     }
 }

@@ -12,20 +12,20 @@ use tokio::sync::watch;
 
 pub use self::changes::{ClusterChanges, ClusterView};
 use super::io::local::LocalClients;
-use super::shared::Shared;
+use super::shared::SharedState;
 use super::stop::StopReason;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
-use crate::wire::client::{Answer, Ask, NodeStatus};
+use crate::wire::client::{NodeStatus, RequestBody, ResponseBody};
 use crate::wire::members::Address;
 use crate::wire::report::{NodeReport, Readiness};
 
 /// The time for a quorum to confirm the leader and for this node to catch up, in one readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long this node may take to say why it is not ready, once a deadline has passed.
-const REASON_TIMEOUT: Duration = Duration::from_millis(200);
+const NOT_READY_REASON_TIMEOUT: Duration = Duration::from_millis(200);
 /// Between two tries at a full queue.
-const BUSY_PAUSE: Duration = Duration::from_millis(20);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Observes a [`Node`](crate::Node), for an application's own health checks and metrics. It is cheap to clone, and does not keep
 /// the node running.
@@ -42,8 +42,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(20);
 pub struct Monitor {
     pub(super) clerk: Clerk,
     pub(super) clients: LocalClients,
-    pub(crate) shared: Arc<Shared>,
-    pub(super) ended: watch::Receiver<bool>,
+    pub(crate) shared: Arc<SharedState>,
+    pub(super) stopped: watch::Receiver<bool>,
     pub(super) views: watch::Receiver<ClusterView>,
     /// For asking other members under this node's identity. `None` for a private map.
     #[cfg_attr(not(feature = "http"), expect(dead_code))]
@@ -62,11 +62,11 @@ impl Monitor {
     /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
     pub async fn report(&self) -> Result<NodeReport> {
         let mut report = NodeReport::new(self.status().await?);
-        for ask in NodeReport::PARTS {
-            report.add(self.ask(ask).await?);
+        for request_body in NodeReport::OPTIONAL_REQUESTS {
+            report.add_response(self.request(request_body).await?);
         }
-        if let Some(ask) = report.last_part() {
-            report.add(self.ask(ask).await?);
+        if let Some(request_body) = report.follow_up_request() {
+            report.add_response(self.request(request_body).await?);
         }
         Ok(report)
     }
@@ -100,14 +100,14 @@ impl Monitor {
 
     /// Whether the node has stopped.
     pub fn has_stopped(&self) -> bool {
-        self.clerk.is_forked() || *self.ended.borrow() || self.ended.has_changed().is_err()
+        self.clerk.is_forked() || *self.stopped.borrow() || self.stopped.has_changed().is_err()
     }
 
     /// Each member's id, and whether this node has a connection to it.
     #[cfg(feature = "http")]
     pub(crate) fn connections(&self) -> Vec<(u64, bool)> {
         let ids = Vec::from_iter(self.views.borrow().members.iter().map(|member| member.id));
-        let is_connected = |id| self.shared.connected(raftmap_storage::types::NodeId(id)).is_some();
+        let is_connected = |id| self.shared.connected_peer(raftmap_storage::types::NodeId(id)).is_some();
         ids.into_iter().map(|id| (id, is_connected(id))).collect()
     }
 
@@ -116,15 +116,15 @@ impl Monitor {
         if self.clerk.is_forked() {
             return Some(StopReason::Forked);
         }
-        let mut ended = self.ended.clone();
+        let mut ended = self.stopped.clone();
         // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
         let _gone = ended.wait_for(|ended| *ended).await;
         self.shared.fault()
     }
 
     /// Why this node serves no read, if it can tell.
-    pub(super) async fn why_not_ready(&self) -> Option<Error> {
-        let report = tokio::time::timeout(REASON_TIMEOUT, self.report()).await.ok()?.ok()?;
+    pub(super) async fn not_ready_error(&self) -> Option<Error> {
+        let report = tokio::time::timeout(NOT_READY_REASON_TIMEOUT, self.report()).await.ok()?.ok()?;
         match report.readiness(None) {
             verdict @ Readiness::NotAMember { .. } => Some(Error::NotReady { why: verdict.to_string() }),
             _ => report.status.leader.is_none().then_some(Error::NoLeader),
@@ -132,35 +132,35 @@ impl Monitor {
     }
 
     pub(crate) async fn status(&self) -> Result<NodeStatus> {
-        match self.ask(Ask::Status).await? {
-            Answer::Status(status) => Ok(*status),
+        match self.request(RequestBody::Status).await? {
+            ResponseBody::Status(status) => Ok(*status),
             other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
         }
     }
 
-    pub(super) async fn ask(&self, body: Ask) -> Result<Answer> {
+    pub(super) async fn request(&self, body: RequestBody) -> Result<ResponseBody> {
         self.clerk.check_usable()?;
-        self.unless_stopped(self.ask_in_turn(body)).await
+        self.await_unless_stopped(self.request_retrying_busy(body)).await
     }
 
-    pub(super) async fn unless_stopped(
+    pub(super) async fn await_unless_stopped(
         &self,
-        answer: impl Future<Output = Result<Answer>>,
-    ) -> Result<Answer> {
-        let mut ended = self.ended.clone();
+        response: impl Future<Output = Result<ResponseBody>>,
+    ) -> Result<ResponseBody> {
+        let mut ended = self.stopped.clone();
         tokio::select! {
-            answer = answer => answer,
+            response = response => response,
             // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
             _ = ended.wait_for(|ended| *ended) => Err(Error::Stopped),
         }
     }
 
     /// A private map waits for room in a full queue, as its calls do.
-    async fn ask_in_turn(&self, body: Ask) -> Result<Answer> {
+    async fn request_retrying_busy(&self, body: RequestBody) -> Result<ResponseBody> {
         loop {
-            match self.clients.ask(body.clone()).await {
-                Err(Error::Busy(_)) if self.clerk.is_private() => tokio::time::sleep(BUSY_PAUSE).await,
-                answer => return answer,
+            match self.clients.request(body.clone()).await {
+                Err(Error::Busy(_)) if self.clerk.is_private() => tokio::time::sleep(BUSY_RETRY_DELAY).await,
+                response => return response,
             }
         }
     }

@@ -6,18 +6,18 @@ use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 
 use super::timings;
-use crate::node::host::Timed;
-use crate::node::shared::Shared;
+use crate::node::host::LatencyKind;
+use crate::node::shared::SharedState;
 use crate::wire::footprint::TableStatus;
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
 
 pub(super) fn encode(
     report: &NodeReport,
-    shared: &Shared,
+    shared: &SharedState,
     expects_peers: bool,
 ) -> prometheus::Result<String> {
-    let (mut all, status) = (Families::default(), &report.status);
+    let (mut all, status) = (MetricFamilies::default(), &report.status);
     let (metrics, members) =
         (report.metrics.clone().unwrap_or_default(), report.members.clone().unwrap_or_default());
     let counters = &metrics.counters;
@@ -29,66 +29,79 @@ pub(super) fn encode(
         Vec::from_iter(names.iter().filter_map(|(label, name)| Some((*label, count(name)?))))
     };
 
-    all.labelled(
+    all.add_labelled(
         "build_info",
         "Always 1; the label has the version.",
         "version",
         [(env!("CARGO_PKG_VERSION"), 1)],
     );
     let cluster_id = report.cluster_info.as_ref().and_then(|info| info.cluster_id).map(|id| (id, 1));
-    all.labelled("cluster_info", "Always 1; the label has the cluster id.", "cluster_id", cluster_id);
-    all.plain("restore_epoch", "Above 0 in a cluster that was restored.", u64::from(members.era));
-    all.plain(
+    all.add_labelled("cluster_info", "Always 1; the label has the cluster id.", "cluster_id", cluster_id);
+    all.add_unlabelled("restore_epoch", "Above 0 in a cluster that was restored.", u64::from(members.era));
+    all.add_unlabelled(
         "expects_peers",
         "1 if this node was started with another node's address.",
         u64::from(expects_peers),
     );
     // In a restored directory, the count begins at `LOST`.
     let starts = count("node_boot").map(|boot| boot % raftmap_storage::boots::LOST);
-    all.plain("starts_total", "Starts from this data directory.", starts);
-    all.plain("has_leader", "1 if this node knows a leader.", u64::from(status.leader.is_some()));
-    all.plain("is_leader", "1 if this node is the leader.", u64::from(status.leader == Some(status.id)));
-    all.plain("leader_changes_total", "Leaders that this node has learned of.", count("raft_leader_changes"));
-    all.plain("term", "The current Raft term.", status.term.0);
-    all.plain("voters", "Voters in the newest configuration.", members.voters() as u64);
-    all.plain(
+    all.add_unlabelled("starts_total", "Starts from this data directory.", starts);
+    all.add_unlabelled("has_leader", "1 if this node knows a leader.", u64::from(status.leader.is_some()));
+    all.add_unlabelled(
+        "is_leader",
+        "1 if this node is the leader.",
+        u64::from(status.leader == Some(status.id)),
+    );
+    all.add_unlabelled(
+        "leader_changes_total",
+        "Leaders that this node has learned of.",
+        count("raft_leader_changes"),
+    );
+    all.add_unlabelled("term", "The current Raft term.", status.term.0);
+    all.add_unlabelled("voters", "Voters in the newest configuration.", members.voters() as u64);
+    all.add_unlabelled(
         "failures_tolerated",
         "Voters that may still fail; from the leader only.",
         members.tolerates.map(u64::from),
     );
-    all.plain("last_index", "The highest index in the log.", status.last.0);
-    all.plain("commit_index", "The highest log index known to be committed.", status.committed.0);
-    all.plain("applied_index", "The highest log index applied to the map.", status.applied.0);
-    peers(&mut all, &members, status.last.0, shared);
+    all.add_unlabelled("last_index", "The highest index in the log.", status.last.0);
+    all.add_unlabelled("commit_index", "The highest log index known to be committed.", status.committed.0);
+    all.add_unlabelled("applied_index", "The highest log index applied to the map.", status.applied.0);
+    add_peer_metrics(&mut all, &members, status.last.0, shared);
     let right = members.members.iter().map(|member| (member.id, 0));
     let wrong = BTreeMap::from_iter(right.chain(report.wrong_addresses.iter().map(|wrong| (wrong.node, 1))));
-    all.labelled("wrong_address", "1 if this node does not find the member at its address.", "member", wrong);
+    all.add_labelled(
+        "wrong_address",
+        "1 if this node does not find the member at its address.",
+        "member",
+        wrong,
+    );
 
-    all.plain("map_pairs", "Pairs in the map.", status.pairs);
-    all.plain("map_bytes", "The map's size, as its quota counts it.", count("map_used_bytes_now"));
-    all.plain(
+    all.add_unlabelled("map_pairs", "Pairs in the map.", status.pairs);
+    all.add_unlabelled("map_bytes", "The map's size, as its quota counts it.", count("map_used_bytes_now"));
+    all.add_unlabelled(
         "map_quota_bytes",
         "The size at which writes that grow the map are refused.",
         count("map_quota_bytes_now"),
     );
     let memory = metrics.memory();
-    all.plain("memory_limit_bytes", "The memory that this node may use.", memory.limit_bytes);
-    all.plain(
+    all.add_unlabelled("memory_limit_bytes", "The memory that this node may use.", memory.limit_bytes);
+    all.add_unlabelled(
         "memory_resident_bytes",
         "The resident memory of the whole process, without mapped files.",
         memory.resident_bytes,
     );
-    metrics.tables().inspect(|status| tables(&mut all, status));
-    all.plain("sessions", "Client sessions.", status.sessions);
-    all.plain("watches", "Watch requests that wait for a change.", count("map_followers_now"));
-    all.plain("log_bytes", "The log since the last snapshot.", status.raft_state_bytes);
-    all.plain("disk_bytes", "All log segments, snapshots and tables.", status.disk_bytes);
-    all.plain(
+    metrics.tables().inspect(|status| add_table_metrics(&mut all, status));
+    all.add_unlabelled("sessions", "Client sessions.", status.sessions);
+    all.add_unlabelled("watches", "Watch requests that wait for a change.", count("map_followers_now"));
+    all.add_unlabelled("log_bytes", "The log since the last snapshot.", status.raft_state_bytes);
+    all.add_unlabelled("disk_bytes", "All log segments, snapshots and tables.", status.disk_bytes);
+    all.add_unlabelled(
         "disk_free_bytes",
         "The space that the data directory can still take.",
         count("node_disk_free_bytes_now"),
     );
-    all.plain(
+    all.add_unlabelled(
         "disk_spare_bytes",
         "That space, and what merges of tables give back by themselves.",
         metrics.disk_spare_bytes(),
@@ -96,18 +109,18 @@ pub(super) fn encode(
     let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
     let copy = metrics.tables().map(|tables| tables.full_merge_bytes).or(count("map_used_bytes_now"));
     let needed = copy.map(|copy| copy.saturating_add(log_growth));
-    all.plain(
+    all.add_unlabelled(
         "disk_needed_bytes",
         "The space for the next snapshot or a merge of all tables, and for the log until then.",
         needed,
     );
-    all.plain("disk_full", "1 if the disk has no room for more log.", u64::from(status.no_space));
+    all.add_unlabelled("disk_full", "1 if the disk has no room for more log.", u64::from(status.no_space));
     let fill = count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|all| *all > 0));
     let fill = fill.map(|(here, all)| (Vec::new(), here as f64 / all as f64));
-    all.numbers("fill_ratio", "The received share of a snapshot, while one arrives.", fill);
+    all.add_samples("fill_ratio", "The received share of a snapshot, while one arrives.", fill);
 
-    all.labelled("requests_total", "Requests that reached the replica.", "op", named("node_asked_"));
-    all.labelled(
+    all.add_labelled("requests_total", "Requests that reached the replica.", "op", named("node_asked_"));
+    all.add_labelled(
         "requests_refused_total",
         "Requests that were refused or redirected.",
         "reason",
@@ -118,72 +131,93 @@ pub(super) fn encode(
         ("sent", "net_snapshots_sent"),
         ("received", "net_snapshots_received"),
     ]);
-    all.labelled("snapshots_total", "Complete snapshots.", "direction", snapshots);
+    all.add_labelled("snapshots_total", "Complete snapshots.", "direction", snapshots);
     let help =
         "Snapshots that a member has taken from this node: the whole map, or the changes that it lacked.";
-    all.labelled("transfers_sent_total", help, "content", named("node_snapshots_sent_"));
+    all.add_labelled("transfers_sent_total", help, "content", named("node_snapshots_sent_"));
     let received =
         of(&[("whole", "node_snapshots_received_whole"), ("changes", "node_snapshots_received_changes")]);
-    all.labelled("transfers_received_total", "The same, from a leader.", "content", received);
-    all.plain("transfer_received_bytes_total", "The size of those.", count("node_snapshots_received_bytes"));
+    all.add_labelled("transfers_received_total", "The same, from a leader.", "content", received);
+    all.add_unlabelled(
+        "transfer_received_bytes_total",
+        "The size of those.",
+        count("node_snapshots_received_bytes"),
+    );
     let refused = of(&[
         ("handshake", "net_refused"),
         ("too_many_handshakes", "net_handshakes_turned_away"),
         ("too_many_clients", "net_clients_turned_away"),
     ]);
-    all.labelled("connections_refused_total", "QUIC connections that were refused.", "reason", refused);
+    all.add_labelled("connections_refused_total", "QUIC connections that were refused.", "reason", refused);
 
-    let timed = |timed, labels| histogram(labels, &shared.latencies(timed));
-    let requests = vec![timed(Timed::Write, label("op", "write")), timed(Timed::Read, label("op", "read"))];
+    let timed = |timed, labels| histogram_metric(labels, &shared.latencies(timed));
+    let requests =
+        vec![timed(LatencyKind::Write, label("op", "write")), timed(LatencyKind::Read, label("op", "read"))];
     let help = "From a request's arrival at the replica to its result; without watches, refusals and readiness checks.";
-    all.add("request_duration_seconds", help, MetricType::HISTOGRAM, requests);
-    let syncs = vec![timed(Timed::Sync, Vec::new())];
-    all.add("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);
+    all.add_family("request_duration_seconds", help, MetricType::HISTOGRAM, requests);
+    let syncs = vec![timed(LatencyKind::Sync, Vec::new())];
+    all.add_family("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);
     TextEncoder::new().encode_to_string(&all.0)
 }
 
-fn tables(all: &mut Families, tables: &TableStatus) {
-    all.plain("tables", "Table files of a map that is larger than memory.", tables.count);
-    all.plain("table_bytes", "The size of those files.", tables.bytes);
-    all.plain("table_superseded_bytes", "Their overwritten and deleted pairs.", tables.superseded_bytes);
+fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
+    all.add_unlabelled("tables", "Table files of a map that is larger than memory.", tables.count);
+    all.add_unlabelled("table_bytes", "The size of those files.", tables.bytes);
+    all.add_unlabelled(
+        "table_superseded_bytes",
+        "Their overwritten and deleted pairs.",
+        tables.superseded_bytes,
+    );
     let parts = |tree: Option<u64>, cache, ttls| {
         tree.map(|bytes| ("tree", bytes)).into_iter().chain([("cache", cache), ("ttls", ttls)])
     };
     let used = parts(Some(tables.tree_bytes), tables.cache_bytes, tables.ttl_bytes);
-    all.labelled("table_memory_bytes", "The memory of a map with tables.", "part", used);
+    all.add_labelled("table_memory_bytes", "The memory of a map with tables.", "part", used);
     let limits = parts(None, tables.cache_limit_bytes, tables.ttl_limit_bytes);
-    all.labelled("table_memory_limit_bytes", "The most memory that the part may have.", "part", limits);
+    all.add_labelled("table_memory_limit_bytes", "The most memory that the part may have.", "part", limits);
     let hits = [("data", tables.cache_hits), ("index", tables.index_hits)];
-    all.labelled("cache_hits_total", "Blocks that were found in the block cache.", "block", hits);
+    all.add_labelled("cache_hits_total", "Blocks that were found in the block cache.", "block", hits);
     let misses = [("data", tables.cache_misses), ("index", tables.index_misses)];
-    all.labelled("cache_misses_total", "Blocks that were read from their file instead.", "block", misses);
-    all.plain("cold_reads_total", "Queries that a reader thread has read from tables.", tables.cold_reads);
-    all.plain("table_flushes_total", "Tables that snapshots have written.", tables.flushes);
-    all.plain("table_merges_running", "Merges of tables that are running.", tables.merges_running);
-    all.plain("table_merges_total", "Complete merges of tables.", tables.merges);
-    all.plain("table_merged_bytes_total", "The bytes that those have written.", tables.merged_bytes);
+    all.add_labelled("cache_misses_total", "Blocks that were read from their file instead.", "block", misses);
+    all.add_unlabelled(
+        "cold_reads_total",
+        "Queries that a reader thread has read from tables.",
+        tables.cold_reads,
+    );
+    all.add_unlabelled("table_flushes_total", "Tables that snapshots have written.", tables.flushes);
+    all.add_unlabelled("table_merges_running", "Merges of tables that are running.", tables.merges_running);
+    all.add_unlabelled("table_merges_total", "Complete merges of tables.", tables.merges);
+    all.add_unlabelled("table_merged_bytes_total", "The bytes that those have written.", tables.merged_bytes);
     let waited = [(Vec::new(), tables.writes_waited_ms as f64 / 1e3)];
-    all.numbers("merge_wait_seconds_total", "The time for which writes have waited for merges.", waited);
+    all.add_samples("merge_wait_seconds_total", "The time for which writes have waited for merges.", waited);
     let scrubbed = [(Vec::new(), tables.scrub_done_bytes as f64 / tables.scrub_total_bytes.max(1) as f64)];
-    all.numbers("scrub_ratio", "The share of the tables that the scrub's current pass has read.", scrubbed);
-    all.plain("scrub_period_seconds", "The time that a pass is to take.", tables.scrub_period_s);
-    all.plain("scrub_age_seconds", "The running time since a pass has ended.", tables.scrub_age_s);
-    all.plain("scrub_passes_total", "Complete passes of the scrub.", tables.scrub_passes);
-    all.plain("scrub_bytes_total", "The bytes that the scrub has read.", tables.scrubbed_bytes);
-    all.plain("table_damaged", "1 while a table is known to be damaged.", tables.damaged);
-    all.plain("table_awaits_repair", "1 while this node waits for another's copy.", tables.awaits_repair);
-    all.plain("table_damage_total", "How often damage was found.", tables.damage_found);
-    all.plain("table_repairs_total", "How often damaged tables were replaced.", tables.repairs);
+    all.add_samples(
+        "scrub_ratio",
+        "The share of the tables that the scrub's current pass has read.",
+        scrubbed,
+    );
+    all.add_unlabelled("scrub_period_seconds", "The time that a pass is to take.", tables.scrub_period_s);
+    all.add_unlabelled("scrub_age_seconds", "The running time since a pass has ended.", tables.scrub_age_s);
+    all.add_unlabelled("scrub_passes_total", "Complete passes of the scrub.", tables.scrub_passes);
+    all.add_unlabelled("scrub_bytes_total", "The bytes that the scrub has read.", tables.scrubbed_bytes);
+    all.add_unlabelled("table_damaged", "1 while a table is known to be damaged.", tables.damaged);
+    all.add_unlabelled(
+        "table_awaits_repair",
+        "1 while this node waits for another's copy.",
+        tables.awaits_repair,
+    );
+    all.add_unlabelled("table_damage_total", "How often damage was found.", tables.damage_found);
+    all.add_unlabelled("table_repairs_total", "How often damaged tables were replaced.", tables.repairs);
 }
 
-fn peers(all: &mut Families, members: &Members, last: u64, shared: &Shared) {
+fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, shared: &SharedState) {
     let peers = || members.members.iter().filter(|member| member.id != members.node);
-    let is_connected = |id| u64::from(shared.connected(raftmap_storage::types::NodeId(id)).is_some());
+    let is_connected = |id| u64::from(shared.connected_peer(raftmap_storage::types::NodeId(id)).is_some());
     let connected = peers().map(|peer| (peer.id, is_connected(peer.id)));
-    all.labelled("peer_connected", "1 if this node has a connection to the member.", "peer", connected);
+    all.add_labelled("peer_connected", "1 if this node has a connection to the member.", "peer", connected);
     let led = peers().filter(|_| members.leader == Some(members.node));
     let lags = led.map(|peer| (peer.id, last.saturating_sub(peer.matched)));
-    all.labelled(
+    all.add_labelled(
         "peer_lag_entries",
         "Entries that are not on the member's disk; from the leader only.",
         "peer",
@@ -193,24 +227,29 @@ fn peers(all: &mut Families, members: &Members, last: u64, shared: &Shared) {
 
 /// A name that ends in `_total` is a counter's, any other a gauge's. A family without a value is left out.
 #[derive(Default)]
-struct Families(Vec<MetricFamily>);
+struct MetricFamilies(Vec<MetricFamily>);
 
-impl Families {
-    fn plain(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
-        self.numbers(name, help, value.into().map(|value| (Vec::new(), value as f64)));
+impl MetricFamilies {
+    fn add_unlabelled(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
+        self.add_samples(name, help, value.into().map(|value| (Vec::new(), value as f64)));
     }
 
-    fn labelled(
+    fn add_labelled(
         &mut self,
         name: &str,
         help: &str,
         by: &str,
         values: impl IntoIterator<Item = (impl ToString, u64)>,
     ) {
-        self.numbers(name, help, values.into_iter().map(|(text, value)| (label(by, text), value as f64)));
+        self.add_samples(name, help, values.into_iter().map(|(text, value)| (label(by, text), value as f64)));
     }
 
-    fn numbers(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Vec<LabelPair>, f64)>) {
+    fn add_samples(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Vec<LabelPair>, f64)>,
+    ) {
         let kind = if name.ends_with("_total") { MetricType::COUNTER } else { MetricType::GAUGE };
         // The encoder reads the one that fits the kind.
         let metric = |(labels, value)| {
@@ -222,10 +261,10 @@ impl Families {
             metric.set_gauge(gauge);
             metric
         };
-        self.add(name, help, kind, values.into_iter().map(metric).collect());
+        self.add_family(name, help, kind, values.into_iter().map(metric).collect());
     }
 
-    fn add(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
+    fn add_family(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
         if !metrics.is_empty() {
             let mut family = MetricFamily::default();
             family.set_name(format!("raftmap_{name}"));
@@ -244,9 +283,9 @@ fn label(name: &str, value: impl ToString) -> Vec<LabelPair> {
     vec![pair]
 }
 
-fn histogram(labels: Vec<LabelPair>, timed: &timings::Histogram) -> Metric {
+fn histogram_metric(labels: Vec<LabelPair>, timed: &timings::Histogram) -> Metric {
     let (mut histogram, mut buckets) = (Histogram::default(), Vec::new());
-    for (bound, count) in timed.cumulative() {
+    for (bound, count) in timed.cumulative_buckets() {
         let mut bucket = Bucket::default();
         bucket.set_upper_bound(bound);
         bucket.set_cumulative_count(count);
@@ -254,7 +293,7 @@ fn histogram(labels: Vec<LabelPair>, timed: &timings::Histogram) -> Metric {
         buckets.extend(bound.is_finite().then_some(bucket));
         histogram.set_sample_count(count);
     }
-    histogram.set_sample_sum(timed.seconds());
+    histogram.set_sample_sum(timed.sum_seconds());
     histogram.set_bucket(buckets);
     let mut metric = Metric::from_label(labels);
     metric.set_histogram(histogram);

@@ -3,18 +3,18 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::node::host::Timed;
+use crate::node::host::LatencyKind;
 
 /// The upper bound of the first bucket. Each further bound is twice the one before, up to 8.4 s.
-const FIRST_MICROS: u64 = 64;
-const BOUNDS: usize = 18;
+const FIRST_BUCKET_MICROS: u64 = 64;
+const BUCKET_BOUNDS: usize = 18;
 
-/// One histogram for each kind of [`Timed`]. Only the thread that runs the replica records.
+/// One histogram for each kind of [`LatencyKind`]. Only the thread that runs the replica records.
 #[derive(Debug, Default)]
-pub struct Timings([Histogram; 3]);
+pub struct LatencyHistograms([Histogram; 3]);
 
-impl Timings {
-    pub(crate) fn of(&self, timed: Timed) -> &Histogram {
+impl LatencyHistograms {
+    pub(crate) fn histogram_for(&self, timed: LatencyKind) -> &Histogram {
         &self.0[timed as usize]
     }
 }
@@ -22,35 +22,36 @@ impl Timings {
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     /// The last one counts what exceeds every bound.
-    buckets: [AtomicU64; BOUNDS + 1],
-    micros: AtomicU64,
+    buckets: [AtomicU64; BUCKET_BOUNDS + 1],
+    sum_micros: AtomicU64,
 }
 
 impl Histogram {
     pub(crate) fn record(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let doublings = u64::BITS - (micros.saturating_sub(1) / FIRST_MICROS).leading_zeros();
+        let doublings = u64::BITS - (micros.saturating_sub(1) / FIRST_BUCKET_MICROS).leading_zeros();
         // With one writer no read-modify-write instruction is needed.
         let add =
             |to: &AtomicU64, more| to.store(to.load(Ordering::Relaxed).wrapping_add(more), Ordering::Relaxed);
-        add(&self.buckets[BOUNDS.min(doublings as usize)], 1);
-        add(&self.micros, micros);
+        add(&self.buckets[BUCKET_BOUNDS.min(doublings as usize)], 1);
+        add(&self.sum_micros, micros);
     }
 }
 
 #[cfg(any(feature = "metrics", test))]
 impl Histogram {
     /// A copy, with `count` more latencies of zero.
-    pub(crate) fn plus_immediate(&self, count: u64) -> Self {
+    pub(crate) fn with_zero_latencies(&self, count: u64) -> Self {
         let copy = |counter: &AtomicU64| AtomicU64::new(counter.load(Ordering::Relaxed));
-        let sum = Self { buckets: self.buckets.each_ref().map(copy), micros: copy(&self.micros) };
+        let sum = Self { buckets: self.buckets.each_ref().map(copy), sum_micros: copy(&self.sum_micros) };
         sum.buckets[0].fetch_add(count, Ordering::Relaxed);
         sum
     }
 
     /// Each bound in seconds, with the number of latencies up to it. The last bound is infinite.
-    pub(crate) fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
-        let bounds = (0..BOUNDS).map(|at| (FIRST_MICROS << at) as f64 / 1e6).chain([f64::INFINITY]);
+    pub(crate) fn cumulative_buckets(&self) -> impl Iterator<Item = (f64, u64)> {
+        let bounds =
+            (0..BUCKET_BOUNDS).map(|at| (FIRST_BUCKET_MICROS << at) as f64 / 1e6).chain([f64::INFINITY]);
         bounds.zip(self.buckets.iter().scan(0, |sum, bucket| {
             *sum += bucket.load(Ordering::Relaxed);
             Some(*sum)
@@ -58,8 +59,8 @@ impl Histogram {
     }
 
     /// The sum of all latencies.
-    pub(crate) fn seconds(&self) -> f64 {
-        self.micros.load(Ordering::Relaxed) as f64 / 1e6
+    pub(crate) fn sum_seconds(&self) -> f64 {
+        self.sum_micros.load(Ordering::Relaxed) as f64 / 1e6
     }
 }
 
@@ -74,10 +75,10 @@ mod tests {
             .map(Duration::from_micros)
             .into_iter()
             .for_each(|took| histogram.record(took));
-        let all: Vec<_> = histogram.cumulative().collect();
+        let all: Vec<_> = histogram.cumulative_buckets().collect();
         assert_eq!(all[..3], [(0.000_064, 2), (0.000_128, 4), (0.000_256, 5)]);
-        assert_eq!(all[BOUNDS - 1..], [(8.388_608, 5), (f64::INFINITY, 6)]);
-        assert_eq!(histogram.seconds(), 9.000_386);
-        assert_eq!(histogram.plus_immediate(10).cumulative().nth(1), Some((0.000_128, 14)));
+        assert_eq!(all[BUCKET_BOUNDS - 1..], [(8.388_608, 5), (f64::INFINITY, 6)]);
+        assert_eq!(histogram.sum_seconds(), 9.000_386);
+        assert_eq!(histogram.with_zero_latencies(10).cumulative_buckets().nth(1), Some((0.000_128, 14)));
     }
 }

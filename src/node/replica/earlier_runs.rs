@@ -17,14 +17,14 @@ const REMOVED_PER_ROUND: usize = 16_384;
 /// The most ticks of one round. Each removes a thousand expired keys.
 const TICKS_PER_ROUND: usize = 64;
 /// How long reads wait for a snapshot that makes room in a full log.
-const SNAPSHOT_WAIT: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The removal of what earlier runs have left.
 #[derive(Debug, Default)]
-pub(super) struct Cleanup {
+pub(super) struct StartupCleanup {
     /// When the first round began, by the host's clock and in log time. All entries have that log time, so that keys which
     /// expire meanwhile do not prolong the cleanup.
-    began: Option<(Duration, LogTime)>,
+    started_at: Option<(Duration, LogTime)>,
     /// The log takes no entry, and reads do not wait for that to change.
     is_stalled: bool,
 }
@@ -35,7 +35,7 @@ impl Replica {
         // A private map has no option with which to keep version 1, and most of its calls need version 2.
         self.raft.skip_upgrade_wait(Version::V2);
         self.private_time = Some(PrivateTime::new(wall_clock, &mut self.expiry));
-        self.cleanup = Some(Cleanup::default());
+        self.cleanup = Some(StartupCleanup::default());
     }
 
     /// Whether the map may still hold what earlier runs have left, and reads wait for its removal. They do not on a full disk.
@@ -44,7 +44,7 @@ impl Replica {
     }
 
     /// Refuses all writes until the cleanup has ended: it takes every session and every leased key for an earlier run's.
-    pub(super) fn check_cleanup(&self) -> Result<(), Refusal> {
+    pub(super) fn check_cleanup_finished(&self) -> Result<(), Refusal> {
         match self.cleanup {
             None => Ok(()),
             Some(_) if self.is_disk_full() => Err(Refusal::NoSpace),
@@ -53,25 +53,25 @@ impl Replica {
     }
 
     /// Proposes the next round once the previous one is applied. Returns whether that has made more work ready.
-    pub(super) fn clean_up(&mut self, now: Duration, host: &mut impl Host) -> bool {
-        let Some(Cleanup { began, is_stalled: was_stalled }) = self.cleanup else { return false };
+    pub(super) fn advance_cleanup(&mut self, now: Duration, host: &mut impl Host) -> bool {
+        let Some(StartupCleanup { started_at, is_stalled: was_stalled }) = self.cleanup else { return false };
         let last = self.raft.last_index();
-        if self.soft.role != RoleKind::Leader
+        if self.soft_state.role != RoleKind::Leader
             || self.map.applied_index() < last
             || !self.raft.configuration().cluster_version.has_transactions()
         {
             return false;
         }
-        self.follow_clocks(now, host);
-        let (since, at) = began.unwrap_or_else(|| (now, self.expiry.stamp(now)));
+        self.update_private_log_time(now, host);
+        let (since, at) = started_at.unwrap_or_else(|| (now, self.expiry.log_time_at(now)));
         let proposed = self.propose_removals(at);
         let has_proposed = self.raft.last_index() > last;
         if proposed.is_ok() && !has_proposed {
             self.cleanup = None;
             return true;
         }
-        let is_stalled = !has_proposed && (self.raft.has_room() || now >= since + SNAPSHOT_WAIT);
-        self.cleanup = Some(Cleanup { began: Some((since, at)), is_stalled });
+        let is_stalled = !has_proposed && (self.raft.has_room() || now >= since + SNAPSHOT_TIMEOUT);
+        self.cleanup = Some(StartupCleanup { started_at: Some((since, at)), is_stalled });
         has_proposed || is_stalled && !was_stalled
     }
 

@@ -9,12 +9,12 @@ use crate::kv::{LogTime, StateMachine};
 
 /// Maximum time counted between two clock readings. A leader reads the clock at each tick, so a longer gap means that its process
 /// was paused, and perhaps all others too.
-pub(super) const STEP_MAX: Duration = Duration::from_secs(1);
+pub(super) const CLOCK_STEP_MAX: Duration = Duration::from_secs(1);
 
 /// Ticks between two entries that only advance log time.
-const PAUSE_TICKS: u32 = 100;
+const TIME_ENTRY_INTERVAL_TICKS: u32 = 100;
 /// Ticks between two entries that only advance log time, while there are keys with a TTL.
-const TTL_PAUSE_TICKS: u32 = 10;
+const TTL_TIME_ENTRY_INTERVAL_TICKS: u32 = 10;
 /// Log time that may pass without an entry while there are keys with a TTL. The next leader continues from the last entry, so a
 /// leader change extends a TTL by this much at most.
 const UNWRITTEN_MS_MAX: u64 = 5_000;
@@ -24,7 +24,7 @@ const UNWRITTEN_MS_MIN: u64 = 250;
 
 /// For what, besides expired keys, the leader proposes an entry that only advances log time.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Duties {
+pub(super) struct TimeEntryPolicy {
     pub(super) expires_sessions: bool,
     /// So that the next leader can continue from there, while there are keys with a TTL.
     pub(super) writes_log_time: bool,
@@ -32,30 +32,37 @@ pub(super) struct Duties {
 
 /// The leader's clock: it stamps entries, and decides when sessions and TTLs need an entry in order to expire.
 #[derive(Debug)]
-pub(super) struct Expiry {
+pub(super) struct LogClock {
     /// Log time at the start of this term.
     base: LogTime,
     /// Time counted since `base`.
-    led: Duration,
+    elapsed: Duration,
     /// The latest reading of the host's clock.
-    seen: Duration,
+    last_reading: Duration,
     latest: LogTime,
     /// Ticks until the next entry that only advances log time may be proposed.
-    pause: u32,
-    pub(super) duties: Duties,
+    ticks_until_entry: u32,
+    pub(super) policy: TimeEntryPolicy,
 }
 
-impl Expiry {
+impl LogClock {
     pub(super) fn new(latest: LogTime) -> Self {
-        let duties = Duties { expires_sessions: true, writes_log_time: true };
-        Self { base: latest, led: Duration::ZERO, seen: Duration::ZERO, latest, pause: 0, duties }
+        let policy = TimeEntryPolicy { expires_sessions: true, writes_log_time: true };
+        Self {
+            base: latest,
+            elapsed: Duration::ZERO,
+            last_reading: Duration::ZERO,
+            latest,
+            ticks_until_entry: 0,
+            policy,
+        }
     }
 
     /// This node leads from `now` on, and the log has reached `latest`. Log time that this node counted in an earlier term
     /// and never wrote is discarded: later leaders have continued from the written time.
-    pub(super) fn lead_from(&mut self, now: Duration, latest: LogTime) {
+    pub(super) fn restart_at(&mut self, now: Duration, latest: LogTime) {
         (self.base, self.latest) = (latest, latest);
-        (self.led, self.seen) = (Duration::ZERO, now);
+        (self.elapsed, self.last_reading) = (Duration::ZERO, now);
     }
 
     pub(super) fn latest(&self) -> LogTime {
@@ -63,61 +70,66 @@ impl Expiry {
     }
 
     /// The log time for an entry created `now`. Must also be called at each tick.
-    pub(super) fn stamp(&mut self, now: Duration) -> LogTime {
-        self.led += now.saturating_sub(self.seen).min(STEP_MAX);
-        self.seen = self.seen.max(now);
-        let led = u64::try_from(self.led.as_millis()).unwrap_or(u64::MAX);
+    pub(super) fn log_time_at(&mut self, now: Duration) -> LogTime {
+        self.elapsed += now.saturating_sub(self.last_reading).min(CLOCK_STEP_MAX);
+        self.last_reading = self.last_reading.max(now);
+        let led = u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX);
         self.latest = self.latest.max(LogTime(self.base.0.saturating_add(led)));
         self.latest
     }
 
     /// Shortens the pause by the ticks that the host has slept through.
     pub(super) fn skip_ticks(&mut self, now: Duration) {
-        self.pause = self.pause.saturating_sub(ticks(now.saturating_sub(self.seen)).saturating_sub(1));
+        self.ticks_until_entry = self
+            .ticks_until_entry
+            .saturating_sub(ticks(now.saturating_sub(self.last_reading)).saturating_sub(1));
     }
 
     /// Counts the whole time since the latest reading, if the host may have slept through it. It was paused if it woke up late.
-    pub(super) fn wake(&mut self, now: Duration, map: &StateMachine) {
-        let slept = now.saturating_sub(self.seen);
-        if slept > STEP_MAX && self.due_in(map).is_some_and(|due| slept <= due.saturating_add(STEP_MAX)) {
-            (self.led, self.seen) = (self.led + slept, now);
+    pub(super) fn count_sleep(&mut self, now: Duration, map: &StateMachine) {
+        let slept = now.saturating_sub(self.last_reading);
+        if slept > CLOCK_STEP_MAX
+            && self.time_until_next_entry(map).is_some_and(|due| slept <= due.saturating_add(CLOCK_STEP_MAX))
+        {
+            (self.elapsed, self.last_reading) = (self.elapsed + slept, now);
         }
-        self.stamp(now);
+        self.log_time_at(now);
     }
 
     /// The log time at which an entry is due that only advances it.
-    fn due(&self, map: &StateMachine) -> Option<LogTime> {
+    fn next_entry_time(&self, map: &StateMachine) -> Option<LogTime> {
         let (key_expiry, logged) = (map.next_key_expiry(), map.log_time().0);
         let unwritten = logged.saturating_sub(self.base.0).clamp(UNWRITTEN_MS_MIN, UNWRITTEN_MS_MAX);
         let checkpoint = key_expiry
-            .filter(|_| self.duties.writes_log_time)
+            .filter(|_| self.policy.writes_log_time)
             .map(|_| LogTime(logged.saturating_add(unwritten)));
-        let session_expiry = map.next_session_expiry().filter(|_| self.duties.expires_sessions);
+        let session_expiry = map.next_session_expiry().filter(|_| self.policy.expires_sessions);
         [key_expiry, checkpoint, session_expiry].into_iter().flatten().min()
     }
 
     /// The time from the latest reading until such an entry is due.
-    pub(super) fn due_in(&self, map: &StateMachine) -> Option<Duration> {
-        self.due(map).map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
+    pub(super) fn time_until_next_entry(&self, map: &StateMachine) -> Option<Duration> {
+        self.next_entry_time(map).map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
     }
 
     pub(super) fn tick(&mut self) {
-        self.pause = self.pause.saturating_sub(1);
+        self.ticks_until_entry = self.ticks_until_entry.saturating_sub(1);
     }
 
     /// Whether the leader should propose an entry now, because log time stands still without writes. If so, a pause begins.
-    pub(super) fn is_entry_due(&mut self, now: Duration, map: &StateMachine) -> bool {
-        let (now, key_expiry, due) = (self.stamp(now), map.next_key_expiry(), self.due(map));
+    pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
+        let (now, key_expiry, due) =
+            (self.log_time_at(now), map.next_key_expiry(), self.next_entry_time(map));
         if key_expiry.is_some() {
-            self.pause = self.pause.min(TTL_PAUSE_TICKS);
+            self.ticks_until_entry = self.ticks_until_entry.min(TTL_TIME_ENTRY_INTERVAL_TICKS);
         }
-        if self.pause > 0 || due.is_none_or(|due| due > now) {
+        if self.ticks_until_entry > 0 || due.is_none_or(|due| due > now) {
             return false;
         }
-        self.pause = match key_expiry {
+        self.ticks_until_entry = match key_expiry {
             Some(_) if map.has_expired_keys() => 1,
-            Some(_) => TTL_PAUSE_TICKS,
-            None => PAUSE_TICKS,
+            Some(_) => TTL_TIME_ENTRY_INTERVAL_TICKS,
+            None => TIME_ENTRY_INTERVAL_TICKS,
         };
         true
     }
@@ -129,11 +141,11 @@ mod tests {
 
     #[test]
     fn runs_with_the_leader_and_never_goes_back_within_a_reign() {
-        let mut clock = Expiry::new(LogTime(1_000));
-        clock.lead_from(Duration::from_secs(50), LogTime(1_000));
-        assert_eq!(clock.stamp(Duration::from_millis(50_250)), LogTime(1_250));
+        let mut clock = LogClock::new(LogTime(1_000));
+        clock.restart_at(Duration::from_secs(50), LogTime(1_000));
+        assert_eq!(clock.log_time_at(Duration::from_millis(50_250)), LogTime(1_250));
         assert_eq!(
-            clock.stamp(Duration::from_millis(50_100)),
+            clock.log_time_at(Duration::from_millis(50_100)),
             LogTime(1_250),
             "an earlier reading of the clock"
         );
@@ -142,30 +154,30 @@ mod tests {
     /// Fifty-five idle minutes, a second under another leader who writes, and this one again.
     #[test]
     fn what_an_idle_reign_counted_does_not_come_back_at_once() {
-        let (mut clock, idle) = (Expiry::new(LogTime(1_000)), 55 * 60);
-        clock.lead_from(Duration::ZERO, LogTime(1_000));
+        let (mut clock, idle) = (LogClock::new(LogTime(1_000)), 55 * 60);
+        clock.restart_at(Duration::ZERO, LogTime(1_000));
         assert_eq!(
-            (1..=idle).map(|second| clock.stamp(Duration::from_secs(second))).max(),
+            (1..=idle).map(|second| clock.log_time_at(Duration::from_secs(second))).max(),
             Some(LogTime(1_000 + idle * 1_000))
         );
         let again = Duration::from_secs(idle + 1);
-        clock.lead_from(again, LogTime(1_900));
-        assert_eq!(clock.stamp(again + Duration::from_millis(10)), LogTime(1_910));
+        clock.restart_at(again, LogTime(1_900));
+        assert_eq!(clock.log_time_at(again + Duration::from_millis(10)), LogTime(1_910));
     }
 
     #[test]
     fn a_process_that_stood_still_ages_nothing() {
-        let mut clock = Expiry::new(LogTime(0));
-        clock.lead_from(Duration::from_secs(10), LogTime(0));
-        assert_eq!(clock.stamp(Duration::from_millis(10_500)), LogTime(500));
-        assert_eq!(clock.stamp(Duration::from_secs(86_400)), LogTime(1_500));
-        assert_eq!(clock.stamp(Duration::from_millis(86_400_010)), LogTime(1_510));
+        let mut clock = LogClock::new(LogTime(0));
+        clock.restart_at(Duration::from_secs(10), LogTime(0));
+        assert_eq!(clock.log_time_at(Duration::from_millis(10_500)), LogTime(500));
+        assert_eq!(clock.log_time_at(Duration::from_secs(86_400)), LogTime(1_500));
+        assert_eq!(clock.log_time_at(Duration::from_millis(86_400_010)), LogTime(1_510));
     }
 
     #[test]
     fn the_time_without_a_leader_does_not_count() {
-        let mut clock = Expiry::new(LogTime(7));
-        clock.lead_from(Duration::from_secs(86_400), LogTime(7));
-        assert_eq!(clock.stamp(Duration::from_secs(86_400)), LogTime(7));
+        let mut clock = LogClock::new(LogTime(7));
+        clock.restart_at(Duration::from_secs(86_400), LogTime(7));
+        assert_eq!(clock.log_time_at(Duration::from_secs(86_400)), LogTime(7));
     }
 }

@@ -6,43 +6,44 @@ use super::Replica;
 use crate::config::ticks;
 
 /// The most ticks that a replica with peers defers: waking up costs more than the work of an idle tick.
-const TOGETHER_MAX: u32 = 8;
+const DEFERRED_TICKS_MAX: u32 = 8;
 /// The longest sleep while a timer counts ticks. After a longer one the host delivers this many ticks, so that each periodic check,
 /// such as that of the memory limit, runs before the next request.
 pub const SLEEP_TICKS_MAX: u32 = 300;
 
 impl Replica {
     /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
-    pub fn acts_in(&self) -> u32 {
-        let is_quiet = self.held().waiting == 0
+    pub fn ticks_until_next_action(&self) -> u32 {
+        let is_quiet = self.held_counts().pending_requests == 0
             && self.turns.count() == 0
             && self.backlog.is_empty()
-            && self.leaving.is_none()
+            && self.shutdown.is_none()
             && self.cleanup.is_none()
-            && !self.membership.is_busy()
+            && !self.membership.needs_next_tick()
             && self.member_requests.is_empty()
-            && self.soft.leader.is_some()
+            && self.soft_state.leader.is_some()
             && !self.map.has_expired_keys();
         if !is_quiet {
             return 1;
         }
         let is_at_rest = self.raft.is_quiescent()
-            && self.membership.is_at_rest()
-            && self.snapshot.is_at_rest()
-            && self.tables.merges.is_at_rest()
+            && self.membership.is_quiescent()
+            && self.snapshot.has_no_retry_pending()
+            && self.tables.merges.has_no_retry_pending()
             && !self.is_disk_full();
         if !is_at_rest {
-            return self.raft.ticks_until_due().min(TOGETHER_MAX);
+            return self.raft.ticks_until_due().min(DEFERRED_TICKS_MAX);
         }
         let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
         let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(SLEEP_TICKS_MAX);
         // A reader on another thread does not say when it lets go of a replaced table.
         let retired = (!self.tables.retired.is_empty()).then_some(SLEEP_TICKS_MAX);
-        let counted = [self.watches.acts_in(), read_snapshots, retired, self.tables.sweep_in]
-            .map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
+        let counted =
+            [self.watches.ticks_until_timeout(), read_snapshots, retired, self.tables.ticks_until_sweep]
+                .map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
         counted
             .into_iter()
-            .chain([self.clock_sleep().map(ticks), self.scrub_acts_in()])
+            .chain([self.time_until_expiry_check().map(ticks), self.ticks_until_scrub_step()])
             .flatten()
             .min()
             .map_or(u32::MAX, |ticks| ticks.max(1))

@@ -7,51 +7,58 @@ use super::Replica;
 use crate::raft::RoleKind;
 
 /// Maximum ticks that a stopping node waits for a membership change, which takes three round trips and two syncs.
-const CHANGE_TICKS: u32 = 200;
+const MEMBERSHIP_CHANGE_TIMEOUT_TICKS: u32 = 200;
 /// Maximum ticks that a stopping leader waits for its successor: a supervisor may give the node no more than a second.
-const TRANSFER_TICKS: u32 = 50;
+const TRANSFER_TIMEOUT_TICKS: u32 = 50;
 
 /// How many more ticks a stopping node waits.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Leaving {
+pub(super) struct ShutdownTimers {
     /// For a membership change to end.
-    change: u32,
+    membership_change_ticks: u32,
     /// For another leader; `None` until the transfer is due.
-    transfer: Option<u32>,
+    transfer_ticks: Option<u32>,
 }
 
-impl Leaving {
-    pub(super) const BEGUN: Self = Self { change: CHANGE_TICKS, transfer: None };
+impl ShutdownTimers {
+    pub(super) const INITIAL: Self =
+        Self { membership_change_ticks: MEMBERSHIP_CHANGE_TIMEOUT_TICKS, transfer_ticks: None };
 
     pub(super) fn tick(self) -> Self {
-        let transfer = self.transfer.map(|ticks| ticks.saturating_sub(1));
-        Self { change: self.change.saturating_sub(1), transfer }
+        let transfer_ticks = self.transfer_ticks.map(|ticks| ticks.saturating_sub(1));
+        Self { membership_change_ticks: self.membership_change_ticks.saturating_sub(1), transfer_ticks }
     }
 }
 
 impl Replica {
     /// Begins the leadership transfer of a stopping node, as soon as no membership change is left to finish.
-    pub(super) fn hand_over(&mut self, now: Duration) {
-        let Some(leaving @ Leaving { transfer: None, .. }) = self.leaving else { return };
-        if !self.finishes_change(leaving) {
+    pub(super) fn transfer_leadership_if_stopping(&mut self, now: Duration) {
+        let Some(leaving @ ShutdownTimers { transfer_ticks: None, .. }) = self.shutdown else { return };
+        if !self.awaits_membership_change(leaving) {
             self.write_log_time(now);
-            let ticks = if self.raft.transfer_leadership() { TRANSFER_TICKS } else { 0 };
-            self.leaving = Some(Leaving { transfer: Some(ticks), ..leaving });
+            let ticks = if self.raft.transfer_leadership() { TRANSFER_TIMEOUT_TICKS } else { 0 };
+            self.shutdown = Some(ShutdownTimers { transfer_ticks: Some(ticks), ..leaving });
         }
     }
 
-    fn finishes_change(&self, leaving: Leaving) -> bool {
-        leaving.change > 0 && self.raft.is_changing_members()
+    fn awaits_membership_change(&self, leaving: ShutdownTimers) -> bool {
+        leaving.membership_change_ticks > 0 && self.raft.is_changing_members()
     }
 
     /// Whether this node was asked to stop and need not wait: no membership change needs it, and another node leads or the
     /// leadership transfer has failed.
-    pub fn may_leave(&self) -> bool {
-        let Some(leaving @ Leaving { transfer: Some(ticks), .. }) = self.leaving else { return false };
-        let succeeded = match self.soft.role {
-            RoleKind::Leader => !self.raft.is_transferring_leadership(),
-            RoleKind::Follower | RoleKind::PreCandidate | RoleKind::Candidate => self.soft.leader.is_some(),
+    pub fn is_ready_to_stop(&self) -> bool {
+        let Some(leaving @ ShutdownTimers { transfer_ticks: Some(ticks), .. }) = self.shutdown else {
+            return false;
         };
-        (ticks == 0 || succeeded) && !self.finishes_change(leaving) && !self.has_last_writes()
+        let succeeded = match self.soft_state.role {
+            RoleKind::Leader => !self.raft.is_transferring_leadership(),
+            RoleKind::Follower | RoleKind::PreCandidate | RoleKind::Candidate => {
+                self.soft_state.leader.is_some()
+            }
+        };
+        (ticks == 0 || succeeded)
+            && !self.awaits_membership_change(leaving)
+            && !self.must_finish_writes_before_stop()
     }
 }

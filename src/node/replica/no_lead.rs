@@ -10,73 +10,76 @@ use crate::raft::membership::request::AdminRequest;
 use crate::raft::{PeerStatus, RoleKind};
 
 /// A successor was heard at most this long ago. Writes are refused during a transfer, so none is tried towards a silent member.
-const HEARD_MS_MAX: u64 = 100;
+const SUCCESSOR_SILENCE_MS_MAX: u64 = 100;
 /// A new leader waits this long, so that a client that asked for it hears why it will not stay.
-const HOLD: Duration = Duration::from_millis(250);
+const FIRST_TRANSFER_DELAY: Duration = Duration::from_millis(250);
 /// The shortest and the longest pause between two transfers.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const TRANSFER_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// The latest transfer.
 #[derive(Debug, Default)]
-pub(super) struct NoLead {
-    to: Option<NodeId>,
-    at: Duration,
+pub(super) struct NoLeadTransfers {
+    last_target: Option<NodeId>,
+    last_transfer_at: Duration,
     /// The time until the next may begin.
-    pause: Duration,
+    backoff: Duration,
     /// The latest tick at which this node did not lead.
     followed_at: Duration,
 }
 
-impl NoLead {
-    fn is_due(&self, now: Duration) -> bool {
-        now >= self.at + self.pause && now >= self.followed_at + HOLD
+impl NoLeadTransfers {
+    fn is_transfer_due(&self, now: Duration) -> bool {
+        now >= self.last_transfer_at + self.backoff && now >= self.followed_at + FIRST_TRANSFER_DELAY
     }
 
     /// The successor, in turn. The pause doubles while transfers fail, or leadership comes back from such a voter
     /// of release 0.3.0, which does not announce it.
-    fn begin(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
-        let to = *able.iter().find(|id| Some(**id) > self.to).or(able.first())?;
-        let is_again = now < self.at + 2 * self.pause;
-        self.pause = if is_again { PAUSES.1.min(2 * self.pause) } else { PAUSES.0 };
-        (self.to, self.at) = (Some(to), now);
+    fn choose_successor(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
+        let to = *able.iter().find(|id| Some(**id) > self.last_target).or(able.first())?;
+        let is_again = now < self.last_transfer_at + 2 * self.backoff;
+        self.backoff =
+            if is_again { TRANSFER_BACKOFF_RANGE.1.min(2 * self.backoff) } else { TRANSFER_BACKOFF_RANGE.0 };
+        (self.last_target, self.last_transfer_at) = (Some(to), now);
         Some(to)
     }
 }
 
 impl Replica {
     /// Whether this node refuses a request to make `to` the leader. A leader knows that of its peers, before anything has changed.
-    pub(super) fn refuses_as_leader(&self, to: NodeId) -> bool {
+    pub(super) fn refuses_transfer_to(&self, to: NodeId) -> bool {
         match to == self.raft.status().id {
             true => self.config.no_lead,
-            false => self.soft.role == RoleKind::Leader && self.raft.has_no_lead(to),
+            false => self.soft_state.role == RoleKind::Leader && self.raft.has_no_lead(to),
         }
     }
 
-    pub(super) fn give_up_lead(&mut self, now: Duration) {
-        if self.soft.role != RoleKind::Leader {
+    pub(super) fn transfer_leadership_if_no_lead(&mut self, now: Duration) {
+        if self.soft_state.role != RoleKind::Leader {
             self.no_lead.followed_at = now;
         }
         // The commit index is known only once an entry of this term is applied.
-        let leads = self.soft.role == RoleKind::Leader && self.map.applied().term == self.soft.term;
+        let leads =
+            self.soft_state.role == RoleKind::Leader && self.map.applied().term == self.soft_state.term;
         if !self.config.no_lead
             || !leads
             || self.raft.is_transferring_leadership()
-            || !self.no_lead.is_due(now)
+            || !self.no_lead.is_transfer_due(now)
         {
             return;
         }
         let (status, configuration) = (self.raft.status(), self.raft.configuration());
         let is_able = |peer: &&PeerStatus| {
             let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
-            let is_heard = peer.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX);
+            let is_heard = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
             let would_stay = !self.raft.has_no_lead(peer.id) && !self.transfers.is_damaged(peer.id);
             is_voter && is_heard && peer.matched >= status.committed && would_stay
         };
         let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();
-        if let Some(to) = self.no_lead.begin(now, &able) {
+        if let Some(to) = self.no_lead.choose_successor(now, &able) {
             sometimes!("a voter that keeps no leadership began a transfer");
             self.write_log_time(now);
-            let _under_way = self.membership.admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
+            let _under_way =
+                self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
         }
     }
 }
@@ -87,10 +90,14 @@ mod tests {
 
     #[test]
     fn successors_take_turns_and_repeated_transfers_back_off() {
-        let (mut no_lead, able) = (NoLead::default(), [NodeId(1), NodeId(2)]);
+        let (mut no_lead, able) = (NoLeadTransfers::default(), [NodeId(1), NodeId(2)]);
         let mut due = |second| {
-            let now = HOLD + Duration::from_secs(second);
-            no_lead.is_due(now).then(|| no_lead.begin(now, &able)).flatten().map(|to| (second, to.0))
+            let now = FIRST_TRANSFER_DELAY + Duration::from_secs(second);
+            no_lead
+                .is_transfer_due(now)
+                .then(|| no_lead.choose_successor(now, &able))
+                .flatten()
+                .map(|to| (second, to.0))
         };
         let transfers: Vec<_> = (0..200).chain(1_000..1_002).filter_map(&mut due).collect();
         let doubling = [(0, 1), (1, 2), (3, 1), (7, 2), (15, 1), (31, 2), (63, 1), (123, 2), (183, 1)];

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Index, Position};
 
-use super::{Asker, ClientId, Host, Timed};
+use super::{ClientId, Host, LatencyKind, Requester};
 use crate::kv::{Fingerprint, Owner, SessionId};
 use crate::raft::ReadId;
 use crate::wire::client::{Query, Refusal, Response};
@@ -24,7 +24,7 @@ pub struct ReadWaiter {
     /// The query.
     pub query: Query,
     /// When it reached the replica.
-    pub arrived: Duration,
+    pub arrived_at: Duration,
 }
 
 /// Identifies a write: its session, its sequence number, the session's owner, and the command's fingerprint. A cloned process, or
@@ -33,11 +33,11 @@ pub type WriteId = (SessionId, u64, Owner, Fingerprint);
 
 /// The request that a write came in.
 #[derive(Clone, Copy, Debug)]
-pub struct Origin {
+pub struct WriteOrigin {
     /// The destination of its response.
-    pub asker: Asker,
+    pub requester: Requester,
     /// When it reached the replica.
-    pub arrived: Duration,
+    pub arrived_at: Duration,
     /// It came in a write batch, so its response may be part of one.
     pub is_batched: bool,
 }
@@ -49,52 +49,52 @@ struct WriteWaiter {
     /// `None` for requests without a sequence number, and for the writes of a batch.
     write: Option<WriteId>,
     /// The first request for this write.
-    origin: Origin,
+    origin: WriteOrigin,
     /// Retries of the same write.
-    again: Vec<Asker>,
+    retries: Vec<Requester>,
 }
 
 /// The pending writes and reads of a replica.
 #[derive(Debug)]
-pub struct Waiting {
+pub struct PendingRequests {
     /// In log order. A write that lost its entry is refused before another one takes the index.
     writes: VecDeque<WriteWaiter>,
     /// The index of each write that has a sequence number.
-    places: BTreeMap<WriteId, Index>,
+    index_by_write_id: BTreeMap<WriteId, Index>,
     /// The number of retries that wait for the entry of an earlier request.
-    again: usize,
+    retry_count: usize,
     /// Reads for which no round has begun.
-    queued: Vec<ReadWaiter>,
+    queued_reads: Vec<ReadWaiter>,
     /// Reads by the round that confirms them, oldest first.
-    rounds: VecDeque<(ReadId, Vec<ReadWaiter>)>,
+    read_rounds: VecDeque<(ReadId, Vec<ReadWaiter>)>,
     /// Confirmed reads by the index they wait for.
-    confirmed: BTreeMap<Index, Vec<ReadWaiter>>,
+    confirmed_reads: BTreeMap<Index, Vec<ReadWaiter>>,
     /// Stale reads that wait until the log recovered at startup is applied.
-    starting: Vec<ReadWaiter>,
+    reads_awaiting_replay: Vec<ReadWaiter>,
     /// Reads that can be answered.
-    readable: VecDeque<ReadWaiter>,
+    ready_reads: VecDeque<ReadWaiter>,
     /// Reads that could be answered, and wait for a job that reads tables.
-    cold: VecDeque<ReadWaiter>,
-    reads: usize,
+    cold_reads: VecDeque<ReadWaiter>,
+    read_count: usize,
     /// Bytes of the queries of all pending reads.
     read_bytes: usize,
     max: usize,
 }
 
-impl Waiting {
+impl PendingRequests {
     /// An empty set, for at most `max` writes and `max` reads.
     pub fn new(max: usize) -> Self {
         Self {
             writes: VecDeque::new(),
-            places: BTreeMap::new(),
-            again: 0,
-            queued: Vec::new(),
-            rounds: VecDeque::new(),
-            confirmed: BTreeMap::new(),
-            starting: Vec::new(),
-            readable: VecDeque::new(),
-            cold: VecDeque::new(),
-            reads: 0,
+            index_by_write_id: BTreeMap::new(),
+            retry_count: 0,
+            queued_reads: Vec::new(),
+            read_rounds: VecDeque::new(),
+            confirmed_reads: BTreeMap::new(),
+            reads_awaiting_replay: Vec::new(),
+            ready_reads: VecDeque::new(),
+            cold_reads: VecDeque::new(),
+            read_count: 0,
             read_bytes: 0,
             max,
         }
@@ -102,57 +102,57 @@ impl Waiting {
 
     /// Whether one more write would be too many.
     pub fn is_full_of_writes(&self) -> bool {
-        self.writes() >= self.max
+        self.write_count() >= self.max
     }
 
     /// How many writes wait, retries included.
-    pub fn writes(&self) -> usize {
-        self.writes.len() + self.again
+    pub fn write_count(&self) -> usize {
+        self.writes.len() + self.retry_count
     }
 
     /// Whether one more read would be too many. Writes that cannot be committed do not count: reads go on.
     pub fn is_full_of_reads(&self) -> bool {
-        self.reads >= self.max || self.read_bytes >= READ_BYTES_MAX
+        self.read_count >= self.max || self.read_bytes >= READ_BYTES_MAX
     }
 
     /// How many requests wait.
     pub fn count(&self) -> usize {
-        self.writes() + self.reads
+        self.write_count() + self.read_count
     }
 
     /// A write waits for its entry. With `write`, its retries wait for the same entry.
-    pub fn write(&mut self, position: Position, write: Option<WriteId>, origin: Origin) {
-        self.places.extend(write.map(|write| (write, position.index)));
-        self.writes.push_back(WriteWaiter { position, write, origin, again: Vec::new() });
+    pub fn add_write(&mut self, position: Position, write: Option<WriteId>, origin: WriteOrigin) {
+        self.index_by_write_id.extend(write.map(|write| (write, position.index)));
+        self.writes.push_back(WriteWaiter { position, write, origin, retries: Vec::new() });
     }
 
     /// Whether the next write to be answered came in a batch.
-    pub fn next_is_batched(&self) -> bool {
+    pub fn next_write_is_batched(&self) -> bool {
         self.writes.front().is_some_and(|waiter| waiter.origin.is_batched)
     }
 
     /// Attaches a retry to the entry of a pending write. `false`: no such write is pending.
-    pub fn write_again(&mut self, write: &WriteId, asker: Asker) -> bool {
-        let place = self.places.get(write).map(|index| self.before(*index));
+    pub fn attach_retry(&mut self, write: &WriteId, requester: Requester) -> bool {
+        let place = self.index_by_write_id.get(write).map(|index| self.writes_before(*index));
         let Some(waiter) = place.and_then(|place| self.writes.get_mut(place)) else { return false };
-        waiter.again.push(asker);
-        self.again += 1;
+        waiter.retries.push(requester);
+        self.retry_count += 1;
         true
     }
 
     /// How many writes wait for entries before `index`.
-    fn before(&self, index: Index) -> usize {
+    fn writes_before(&self, index: Index) -> usize {
         self.writes.partition_point(|waiter| waiter.position.index < index)
     }
 
     /// The requests that wait for the entry applied at `position`. Requests for another term's entry at that index are refused:
     /// their entry is lost.
-    pub fn take_write<H: Host>(
+    pub fn take_requesters_at<H: Host>(
         &mut self,
         now: Duration,
         position: Position,
         host: &mut H,
-    ) -> impl Iterator<Item = Asker> + use<H> {
+    ) -> impl Iterator<Item = Requester> + use<H> {
         let waits = self.writes.front().is_some_and(|waiter| waiter.position.index == position.index);
         let waiter = if waits { self.writes.pop_front() } else { None };
         let (here, lost) = match waiter {
@@ -163,136 +163,136 @@ impl Waiting {
         if let Some(waiter) =
             here.as_ref().filter(|waiter| waiter.write.is_some() || waiter.origin.is_batched)
         {
-            host.timed(Timed::Write, now.saturating_sub(waiter.origin.arrived));
+            host.record_latency(LatencyKind::Write, now.saturating_sub(waiter.origin.arrived_at));
         }
-        here.map(|waiter| self.let_go(waiter)).into_iter().flatten()
+        here.map(|waiter| self.remove_write(waiter)).into_iter().flatten()
     }
 
-    fn let_go(&mut self, waiter: WriteWaiter) -> impl Iterator<Item = Asker> + use<> {
+    fn remove_write(&mut self, waiter: WriteWaiter) -> impl Iterator<Item = Requester> + use<> {
         if let Some(write) = &waiter.write {
-            self.places.remove(write);
+            self.index_by_write_id.remove(write);
         }
-        self.again -= waiter.again.len();
-        [waiter.origin.asker].into_iter().chain(waiter.again)
+        self.retry_count -= waiter.retries.len();
+        [waiter.origin.requester].into_iter().chain(waiter.retries)
     }
 
     /// Entries from `from` on were replaced.
-    pub fn lost_from(&mut self, from: Index, host: &mut impl Host) {
-        let lost = self.writes.split_off(self.before(from));
+    pub fn fail_writes_from(&mut self, from: Index, host: &mut impl Host) {
+        let lost = self.writes.split_off(self.writes_before(from));
         self.refuse_writes(lost, &Refusal::Lost, host);
     }
 
     /// A snapshot replaced all entries up to `through`: their outcome is unknown.
-    pub fn lost_through(&mut self, through: Index, host: &mut impl Host) {
-        let kept = self.writes.split_off(self.before(through.next()));
+    pub fn fail_writes_through(&mut self, through: Index, host: &mut impl Host) {
+        let kept = self.writes.split_off(self.writes_before(through.next()));
         let lost = std::mem::replace(&mut self.writes, kept);
         self.refuse_writes(lost, &Refusal::Lost, host);
     }
 
     /// A read waits for the next round.
     pub fn queue_read(&mut self, read: ReadWaiter) {
-        self.count_in(&read);
-        self.queued.push(read);
+        self.count_read(&read);
+        self.queued_reads.push(read);
     }
 
-    fn count_in(&mut self, read: &ReadWaiter) {
-        self.reads += 1;
-        self.read_bytes += read.query.memory();
+    fn count_read(&mut self, read: &ReadWaiter) {
+        self.read_count += 1;
+        self.read_bytes += read.query.memory_bytes();
     }
 
     /// Whether a round is wanted.
     pub fn has_queued_reads(&self) -> bool {
-        !self.queued.is_empty()
+        !self.queued_reads.is_empty()
     }
 
     /// The queued reads wait for this round from now on.
-    pub fn start_round(&mut self, id: ReadId) {
-        self.rounds.push_back((id, std::mem::take(&mut self.queued)));
+    pub fn start_read_round(&mut self, id: ReadId) {
+        self.read_rounds.push_back((id, std::mem::take(&mut self.queued_reads)));
     }
 
     /// The round is confirmed: its reads wait for `index` to be applied.
-    pub fn read_confirmed(&mut self, id: ReadId, index: Index) {
-        if let Some(at) = self.rounds.iter().position(|(round, _)| *round == id)
-            && let Some((_, reads)) = self.rounds.remove(at)
+    pub fn on_read_index_confirmed(&mut self, id: ReadId, index: Index) {
+        if let Some(at) = self.read_rounds.iter().position(|(round, _)| *round == id)
+            && let Some((_, reads)) = self.read_rounds.remove(at)
         {
-            self.confirmed.entry(index).or_default().extend(reads);
+            self.confirmed_reads.entry(index).or_default().extend(reads);
         }
     }
 
     /// Queues a read that is served from whatever this node has applied.
-    pub fn read_as_it_is(&mut self, read: ReadWaiter) {
-        self.count_in(&read);
-        self.readable.push_back(read);
+    pub fn queue_local_read(&mut self, read: ReadWaiter) {
+        self.count_read(&read);
+        self.ready_reads.push_back(read);
     }
 
     /// Queues a stale read until the log recovered at startup is applied.
-    pub fn read_what_was_found(&mut self, read: ReadWaiter) {
-        self.count_in(&read);
-        self.starting.push(read);
+    pub fn queue_read_until_replayed(&mut self, read: ReadWaiter) {
+        self.count_read(&read);
+        self.reads_awaiting_replay.push(read);
     }
 
     /// The log recovered at startup is applied: the reads that waited for it can be answered.
-    pub fn found_is_applied(&mut self) {
-        self.readable.extend(self.starting.drain(..));
+    pub fn on_log_replayed(&mut self) {
+        self.ready_reads.extend(self.reads_awaiting_replay.drain(..));
     }
 
     /// Refuses the reads that wait for the log recovered at startup: no leader has told in time how much of it is committed.
-    pub fn fail_starting(&mut self, refusal: &Refusal, host: &mut impl Host) {
-        let reads = std::mem::take(&mut self.starting);
+    pub fn fail_reads_awaiting_replay(&mut self, refusal: &Refusal, host: &mut impl Host) {
+        let reads = std::mem::take(&mut self.reads_awaiting_replay);
         self.refuse_reads(reads, refusal, host);
     }
 
     /// Everything up to here is applied.
-    pub fn applied(&mut self, through: Index) {
-        while let Some(first) = self.confirmed.first_entry().filter(|first| *first.key() <= through) {
-            self.readable.extend(first.remove());
+    pub fn release_reads_through(&mut self, through: Index) {
+        while let Some(first) = self.confirmed_reads.first_entry().filter(|first| *first.key() <= through) {
+            self.ready_reads.extend(first.remove());
         }
     }
 
     /// Whether a read can be answered.
-    pub fn has_readable(&self) -> bool {
-        !self.readable.is_empty()
+    pub fn has_ready_reads(&self) -> bool {
+        !self.ready_reads.is_empty()
     }
 
     /// The keys of the next reads that can be answered, as long as those are `get`s.
-    pub fn readable_keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.readable
+    pub fn ready_read_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.ready_reads
             .iter()
             .map_while(|read| if let Query::Get { key } = &read.query { Some(&key[..]) } else { None })
     }
 
     /// The next read that can be answered.
-    pub fn next_readable(&mut self, has_idle_reader: bool) -> Option<ReadWaiter> {
-        let cold = if has_idle_reader { self.cold.pop_front() } else { None };
-        let read = cold.or_else(|| self.readable.pop_front())?;
-        self.reads -= 1;
-        self.read_bytes -= read.query.memory();
+    pub fn next_ready_read(&mut self, has_idle_reader: bool) -> Option<ReadWaiter> {
+        let cold = if has_idle_reader { self.cold_reads.pop_front() } else { None };
+        let read = cold.or_else(|| self.ready_reads.pop_front())?;
+        self.read_count -= 1;
+        self.read_bytes -= read.query.memory_bytes();
         Some(read)
     }
 
     /// Holds a read that the block cache could not serve, until there is an idle reader.
-    pub fn wait_for_reader(&mut self, read: ReadWaiter) {
-        self.count_in(&read);
-        self.cold.push_back(read);
+    pub fn queue_cold_read(&mut self, read: ReadWaiter) {
+        self.count_read(&read);
+        self.cold_reads.push_back(read);
     }
 
     /// Whether a read waits for an idle reader.
-    pub fn has_cold(&self) -> bool {
-        !self.cold.is_empty()
+    pub fn has_cold_reads(&self) -> bool {
+        !self.cold_reads.is_empty()
     }
 
     /// Refuses the reads that wait for entries to be applied.
     pub fn fail_unapplied_reads(&mut self, refusal: &Refusal, host: &mut impl Host) {
-        let mut reads = std::mem::take(&mut self.starting);
-        reads.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
+        let mut reads = std::mem::take(&mut self.reads_awaiting_replay);
+        reads.extend(std::mem::take(&mut self.confirmed_reads).into_values().flatten());
         self.refuse_reads(reads, refusal, host);
     }
 
     /// These rounds will never be confirmed here: their reads are refused.
-    pub fn reads_failed(&mut self, ids: &[ReadId], refusal: &Refusal, host: &mut impl Host) {
+    pub fn fail_read_rounds(&mut self, ids: &[ReadId], refusal: &Refusal, host: &mut impl Host) {
         for id in ids {
-            if let Some(at) = self.rounds.iter().position(|(round, _)| round == id)
-                && let Some((_, reads)) = self.rounds.remove(at)
+            if let Some(at) = self.read_rounds.iter().position(|(round, _)| round == id)
+                && let Some((_, reads)) = self.read_rounds.remove(at)
             {
                 self.refuse_reads(reads, refusal, host);
             }
@@ -301,7 +301,7 @@ impl Waiting {
 
     /// No round can begin here: the reads that wait for one are refused.
     pub fn fail_queued_reads(&mut self, refusal: &Refusal, host: &mut impl Host) {
-        let reads = std::mem::take(&mut self.queued);
+        let reads = std::mem::take(&mut self.queued_reads);
         self.refuse_reads(reads, refusal, host);
     }
 
@@ -309,12 +309,12 @@ impl Waiting {
     pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, host: &mut impl Host) {
         let lost = std::mem::take(&mut self.writes);
         self.refuse_writes(lost, writes, host);
-        let mut all = std::mem::take(&mut self.queued);
-        all.extend(std::mem::take(&mut self.rounds).into_iter().flat_map(|(_, reads)| reads));
-        all.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
-        all.extend(std::mem::take(&mut self.starting));
-        all.extend(std::mem::take(&mut self.readable));
-        all.extend(std::mem::take(&mut self.cold));
+        let mut all = std::mem::take(&mut self.queued_reads);
+        all.extend(std::mem::take(&mut self.read_rounds).into_iter().flat_map(|(_, reads)| reads));
+        all.extend(std::mem::take(&mut self.confirmed_reads).into_values().flatten());
+        all.extend(std::mem::take(&mut self.reads_awaiting_replay));
+        all.extend(std::mem::take(&mut self.ready_reads));
+        all.extend(std::mem::take(&mut self.cold_reads));
         self.refuse_reads(all, reads, host);
     }
 
@@ -325,14 +325,14 @@ impl Waiting {
         host: &mut impl Host,
     ) {
         for waiter in writes {
-            let askers = self.let_go(waiter);
-            askers.for_each(|Asker { client, id }| refuse(client, id, refusal, host));
+            let requesters = self.remove_write(waiter);
+            requesters.for_each(|Requester { client, id }| refuse(client, id, refusal, host));
         }
     }
 
     fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, host: &mut impl Host) {
-        self.reads -= reads.len();
-        self.read_bytes -= reads.iter().map(|read| read.query.memory()).sum::<usize>();
+        self.read_count -= reads.len();
+        self.read_bytes -= reads.iter().map(|read| read.query.memory_bytes()).sum::<usize>();
         reads.into_iter().for_each(|read| refuse(read.client, read.id, refusal, host));
     }
 }
@@ -344,55 +344,60 @@ fn refuse(client: ClientId, id: u64, refusal: &Refusal, host: &mut impl Host) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::tests::Tray;
+    use crate::node::tests::RecordingHost;
 
-    fn asker(client: u64, id: u64) -> Asker {
-        Asker { client: ClientId(client), id }
+    fn requester(client: u64, id: u64) -> Requester {
+        Requester { client: ClientId(client), id }
     }
 
-    fn alone(client: u64, id: u64) -> Origin {
-        Origin { asker: asker(client, id), arrived: Duration::ZERO, is_batched: false }
+    fn unbatched_origin(client: u64, id: u64) -> WriteOrigin {
+        WriteOrigin { requester: requester(client, id), arrived_at: Duration::ZERO, is_batched: false }
     }
 
     #[test]
     fn another_terms_entry_at_the_place_answers_nobody_but_says_lost() {
-        let (mut waiting, mut host) = (Waiting::new(2), Tray::default());
-        waiting.write(Position::new(5, 2), None, alone(1, 10));
-        assert_eq!(waiting.take_write(Duration::ZERO, Position::new(5, 3), &mut host).count(), 0);
+        let (mut waiting, mut host) = (PendingRequests::new(2), RecordingHost::default());
+        waiting.add_write(Position::new(5, 2), None, unbatched_origin(1, 10));
+        assert_eq!(waiting.take_requesters_at(Duration::ZERO, Position::new(5, 3), &mut host).count(), 0);
         assert_eq!(host.replies, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
-        waiting.write(Position::new(6, 3), None, alone(1, 11));
-        assert!(waiting.take_write(Duration::ZERO, Position::new(6, 3), &mut host).eq([asker(1, 11)]));
+        waiting.add_write(Position::new(6, 3), None, unbatched_origin(1, 11));
+        assert!(
+            waiting.take_requesters_at(Duration::ZERO, Position::new(6, 3), &mut host).eq([requester(1, 11)])
+        );
         assert_eq!(host.replies.len(), 1);
     }
 
     #[test]
     fn whoever_waits_below_a_snapshot_or_above_a_cut_has_lost_its_place() {
-        let (mut waiting, mut host) = (Waiting::new(9), Tray::default());
-        (1..=6).for_each(|index| waiting.write(Position::new(index, 1), None, alone(1, index)));
-        waiting.lost_through(Index(2), &mut host);
-        waiting.lost_from(Index(5), &mut host);
+        let (mut waiting, mut host) = (PendingRequests::new(9), RecordingHost::default());
+        (1..=6)
+            .for_each(|index| waiting.add_write(Position::new(index, 1), None, unbatched_origin(1, index)));
+        waiting.fail_writes_through(Index(2), &mut host);
+        waiting.fail_writes_from(Index(5), &mut host);
         let lost: Vec<u64> = host.replies.iter().map(|response| response.id).collect();
         assert_eq!(lost, vec![1, 2, 5, 6]);
-        assert!(waiting.take_write(Duration::ZERO, Position::new(3, 1), &mut host).eq([asker(1, 3)]));
+        assert!(
+            waiting.take_requesters_at(Duration::ZERO, Position::new(3, 1), &mut host).eq([requester(1, 3)])
+        );
     }
 
     #[test]
     fn whoever_asks_again_waits_at_the_same_place_and_gets_the_same_answer() {
-        let (mut waiting, mut host) = (Waiting::new(9), Tray::default());
+        let (mut waiting, mut host) = (PendingRequests::new(9), RecordingHost::default());
         let write = |sequence| (SessionId(7), sequence, Owner([1; 16]), Fingerprint(5));
-        waiting.write(Position::new(1, 1), Some(write(1)), alone(1, 10));
-        waiting.write(Position::new(2, 1), Some(write(2)), alone(1, 11));
-        assert!(waiting.write_again(&write(1), asker(2, 20)));
-        assert!(waiting.write_again(&write(2), asker(2, 21)));
+        waiting.add_write(Position::new(1, 1), Some(write(1)), unbatched_origin(1, 10));
+        waiting.add_write(Position::new(2, 1), Some(write(2)), unbatched_origin(1, 11));
+        assert!(waiting.attach_retry(&write(1), requester(2, 20)));
+        assert!(waiting.attach_retry(&write(2), requester(2, 21)));
         let other = (SessionId(7), 1, Owner([2; 16]), Fingerprint(5));
-        assert!(!waiting.write_again(&other, asker(3, 30)), "another's");
+        assert!(!waiting.attach_retry(&other, requester(3, 30)), "another's");
         let other = (SessionId(7), 1, Owner([1; 16]), Fingerprint(6));
-        assert!(!waiting.write_again(&other, asker(3, 31)), "another command");
+        assert!(!waiting.attach_retry(&other, requester(3, 31)), "another command");
         assert_eq!(waiting.count(), 4);
-        let askers = waiting.take_write(Duration::ZERO, Position::new(1, 1), &mut host);
-        assert!(askers.eq([asker(1, 10), asker(2, 20)]));
-        assert!(!waiting.write_again(&write(1), asker(1, 12)), "that one is over");
-        waiting.lost_from(Index(2), &mut host);
+        let requesters = waiting.take_requesters_at(Duration::ZERO, Position::new(1, 1), &mut host);
+        assert!(requesters.eq([requester(1, 10), requester(2, 20)]));
+        assert!(!waiting.attach_retry(&write(1), requester(1, 12)), "that one is over");
+        waiting.fail_writes_from(Index(2), &mut host);
         assert_eq!(host.replies.iter().map(|response| response.id).collect::<Vec<_>>(), [11, 21]);
         assert_eq!(waiting.count(), 0);
     }

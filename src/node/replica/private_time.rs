@@ -8,18 +8,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::Term;
 
-use super::expiry::{Duties, Expiry, STEP_MAX};
+use super::expiry::{CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
 use super::{Host, Replica};
 use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
 use crate::raft::RoleKind;
 use crate::wire::client::Refusal;
 
 /// How far the wall clock may fall behind log time before it counts as set back. Until then log time waits for it.
-const BEHIND_MS_MAX: u64 = 1_000;
+const WALL_CLOCK_LAG_MS_MAX: u64 = 1_000;
 /// The longest sleep while a TTL runs by the wall clock. Timers do not notice that it is set, or that the machine is suspended.
 const WALL_SLEEP_MAX: Duration = Duration::from_secs(60);
 /// The pause between two tries to store the anchor on a full disk.
-const STORE_PAUSE: Duration = Duration::from_secs(1);
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The most renewals in a row: nearly two years with the default session TTL. After a longer sleep or leap of the wall clock the
 /// sessions expire, and their client opens a new one.
@@ -28,7 +28,7 @@ const RENEWALS_MAX: u64 = 32_768;
 /// A log time and a wall-clock time that were the same moment. It stays as long as the wall clock is not set back, so rounding
 /// errors do not add up over many runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Anchor {
+pub struct ClockAnchor {
     /// The latest term whose log time follows this anchor. A log with a later term had a run that did not.
     pub term: Term,
     /// The log time.
@@ -37,7 +37,7 @@ pub struct Anchor {
     pub wall_ms: u64,
 }
 
-impl Anchor {
+impl ClockAnchor {
     fn log_time_at(&self, wall_ms: u64) -> LogTime {
         LogTime(self.log_time.0.saturating_add(wall_ms).saturating_sub(self.wall_ms))
     }
@@ -46,23 +46,25 @@ impl Anchor {
 /// How log time relates to the wall clock.
 #[derive(Debug)]
 pub struct WallClock {
-    anchor: Option<Anchor>,
+    anchor: Option<ClockAnchor>,
     /// When to store the anchor; `None` if it is stored.
     store_at: Option<Duration>,
 }
 
 impl WallClock {
     /// Continues from a stored anchor. Without one, the time for which the map was closed does not count.
-    pub fn new(stored: Option<Anchor>) -> Self {
+    pub fn new(stored: Option<ClockAnchor>) -> Self {
         Self { anchor: stored, store_at: None }
     }
 
     /// The log time at `wall_ms`, which is never before `latest`.
-    fn read(&mut self, wall_ms: u64, latest: LogTime, term: Term) -> LogTime {
-        let holds = |anchor: &Anchor| anchor.log_time_at(wall_ms).0.saturating_add(BEHIND_MS_MAX) >= latest.0;
+    fn read_log_time(&mut self, wall_ms: u64, latest: LogTime, term: Term) -> LogTime {
+        let holds = |anchor: &ClockAnchor| {
+            anchor.log_time_at(wall_ms).0.saturating_add(WALL_CLOCK_LAG_MS_MAX) >= latest.0
+        };
         let anchor = match self.anchor.filter(holds) {
-            Some(anchor) => Anchor { term: term.max(anchor.term), ..anchor },
-            None => Anchor { term, log_time: latest, wall_ms },
+            Some(anchor) => ClockAnchor { term: term.max(anchor.term), ..anchor },
+            None => ClockAnchor { term, log_time: latest, wall_ms },
         };
         if self.anchor.replace(anchor) != Some(anchor) {
             self.store_at = Some(Duration::ZERO);
@@ -76,44 +78,44 @@ impl WallClock {
 pub(super) struct PrivateTime {
     wall_clock: Option<WallClock>,
     /// Every session was last used at this log time or later. `None` until this run's first entry.
-    renewed: Option<LogTime>,
+    sessions_renewed_at: Option<LogTime>,
 }
 
 impl PrivateTime {
-    pub(super) fn new(wall_clock: Option<WallClock>, expiry: &mut Expiry) -> Self {
-        expiry.duties = Duties { expires_sessions: false, writes_log_time: wall_clock.is_none() };
-        Self { wall_clock, renewed: None }
+    pub(super) fn new(wall_clock: Option<WallClock>, expiry: &mut LogClock) -> Self {
+        expiry.policy = TimeEntryPolicy { expires_sessions: false, writes_log_time: wall_clock.is_none() };
+        Self { wall_clock, sessions_renewed_at: None }
     }
 }
 
 impl Replica {
     /// How long this node may sleep before a TTL or a session needs a tick. `None`: neither ever does.
-    pub(in crate::node) fn clock_sleep(&self) -> Option<Duration> {
-        let sleep = self.expiry.due_in(&self.map)?;
+    pub(in crate::node) fn time_until_expiry_check(&self) -> Option<Duration> {
+        let sleep = self.expiry.time_until_next_entry(&self.map)?;
         Some(match &self.private_time {
             Some(PrivateTime { wall_clock: None, .. }) => sleep,
             Some(PrivateTime { wall_clock: Some(_), .. }) => sleep.min(WALL_SLEEP_MAX),
             // Any other leader takes a longer gap for a pause of its process.
-            None => sleep.min(STEP_MAX * 9 / 10),
+            None => sleep.min(CLOCK_STEP_MAX * 9 / 10),
         })
     }
 
     /// Brings the log time of a private map up to date, before it is read.
-    pub(super) fn follow_clocks(&mut self, now: Duration, host: &mut impl Host) {
+    pub(super) fn update_private_log_time(&mut self, now: Duration, host: &mut impl Host) {
         let Some(time) = &mut self.private_time else { return };
         // Log time is known once the earlier terms are applied.
-        if self.soft.role != RoleKind::Leader || self.map.applied().term != self.soft.term {
+        if self.soft_state.role != RoleKind::Leader || self.map.applied().term != self.soft_state.term {
             return;
         }
         self.expiry.skip_ticks(now);
         let wall = time.wall_clock.as_mut().and_then(|clock| Some((clock, host.wall_clock_ms()?)));
-        let Some((clock, wall_ms)) = wall else { return self.expiry.wake(now, &self.map) };
-        self.expiry.lead_from(now, clock.read(wall_ms, self.expiry.latest(), self.soft.term));
+        let Some((clock, wall_ms)) = wall else { return self.expiry.count_sleep(now, &self.map) };
+        self.expiry.restart_at(now, clock.read_log_time(wall_ms, self.expiry.latest(), self.soft_state.term));
         let Some(anchor) = clock.anchor.filter(|_| clock.store_at.is_some_and(|at| at <= now)) else {
             return;
         };
-        match host.store_anchor(anchor) {
-            Ok(is_stored) => clock.store_at = (!is_stored).then_some(now + STORE_PAUSE),
+        match host.store_clock_anchor(anchor) {
+            Ok(is_stored) => clock.store_at = (!is_stored).then_some(now + STORE_RETRY_DELAY),
             Err(fault) => self.fault = Some(fault),
         }
     }
@@ -122,13 +124,13 @@ impl Replica {
     pub(super) fn renew_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
         let step = self.map.limits().session_ttl_ms.div_ceil(2);
         while let Some(time) = self.private_time.as_mut().filter(|_| self.cleanup.is_none()) {
-            let latest = self.expiry.stamp(now);
+            let latest = self.expiry.log_time_at(now);
             let is_near =
                 |renewed: &LogTime| latest.0.saturating_sub(renewed.0) / step.max(1) <= RENEWALS_MAX;
             let Some(renewed) =
-                time.renewed.filter(|renewed| self.map.sessions_len() > 0 && is_near(renewed))
+                time.sessions_renewed_at.filter(|renewed| self.map.sessions_len() > 0 && is_near(renewed))
             else {
-                time.renewed = Some(latest);
+                time.sessions_renewed_at = Some(latest);
                 break;
             };
             let at = LogTime(renewed.0.saturating_add(step));
@@ -141,7 +143,7 @@ impl Replica {
                 let write = Write { id, command: Command::Delete { key: Bytes::new() } };
                 self.append_proposal(Proposal { at, request: Request::Write { owner, write } })?;
             }
-            self.private_time.iter_mut().for_each(|time| time.renewed = Some(at));
+            self.private_time.iter_mut().for_each(|time| time.sessions_renewed_at = Some(at));
         }
         Ok(())
     }

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::pending::{Origin, ReadWaiter};
-use super::writes::rounds::{Queued, Writes};
-use super::{Asker, ClientId, Host, Job, Replica};
+use super::pending::{ReadWaiter, WriteOrigin};
+use super::writes::rounds::{QueuedRequest, QueuedWrites};
+use super::{ClientId, Host, Job, Replica, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, Owner, WriteBatch};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
 use crate::raft::{RoleKind, Version};
-use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
+use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 impl Replica {
-    pub(super) fn ask(
+    pub(super) fn handle_client_request(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -19,19 +19,19 @@ impl Replica {
         request: Request,
         host: &mut impl Host,
     ) {
-        self.counts.asked(&request.body);
+        self.counters.count_request(&request.body);
         if self.awaits_repair()
             && let Some(refusal) = self.refusal_until_repaired(&request.body)
         {
             return request
-                .ids()
+                .response_ids()
                 .for_each(|id| host.reply(client, Response { id, body: Err(refusal.clone()) }));
         }
-        self.admit(now, client, owner, request, host);
+        self.dispatch_unless_held(now, client, owner, request, host);
     }
 
     /// Handles a request that no turn holds back.
-    pub(super) fn dispatch(
+    pub(super) fn dispatch_request(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -40,103 +40,125 @@ impl Replica {
         host: &mut impl Host,
     ) {
         let (id, bytes) = (request.id, request.approximate_len());
-        let read = |query| ReadWaiter { client, id, query, arrived: now };
-        let is_batched = matches!(request.body, Ask::WriteBatch(_));
+        let read = |query| ReadWaiter { client, id, query, arrived_at: now };
+        let is_batched = matches!(request.body, RequestBody::WriteBatch(_));
         let writes = match request.body {
             // Without a cluster this node would report an empty map, and does not know the cluster's limits.
-            Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. } if !self.has_cluster() => {
-                return host.reply(client, Response { id, body: Err(self.not_leader()) });
+            RequestBody::Write(_)
+            | RequestBody::Transact(_)
+            | RequestBody::Stale(_)
+            | RequestBody::Image { .. }
+                if !self.is_in_serving_cluster() =>
+            {
+                return host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
             }
-            Ask::Open => Writes::Session(kv::Request::Open { owner }),
-            Ask::Close { session } => Writes::Session(kv::Request::Close { owner, session }),
-            Ask::WriteBatch(batch) => Writes::Batch(owner, batch),
-            Ask::Write(write) => Writes::Command(owner, write),
-            Ask::Transact(transact) => {
+            RequestBody::Open => QueuedWrites::Session(kv::Request::Open { owner }),
+            RequestBody::Close { session } => QueuedWrites::Session(kv::Request::Close { owner, session }),
+            RequestBody::WriteBatch(batch) => QueuedWrites::Batch(owner, batch),
+            RequestBody::Write(write) => QueuedWrites::Command(owner, write),
+            RequestBody::Transact(transact) => {
                 if let Err(error) = transact.transaction.check(self.map.limits()) {
                     let refusal = Refusal::TooLarge { what: error.to_string() };
                     return host.reply(client, Response { id, body: Err(refusal) });
                 }
-                Writes::Batch(owner, WriteBatch::from_one_transaction(&transact))
+                QueuedWrites::Batch(owner, WriteBatch::from_one_transaction(&transact))
             }
-            Ask::Read(query)
-            | Ask::Stale(query)
-            | Ask::ReadAt { query, .. }
-            | Ask::ReadAtLeader { query, .. }
-                if query.longest_key() > KEY_BYTES_MAX as usize =>
+            RequestBody::Read(query)
+            | RequestBody::Stale(query)
+            | RequestBody::ReadAt { query, .. }
+            | RequestBody::ReadAtLeader { query, .. }
+                if query.longest_key_len() > KEY_BYTES_MAX as usize =>
             {
                 let what = format!("{} more than {KEY_BYTES_MAX} bytes", kv::LimitError::KEY_TOO_LONG);
                 return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
             }
-            Ask::Read(query) => return self.read_newest(read(query), host),
-            Ask::ReadAt { at_least, query } => {
-                return self.read_at(at_least, read(query), host);
+            RequestBody::Read(query) => return self.handle_linearizable_read(read(query), host),
+            RequestBody::ReadAt { at_least, query } => {
+                return self.handle_read_at_index(at_least, read(query), host);
             }
-            Ask::ReadAtLeader { at_least, query } => return self.read_at_leader(at_least, read(query), host),
-            Ask::Turn(request) => {
-                return self.ask_about_turn(now, Asker { client, id }, owner, *request, host);
+            RequestBody::ReadAtLeader { at_least, query } => {
+                return self.handle_leader_local_read(at_least, read(query), host);
             }
-            Ask::Stale(_) if self.waiting.is_full_of_reads() => {
+            RequestBody::Turn(request) => {
+                return self.handle_turn_request(now, Requester { client, id }, owner, *request, host);
+            }
+            RequestBody::Stale(_) if self.pending.is_full_of_reads() => {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });
             }
-            Ask::Stale(_) if self.map.applied().index < self.found && self.raft.is_commit_wait_futile() => {
-                return host.reply(client, Response { id, body: Err(self.not_leader()) });
+            RequestBody::Stale(_)
+                if self.map.applied().index < self.recovered_last_index
+                    && self.raft.is_commit_wait_futile() =>
+            {
+                return host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
             }
-            Ask::Stale(query) if self.map.applied().index < self.found => {
-                return self.waiting.read_what_was_found(read(query));
+            RequestBody::Stale(query) if self.map.applied().index < self.recovered_last_index => {
+                return self.pending.queue_read_until_replayed(read(query));
             }
-            Ask::Stale(query) => return self.waiting.read_as_it_is(read(query)),
-            Ask::Status => {
-                let body = Ok(Answer::Status(Box::new(self.status())));
+            RequestBody::Stale(query) => return self.pending.queue_local_read(read(query)),
+            RequestBody::Status => {
+                let body = Ok(ResponseBody::Status(Box::new(self.status())));
                 return host.reply(client, Response { id, body });
             }
-            Ask::Metrics => {
-                let body = Ok(Answer::Metrics(self.metrics(host)));
+            RequestBody::Metrics => {
+                let body = Ok(ResponseBody::Metrics(self.metrics(host)));
                 return host.reply(client, Response { id, body });
             }
-            Ask::Image { at_least } if self.map.applied_index() < at_least => {
+            RequestBody::Image { at_least } if self.map.applied_index() < at_least => {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });
             }
-            Ask::Image { .. } => {
-                let (image, configuration) = self.image();
-                return host.start(Job::HoldImage { asker: Asker { client, id }, image, configuration });
+            RequestBody::Image { .. } => {
+                let (image, configuration) = self.image_with_configuration();
+                return host.start_job(Job::HoldImage {
+                    requester: Requester { client, id },
+                    image,
+                    configuration,
+                });
             }
-            Ask::Part { image, offset } => {
-                return host.start(Job::GivePart { asker: Asker { client, id }, image, offset });
+            RequestBody::Part { image, offset } => {
+                return host.start_job(Job::SendImagePart {
+                    requester: Requester { client, id },
+                    image,
+                    offset,
+                });
             }
-            Ask::Digest => return host.start(Job::Digest { client, id, image: self.map.image() }),
-            Ask::Members => return self.ask_members(Asker { client, id }, host),
-            Ask::NodeInfo => {
-                let body = Ok(Answer::NodeInfo(Box::new(self.node_info(host))));
+            RequestBody::Digest => {
+                return host.start_job(Job::Digest { client, id, image: self.map.image() });
+            }
+            RequestBody::Members => return self.handle_members_request(Requester { client, id }, host),
+            RequestBody::NodeInfo => {
+                let body = Ok(ResponseBody::NodeInfo(Box::new(self.node_info(host))));
                 return host.reply(client, Response { id, body });
             }
-            Ask::ClusterInfo => {
-                let body = Ok(Answer::ClusterInfo(self.membership.info(&self.raft)));
+            RequestBody::ClusterInfo => {
+                let body = Ok(ResponseBody::ClusterInfo(self.membership.cluster_info(&self.raft)));
                 return host.reply(client, Response { id, body });
             }
-            Ask::Quota => return host.reply(client, Response { id, body: Ok(Answer::Quota(self.quota())) }),
-            Ask::Addresses => {
-                let body = Ok(Answer::Addresses(Box::new(self.membership.addresses())));
+            RequestBody::Quota => {
+                return host.reply(client, Response { id, body: Ok(ResponseBody::Quota(self.quota())) });
+            }
+            RequestBody::Addresses => {
+                let body = Ok(ResponseBody::Addresses(Box::new(self.membership.address_report())));
                 return host.reply(client, Response { id, body });
             }
-            Ask::Init(init) => {
-                let begun = self.membership.request_init(init, &mut self.raft, host);
+            RequestBody::Init(init) => {
+                let begun = self.membership.handle_init_request(init, &mut self.raft, host);
                 let body = begun
-                    .map(|()| Answer::Granted)
+                    .map(|()| ResponseBody::Granted)
                     .map_err(|why| Refusal::AdminRequest(AdminError::Refused(why)));
                 return host.reply(client, Response { id, body });
             }
-            Ask::AdminRequest(admin_request) => {
-                if matches!(admin_request, AdminRequest::Lead(to) if to != self.soft.leader) {
+            RequestBody::AdminRequest(admin_request) => {
+                if matches!(admin_request, AdminRequest::Lead(to) if to != self.soft_state.leader) {
                     self.write_log_time(now);
                 }
-                let body = self.admin_request(&admin_request, host);
+                let body = self.handle_admin_request(&admin_request, host);
                 return host.reply(client, Response { id, body });
             }
         };
-        let origin = Origin { asker: Asker { client, id }, arrived: now, is_batched };
-        let is_full = self.rounds.add(Queued { origin, writes }, bytes);
-        if is_full || self.waiting.writes() + self.rounds.waiting() > self.config.waiting_max {
-            self.begin_round(now, host);
+        let origin = WriteOrigin { requester: Requester { client, id }, arrived_at: now, is_batched };
+        let is_full = self.rounds.add(QueuedRequest { origin, writes }, bytes);
+        if is_full || self.pending.write_count() + self.rounds.queued_writes() > self.config.pending_max {
+            self.begin_write_round(now, host);
         }
     }
 
@@ -147,15 +169,19 @@ impl Replica {
             .soft_state()
             .leader
             .is_some_and(|leader| leader == self.raft.status().id && leader != joiner.incarnation.id)
-            && self.is_alone()
+            && self.is_sole_member()
             && self.needs_tables()
             && self.raft.max_protocol().min(joiner.max_protocol).has_tables()
             && !self.raft.configuration().cluster_version.has_tables()
     }
 
-    fn admin_request(&mut self, admin_request: &AdminRequest, host: &impl Host) -> Result<Answer, Refusal> {
+    fn handle_admin_request(
+        &mut self,
+        admin_request: &AdminRequest,
+        host: &impl Host,
+    ) -> Result<ResponseBody, Refusal> {
         if let AdminRequest::Lead(Some(to)) = admin_request
-            && self.refuses_as_leader(*to)
+            && self.refuses_transfer_to(*to)
         {
             let why = format!(
                 "node {to} runs with `NodeOptions::no_lead`, and would transfer leadership again: name another node"
@@ -178,16 +204,17 @@ impl Replica {
             return Err(Refusal::AdminRequest(AdminError::UnderWay { waits_for: waits_for.into() }));
         }
         if let AdminRequest::Revoke(key) = admin_request
-            && self.soft.role == RoleKind::Leader
+            && self.soft_state.role == RoleKind::Leader
         {
             let refused = |why| Refusal::AdminRequest(AdminError::Refused(why));
-            host.may_revoke(*key, self.raft.configuration()).map_err(refused)?;
+            host.check_revocation(*key, self.raft.configuration()).map_err(refused)?;
         }
-        self.membership.admin_request(admin_request, &mut self.raft).map(|()| Answer::Granted).map_err(
-            |error| match error {
-                AdminError::NotLeader { .. } => self.not_leader(),
+        self.membership
+            .handle_admin_request(admin_request, &mut self.raft)
+            .map(|()| ResponseBody::Granted)
+            .map_err(|error| match error {
+                AdminError::NotLeader { .. } => self.not_leader_refusal(),
                 error => Refusal::AdminRequest(error),
-            },
-        )
+            })
     }
 }

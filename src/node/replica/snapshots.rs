@@ -22,18 +22,18 @@ pub(super) struct SnapshotState {
     /// The newest snapshot published here, which is sent to lagging members.
     latest: Option<SnapshotId>,
     /// For a long log: the most bytes that a snapshot would have had since the latest.
-    grown_to: u64,
+    largest_map_bytes: u64,
     /// A snapshot whose file cannot be sent. Members that need it wait for the next one.
-    spoiled: Option<SnapshotId>,
+    damaged: Option<SnapshotId>,
     /// The image and its configuration, to be written once all entries in it are durable here.
-    taken: Option<(Image, Arc<Configuration>)>,
+    awaiting_durable_log: Option<(Image, Arc<Configuration>)>,
     /// The image that a tree was frozen for, until its snapshot is written. A failed attempt is repeated with it: each new one
     /// would leave another table that no merge may take.
-    unwritten: Option<(Image, Arc<Configuration>)>,
+    frozen_image: Option<(Image, Arc<Configuration>)>,
     /// A snapshot is being written.
-    writing: bool,
+    is_writing_file: bool,
     /// Ticks to wait before another try, after a snapshot failed.
-    pause: u32,
+    retry_ticks: u32,
     /// The last snapshot found no room on the disk, so the log cannot be compacted.
     no_space: bool,
     /// Members that wait for a new snapshot, from which an empty log can start.
@@ -41,10 +41,10 @@ pub(super) struct SnapshotState {
 }
 
 /// Bytes of log between two snapshots from which on members stagger them. Less log means small snapshots, which delay nothing.
-const STAGGERED_MIN: u64 = 1 << 20;
+const STAGGER_LOG_BYTES_MIN: u64 = 1 << 20;
 
 /// Ticks between a failed snapshot and the next try.
-const SNAPSHOT_PAUSE_TICKS: u32 = 100;
+const SNAPSHOT_RETRY_TICKS: u32 = 100;
 
 impl SnapshotState {
     pub(super) fn new(latest: Option<SnapshotId>) -> Self {
@@ -52,12 +52,12 @@ impl SnapshotState {
     }
 
     pub(super) fn tick(&mut self) {
-        self.pause = self.pause.saturating_sub(1);
+        self.retry_ticks = self.retry_ticks.saturating_sub(1);
     }
 
     /// Whether no retry waits for ticks.
-    pub(super) fn is_at_rest(&self) -> bool {
-        self.pause == 0
+    pub(super) fn has_no_retry_pending(&self) -> bool {
+        self.retry_ticks == 0
     }
 
     pub(super) fn no_space(&self) -> bool {
@@ -65,21 +65,21 @@ impl SnapshotState {
     }
 
     pub(super) fn is_writing(&self) -> bool {
-        self.writing || self.taken.is_some()
+        self.is_writing_file || self.awaiting_durable_log.is_some()
     }
 
     /// The frozen tree has its table.
-    pub(super) fn flushed(&mut self) {
-        self.unwritten.iter_mut().for_each(|(image, _)| image.release_pairs());
+    pub(super) fn on_tree_flushed(&mut self) {
+        self.frozen_image.iter_mut().for_each(|(image, _)| image.release_pairs());
     }
 
     /// The length of the latest snapshot.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn latest_bytes(&self) -> u64 {
         self.latest.map_or(0, |latest| latest.length)
     }
 
     /// The last index that the latest snapshot covers.
-    pub(super) fn index(&self) -> Index {
+    pub(super) fn latest_index(&self) -> Index {
         self.latest.map_or(Index(0), |latest| latest.position.index)
     }
 
@@ -88,30 +88,30 @@ impl SnapshotState {
     }
 
     /// Marks the latest snapshot as unsendable. A transfer of an earlier one may fail late, and says nothing about the latest.
-    pub(super) fn spoil(&mut self, snapshot: SnapshotId) {
+    pub(super) fn mark_damaged(&mut self, snapshot: SnapshotId) {
         if self.latest == Some(snapshot) {
-            self.spoiled = self.latest;
+            self.damaged = self.latest;
         }
     }
 
     /// The size of the map that the log's bound follows.
     fn map_bytes(&self) -> u64 {
-        self.bytes().max(self.grown_to)
+        self.latest_bytes().max(self.largest_map_bytes)
     }
 
-    pub(super) fn sound(&self) -> Option<SnapshotId> {
-        self.latest.filter(|_| self.latest != self.spoiled)
+    pub(super) fn latest_undamaged(&self) -> Option<SnapshotId> {
+        self.latest.filter(|_| self.latest != self.damaged)
     }
 
     /// Whether none is being written, and the last one did not fail a moment ago.
-    fn may_begin(&self) -> bool {
-        !self.writing && self.pause == 0
+    fn may_begin_snapshot(&self) -> bool {
+        !self.is_writing_file && self.retry_ticks == 0
     }
 }
 
 /// Bytes of log at which a snapshot is due. The threshold is higher while the latest snapshot is being sent: its receiver needs
 /// the log after it, which the next snapshot would compact.
-fn due_at(bound: u64, sends_one: bool) -> u64 {
+fn snapshot_threshold_bytes(bound: u64, sends_one: bool) -> u64 {
     if sends_one { bound.saturating_add(bound / 2) } else { bound / 4 * 3 }
 }
 
@@ -123,94 +123,100 @@ impl Replica {
             return Some(self.config.max_raft_state.map_or(most, |configured| configured.min(most)));
         }
         let snapshot_bytes = self.snapshot.map_bytes();
-        self.config.max_raft_state.map(|configured| self.config.log_growth.bound(configured, snapshot_bytes))
+        self.config
+            .max_raft_state
+            .map(|configured| self.config.log_growth.log_bound(configured, snapshot_bytes))
     }
 
     /// Updates the log's bound after the latest snapshot has changed.
-    pub(super) fn let_log_follow_map(&mut self) {
-        self.snapshot.grown_to = 0;
+    pub(super) fn update_log_bound(&mut self) {
+        self.snapshot.largest_map_bytes = 0;
         // Such a snapshot's file is short, and says nothing about the cost of sending it.
         self.raft.keep_trailing(if self.map.has_tables() { self.tables.sizes.trailing_bytes } else { 0 });
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
     }
 
     /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
-    fn let_log_follow_growth(&mut self) {
+    fn grow_log_bound_with_map(&mut self) {
         if self.config.log_growth == LogGrowth::Long
             && !self.map.has_tables()
             && self.map.pair_records_bytes() > self.snapshot.map_bytes()
         {
-            self.snapshot.grown_to = self.map.pair_records_bytes();
+            self.snapshot.largest_map_bytes = self.map.pair_records_bytes();
             self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
         }
     }
 
     /// Whether the log may grow beyond its configured bound: the disk has room for the next snapshot. That may be twice as large
     /// as the latest, or larger by a whole log of new keys.
-    fn has_room_to_grow(&self) -> bool {
+    fn has_space_to_grow_log(&self) -> bool {
         let next = |latest: u64| latest.saturating_add(latest.max(self.log_bound().unwrap_or(0)));
         self.snapshot.map_bytes() == 0 || self.disk.free_bytes > next(self.snapshot.map_bytes())
     }
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
     pub(super) fn maybe_snapshot(&mut self, host: &mut impl Host) {
-        self.let_log_follow_growth();
-        self.tend_compaction(host);
-        if self.snapshot.taken.is_none() && (self.snapshot_due() || self.compaction_needs_snapshot()) {
+        self.grow_log_bound_with_map();
+        self.advance_compaction(host);
+        if self.snapshot.awaiting_durable_log.is_none()
+            && (self.is_snapshot_due() || self.compaction_needs_snapshot())
+        {
             self.take_snapshot(host);
         }
         let durable = self.raft.durable();
-        let taken = self.snapshot.taken.take_if(|(image, _)| image.applied().index <= durable);
+        let taken = self.snapshot.awaiting_durable_log.take_if(|(image, _)| image.applied().index <= durable);
         if let Some((image, configuration)) = taken {
-            self.snapshot.writing = true;
-            host.start(Job::WriteSnapshot { image, configuration });
+            self.snapshot.is_writing_file = true;
+            host.start_job(Job::WriteSnapshot { image, configuration });
         }
     }
 
     fn take_snapshot(&mut self, host: &mut impl Host) {
-        let may_freeze = !self.backlog.is_out() && !self.waits_for_merges();
+        let may_freeze = !self.backlog.has_running_job() && !self.flush_waits_for_merges();
         let must_freeze =
             self.map.frozen().is_none() && self.map.tree_bytes() >= self.tables.sizes.tree_bytes;
-        if self.snapshot.unwritten.is_some() && !(may_freeze && must_freeze) {
-            return self.snapshot.taken.clone_from(&self.snapshot.unwritten);
+        if self.snapshot.frozen_image.is_some() && !(may_freeze && must_freeze) {
+            return self.snapshot.awaiting_durable_log.clone_from(&self.snapshot.frozen_image);
         }
         // A snapshot that is only written again keeps its form.
-        if self.needs_tables() && self.map.applied_index() > self.snapshot.index() {
+        if self.needs_tables() && self.map.applied_index() > self.snapshot.latest_index() {
             if !may_freeze {
                 return;
             }
-            self.freeze(host);
+            self.freeze_tree(host);
         }
-        self.tables.taken(&self.map);
-        self.snapshot.taken = Some(self.image());
-        self.snapshot.unwritten = self.snapshot.taken.clone().filter(|(image, _)| image.frozen().is_some());
+        self.tables.on_snapshot_taken(&self.map);
+        self.snapshot.awaiting_durable_log = Some(self.image_with_configuration());
+        self.snapshot.frozen_image =
+            self.snapshot.awaiting_durable_log.clone().filter(|(image, _)| image.frozen().is_some());
     }
 
     /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
     pub(super) fn pace_snapshot(&self, host: &mut impl Host) {
         let has_time = || {
             let is_awaited = !self.snapshot.awaited_by.is_empty() || self.raft.sends_snapshot();
-            let bound = self.log_bound().filter(|_| self.has_room_to_grow()).or(self.config.max_raft_state);
+            let bound =
+                self.log_bound().filter(|_| self.has_space_to_grow_log()).or(self.config.max_raft_state);
             !is_awaited
                 && !self.is_disk_full()
                 && bound.is_some_and(|bound| self.raft.raft_state_bytes() < bound)
         };
-        if self.snapshot.writing && !self.map.has_tables() && has_time() {
+        if self.snapshot.is_writing_file && !self.map.has_tables() && has_time() {
             host.pause_snapshot();
         }
     }
 
     /// All members have the same log, and would write their snapshots at the same moments. So some take their first one earlier,
     /// and stay ahead from then on.
-    fn staggered(&self, due: u64) -> u64 {
-        if self.snapshot.latest.is_some() || due < STAGGERED_MIN {
+    fn staggered_threshold(&self, due: u64) -> u64 {
+        if self.snapshot.latest.is_some() || due < STAGGER_LOG_BYTES_MIN {
             return due;
         }
         due - due / 3 * (self.raft.rank() as u64 % 3)
     }
 
     /// The current map, and the configuration at its applied index: a later configuration may still be truncated.
-    pub(super) fn image(&self) -> (Image, Arc<Configuration>) {
+    pub(super) fn image_with_configuration(&self) -> (Image, Arc<Configuration>) {
         (self.map.image(), self.configuration_at(self.map.applied().index))
     }
 
@@ -219,34 +225,34 @@ impl Replica {
         self.raft.configuration_at(index).unwrap_or_else(|| self.raft.configuration()).clone()
     }
 
-    fn snapshot_due(&self) -> bool {
-        if !self.snapshot.awaited_by.is_empty() && self.snapshot.may_begin() {
-            return self.fills(self.map.applied().index);
+    fn is_snapshot_due(&self) -> bool {
+        if !self.snapshot.awaited_by.is_empty() && self.snapshot.may_begin_snapshot() {
+            return self.can_seed_empty_log(self.map.applied().index);
         }
-        let is_missing = |beyond| self.snapshot.index() <= beyond && beyond < self.map.applied_index();
+        let is_missing = |beyond| self.snapshot.latest_index() <= beyond && beyond < self.map.applied_index();
         if self.repair_requests.needs_snapshot_beyond.is_some_and(is_missing) {
-            return self.snapshot.may_begin();
+            return self.snapshot.may_begin_snapshot();
         }
         if self.needs_tables() {
-            let near = self.log_bound().is_some_and(|bound| self.is_log_near(bound, bound));
+            let near = self.log_bound().is_some_and(|bound| self.is_log_near_bound(bound, bound));
             return self.may_take_snapshot()
-                && (near || self.snapshot.unwritten.is_some() || self.is_table_due());
+                && (near || self.snapshot.frozen_image.is_some() || self.is_flush_due());
         }
         let Some(least) = self.config.max_raft_state else { return false };
         // The bound of a long log is known only once the log is replayed.
         if self.config.log_growth == LogGrowth::Long
-            && self.map.applied_index() < self.found
+            && self.map.applied_index() < self.recovered_last_index
             && !self.is_disk_full()
         {
             return false;
         }
-        let bound = self.log_bound().filter(|_| self.has_room_to_grow()).unwrap_or(least);
-        self.is_log_near(bound, least) && self.may_take_snapshot()
+        let bound = self.log_bound().filter(|_| self.has_space_to_grow_log()).unwrap_or(least);
+        self.is_log_near_bound(bound, least) && self.may_take_snapshot()
     }
 
     /// Whether the log nears `bound`, which has grown from `least`.
-    fn is_log_near(&self, bound: u64, least: u64) -> bool {
-        let most = self.staggered(due_at(bound, self.raft.sends_snapshot()));
+    fn is_log_near_bound(&self, bound: u64, least: u64) -> bool {
+        let most = self.staggered_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()));
         // On a full disk a snapshot pays as soon as a segment may go.
         let most = if self.raft.no_space() { least / 4 } else { most };
         let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));
@@ -256,14 +262,17 @@ impl Replica {
     }
 
     fn may_take_snapshot(&self) -> bool {
-        let latest = self.snapshot.index();
+        let latest = self.snapshot.latest_index();
         // Until a written snapshot is recorded in the log, its entries are still here: another snapshot would compact no more.
-        self.snapshot.may_begin() && self.map.applied().index > latest && self.raft.snapshot_index() >= latest
+        self.snapshot.may_begin_snapshot()
+            && self.map.applied().index > latest
+            && self.raft.snapshot_index() >= latest
     }
 
     fn compaction_needs_snapshot(&self) -> bool {
-        let is_missing = |through| self.snapshot.index() < through && through <= self.map.applied().index;
-        !self.snapshot.writing && self.compaction.awaits_snapshot().is_some_and(is_missing)
+        let is_missing =
+            |through| self.snapshot.latest_index() < through && through <= self.map.applied().index;
+        !self.snapshot.is_writing_file && self.compaction.awaited_snapshot_index().is_some_and(is_missing)
     }
 
     /// Compacts a log without a bound, which ignores snapshots otherwise, if the latest one covers `through`.
@@ -274,24 +283,24 @@ impl Replica {
         }
     }
 
-    pub(super) fn snapshot_written(
+    pub(super) fn on_snapshot_written(
         &mut self,
         result: Result<SnapshotId, SnapshotError>,
         host: &mut impl Host,
     ) {
-        self.snapshot.writing = false;
+        self.snapshot.is_writing_file = false;
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
         // The log can do without the snapshot of a compaction. If it needs one, the next attempt reports the disk as full.
         let is_needed = self.snapshot.no_space
             || self.map.frozen().is_some()
-            || self.compaction.awaits_snapshot().is_none();
+            || self.compaction.awaited_snapshot_index().is_none();
         self.snapshot.no_space = no_space && is_needed;
-        self.make_room();
+        self.drop_trailing_log_if_disk_full();
         match result {
             Ok(snapshot) => {
-                self.snapshot.unwritten = None;
+                self.snapshot.frozen_image = None;
                 // If nothing was applied since, the same file was written again.
-                if let Some(spoiled) = self.snapshot.spoiled.take()
+                if let Some(spoiled) = self.snapshot.damaged.take()
                     && self.snapshot.latest == Some(spoiled)
                     && spoiled.position == snapshot.position
                 {
@@ -299,13 +308,13 @@ impl Replica {
                     return;
                 }
                 // A leader's newer snapshot may have come in between.
-                if snapshot.position.index <= self.snapshot.index() {
+                if snapshot.position.index <= self.snapshot.latest_index() {
                     sometimes!("a snapshot was overtaken by a newer one");
                     return;
                 }
                 self.snapshot.latest = Some(snapshot);
-                self.tables.written();
-                self.let_log_follow_map();
+                self.tables.on_snapshot_written();
+                self.update_log_bound();
                 // Without a bound the log is never compacted: the snapshot is only for other members to catch up.
                 if self.log_bound().is_some() {
                     self.raft.snapshot_published(snapshot);
@@ -313,33 +322,33 @@ impl Replica {
             }
             Err(error) => {
                 tracing::warn!(error = chain(&error), "no snapshot could be written; trying again");
-                self.snapshot.pause = SNAPSHOT_PAUSE_TICKS;
-                self.give_up_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, host);
+                self.snapshot.retry_ticks = SNAPSHOT_RETRY_TICKS;
+                self.abort_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, host);
             }
         }
     }
 
     /// On a full disk, drops the entries that are kept for followers, which can be sent a snapshot instead.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn drop_trailing_log_if_disk_full(&mut self) {
         if self.is_disk_full() {
-            self.forget_trailing();
+            self.drop_trailing_log();
         }
     }
 
     /// Drops the entries that the snapshot covers: followers that need them get the snapshot.
-    pub(super) fn forget_trailing(&mut self) {
+    pub(super) fn drop_trailing_log(&mut self) {
         self.raft.make_room();
-        self.evicted.forget_through(self.raft.forget_evicted());
+        self.evicted.drop_segments_through(self.raft.forget_evicted());
     }
 
     /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have
     /// them too, or the receiver could mistake an earlier incarnation of its node id for itself.
     /// And once the cluster version allows tables, the snapshot's must too if a member needs them to load it.
-    pub(super) fn fills(&self, index: Index) -> bool {
+    pub(super) fn can_seed_empty_log(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let is_too_large = || {
             self.raft.settled_configuration().cluster_version.has_tables()
-                && self.transfers.is_any_smaller_than(self.map.footprint())
+                && self.transfers.any_peer_lacks_memory_for(self.map.footprint())
         };
         (version.has_dynamic_membership()
             || self.raft.configuration().cluster_version.has_static_membership())
@@ -353,7 +362,10 @@ mod tests {
 
     #[test]
     fn a_bound_that_nobody_means_to_reach_is_one() {
-        assert_eq!([due_at(8_000, false), due_at(8_000, true)], [6_000, 12_000]);
-        assert_eq!(due_at(u64::MAX, true), u64::MAX);
+        assert_eq!(
+            [snapshot_threshold_bytes(8_000, false), snapshot_threshold_bytes(8_000, true)],
+            [6_000, 12_000]
+        );
+        assert_eq!(snapshot_threshold_bytes(u64::MAX, true), u64::MAX);
     }
 }

@@ -1,18 +1,18 @@
 //! This node's status, node info and metrics.
 
 use super::tables::status::MergeWait;
-use super::{Arrived, Host, Replica};
+use super::{Host, ReceivedSnapshot, Replica};
 use crate::raft::RoleKind;
-use crate::wire::addresses::WRONG_ADDRESSES;
-use crate::wire::client::{Ask, Metrics, NodeStatus, Query};
-use crate::wire::footprint::MEMORY;
+use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
+use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody};
+use crate::wire::footprint::MEMORY_GAUGE;
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
 use crate::wire::turn::TurnRequest;
 
 /// What has happened since the start, for metrics only.
 #[derive(Debug, Default)]
-pub(super) struct Counts {
+pub(super) struct ReplicaCounters {
     pub(super) leader_changes: u64,
     pub(super) snapshots_written: u64,
     /// Transactions that were applied from spans.
@@ -41,36 +41,41 @@ pub(super) struct Counts {
     transactions: u64,
     reads: u64,
     watches: u64,
-    others: u64,
+    other_requests: u64,
 }
 
-impl Counts {
-    pub(super) fn arrived(&mut self, Arrived { snapshot, map, streamed_bytes, .. }: &Arrived) {
+impl ReplicaCounters {
+    pub(super) fn count_received_snapshot(
+        &mut self,
+        ReceivedSnapshot { snapshot, map, streamed_bytes, .. }: &ReceivedSnapshot,
+    ) {
         let is_whole = map.lacks_tables_through() == 0;
         *if is_whole { &mut self.whole_maps_received } else { &mut self.changes_received } += 1;
         self.snapshot_bytes_received += streamed_bytes.unwrap_or(snapshot.length);
     }
 
-    pub(super) fn asked(&mut self, ask: &Ask) {
-        *match ask {
-            Ask::Write(_) => &mut self.writes,
-            Ask::WriteBatch(batch) => {
+    pub(super) fn count_request(&mut self, request_body: &RequestBody) {
+        *match request_body {
+            RequestBody::Write(_) => &mut self.writes,
+            RequestBody::WriteBatch(batch) => {
                 self.writes += (batch.count() - batch.transaction_count()) as u64;
                 self.transactions += batch.transaction_count() as u64;
                 &mut self.write_batches
             }
-            Ask::Transact(_) => &mut self.transactions,
-            Ask::Turn(request) if matches!(**request, TurnRequest::Commit { .. }) => &mut self.transactions,
-            Ask::Read(query)
-            | Ask::Stale(query)
-            | Ask::ReadAt { query, .. }
-            | Ask::ReadAtLeader { query, .. } => match query {
+            RequestBody::Transact(_) => &mut self.transactions,
+            RequestBody::Turn(request) if matches!(**request, TurnRequest::Commit { .. }) => {
+                &mut self.transactions
+            }
+            RequestBody::Read(query)
+            | RequestBody::Stale(query)
+            | RequestBody::ReadAt { query, .. }
+            | RequestBody::ReadAtLeader { query, .. } => match query {
                 Query::WatchRequest(_) | Query::Entry { .. } => &mut self.watches,
                 Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) | Query::Snapshot(_) => {
                     &mut self.reads
                 }
             },
-            _ => &mut self.others,
+            _ => &mut self.other_requests,
         } += 1;
     }
 }
@@ -84,7 +89,7 @@ impl Replica {
     /// This node's status.
     pub fn status(&self) -> NodeStatus {
         let raft = self.raft.status();
-        let (fsync_p50_us, fsync_p99_us) = self.disk.syncs.percentiles();
+        let (fsync_p50_us, fsync_p99_us) = self.disk.syncs.p50_and_p99_us();
         NodeStatus {
             id: raft.id,
             role: role_name(raft.role).into(),
@@ -108,7 +113,7 @@ impl Replica {
     }
 
     pub(super) fn node_info(&self, host: &impl Host) -> NodeInfo {
-        let (configuration, told) = (self.raft.configuration(), host.node_info());
+        let (configuration, host_info) = (self.raft.configuration(), host.node_info());
         let startup_wait = || {
             format!(
                 "node {} is in its startup check until all voters have responded, or `NodeOptions::startup_wait` has elapsed",
@@ -118,13 +123,13 @@ impl Replica {
         NodeInfo {
             waits_for: self
                 .membership
-                .waits_for(&self.raft)
+                .wait_reason(&self.raft)
                 .or_else(|| self.raft.is_in_startup_check().then(startup_wait))
-                .or_else(|| self.damage_in_words().filter(|_| self.awaits_repair())),
+                .or_else(|| self.damage_message().filter(|_| self.awaits_repair())),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.has_begun().then(|| *self.map.limits()),
-            ..told
+            ..host_info
         }
     }
 
@@ -134,23 +139,23 @@ impl Replica {
         let own = [
             ("map_used_bytes_now", quota.used),
             ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
-            ("raft_leader_changes", self.counts.leader_changes),
+            ("raft_leader_changes", self.counters.leader_changes),
             ("node_no_lead", self.config.no_lead.into()),
-            ("node_snapshots_written", self.counts.snapshots_written),
-            ("node_snapshots_sent_whole", self.counts.whole_maps_sent),
-            ("node_snapshots_sent_changes", self.counts.changes_sent),
-            ("node_snapshots_received_whole", self.counts.whole_maps_received),
-            ("node_snapshots_received_changes", self.counts.changes_received),
-            ("node_snapshots_received_bytes", self.counts.snapshot_bytes_received),
-            ("node_write_batches", self.counts.write_batches),
-            ("node_span_transactions", self.counts.span_transactions),
-            ("node_turn_commits", self.counts.turn_commits),
-            ("node_asked_write", self.counts.writes),
-            ("node_asked_transaction", self.counts.transactions),
-            ("node_asked_read", self.counts.reads + host.lent_reads()),
-            ("node_asked_watch", self.counts.watches),
-            ("node_asked_other", self.counts.others),
-            (WRONG_ADDRESSES, self.membership.wrong_addresses().len() as u64),
+            ("node_snapshots_written", self.counters.snapshots_written),
+            ("node_snapshots_sent_whole", self.counters.whole_maps_sent),
+            ("node_snapshots_sent_changes", self.counters.changes_sent),
+            ("node_snapshots_received_whole", self.counters.whole_maps_received),
+            ("node_snapshots_received_changes", self.counters.changes_received),
+            ("node_snapshots_received_bytes", self.counters.snapshot_bytes_received),
+            ("node_write_batches", self.counters.write_batches),
+            ("node_span_transactions", self.counters.span_transactions),
+            ("node_turn_commits", self.counters.turn_commits),
+            ("node_asked_write", self.counters.writes),
+            ("node_asked_transaction", self.counters.transactions),
+            ("node_asked_read", self.counters.reads + host.lent_reads()),
+            ("node_asked_watch", self.counters.watches),
+            ("node_asked_other", self.counters.other_requests),
+            (WRONG_ADDRESSES_GAUGE, self.membership.wrong_addresses().len() as u64),
             ("raft_regressions", self.regressions.0),
             ("map_followers_now", self.watches.len() as u64),
             ("map_lives_now", self.map.ttls_len() as u64),
@@ -162,10 +167,12 @@ impl Replica {
             .into_iter()
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
             .chain(quota.set_by.into_iter().flat_map(QuotaSource::counters))
-            .chain(self.membership.sole_holder(&self.raft).map(|id| ("raft_version_held_by_now", id.0)))
-            .chain(self.membership.memory().map(|memory| (MEMORY, memory)))
+            .chain(
+                self.membership.sole_version_holder(&self.raft).map(|id| ("raft_version_held_by_now", id.0)),
+            )
+            .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_GAUGE, memory)))
             .chain(self.table_status().counters())
-            .chain(self.stages.named());
+            .chain(self.write_latencies.counters());
         own.chain(self.disk.counters.named()).chain(host.counters()).collect()
     }
 }

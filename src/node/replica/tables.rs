@@ -23,24 +23,24 @@ use crate::raft::BatchNumber;
 
 /// What a replica knows of its tables, besides the map's layers.
 #[derive(Debug)]
-pub(super) struct Tables {
+pub(super) struct TableState {
     pub(super) sizes: TableSizes,
     /// The memory that the sizes were last derived from.
     memory: Option<u64>,
     /// The newest snapshot, written or installed.
-    latest: Covered,
+    latest: SnapshotSummary,
     /// It holds all pairs, although the map has them in a table.
     has_whole_snapshot: bool,
     /// The snapshots whose records are on their way to the disk.
-    submitted: VecDeque<(BatchNumber, Covered)>,
+    submitted: VecDeque<(BatchNumber, SnapshotSummary)>,
     /// The snapshot that a restart would begin from.
-    pub(super) recorded: Covered,
+    pub(super) recorded: SnapshotSummary,
     /// The map as of the snapshot that is being written.
-    writing: Covered,
+    writing: SnapshotSummary,
     pub(super) merges: Merges,
     /// The tables of snapshots that came too late to be installed. Once the recorded snapshot reaches one, a sweep takes it for
     /// the replacement of the tables within its range, so the map must too.
-    late: Vec<Table>,
+    late_tables: Vec<Table>,
     /// Replaced tables, until no reader holds them. Closing one can take long, so a job does that.
     pub(super) retired: Vec<Table>,
     /// Since when writes have waited for their space.
@@ -50,30 +50,30 @@ pub(super) struct Tables {
     pub(super) wants_sweep: bool,
     pub(super) is_sweeping: bool,
     /// Ticks until a sweep that nothing else may start: the last one has left tables, or has found no room for a merge.
-    pub(super) sweep_in: Option<u32>,
+    pub(super) ticks_until_sweep: Option<u32>,
     /// The bytes that the disk has for tables, if known, and when that was measured.
-    pub(super) room: (Option<u64>, Duration),
+    pub(super) disk_space: (Option<u64>, Duration),
 }
 
 /// The map at the index of a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Covered {
+pub(super) struct SnapshotSummary {
     pub(super) index: Index,
     has_tables: bool,
     /// See [`StateMachine::live_record_bytes`].
     pub(super) live_bytes: u64,
 }
 
-impl Covered {
+impl SnapshotSummary {
     fn of(map: &StateMachine) -> Self {
         Self { index: map.applied_index(), has_tables: map.has_tables(), live_bytes: map.live_record_bytes() }
     }
 }
 
-impl Tables {
+impl TableState {
     /// `map` is at the recorded snapshot.
     pub(super) fn new(sizes: TableSizes, map: &StateMachine) -> Self {
-        let recorded = Covered::of(map);
+        let recorded = SnapshotSummary::of(map);
         Self {
             sizes,
             memory: None,
@@ -83,90 +83,90 @@ impl Tables {
             recorded,
             writing: recorded,
             merges: Merges::default(),
-            late: Vec::new(),
+            late_tables: Vec::new(),
             retired: Vec::new(),
             retired_awaited_since: None,
             has_files: map.has_tables(),
             wants_sweep: false,
             is_sweeping: false,
-            sweep_in: None,
-            room: (None, Duration::ZERO),
+            ticks_until_sweep: None,
+            disk_space: (None, Duration::ZERO),
         }
     }
 
     /// Whether the newest snapshot has yet to be recorded.
-    pub(super) fn awaits_record(&self) -> bool {
+    pub(super) fn awaits_snapshot_record(&self) -> bool {
         self.latest.index > self.recorded.index
     }
 
     /// A snapshot of `map` is taken.
-    pub(super) fn taken(&mut self, map: &StateMachine) {
-        self.writing = Covered::of(map);
+    pub(super) fn on_snapshot_taken(&mut self, map: &StateMachine) {
+        self.writing = SnapshotSummary::of(map);
         self.has_files |= map.has_tables();
     }
 
     /// That snapshot is written, and is the newest.
-    pub(super) fn written(&mut self) {
+    pub(super) fn on_snapshot_written(&mut self) {
         (self.latest, self.has_whole_snapshot) = (self.writing, false);
     }
 
     /// A leader's snapshot has arrived as `map`, which may have a table of its own. That is obsolete if it has come too late.
-    pub(super) fn arrived(&mut self, map: &StateMachine) {
+    pub(super) fn on_snapshot_received(&mut self, map: &StateMachine) {
         self.has_files |= map.has_tables();
         self.wants_sweep |= map.has_tables();
     }
 
     /// `map` has replaced the replica's. Its snapshot file has all pairs, unless it was streamed.
-    pub(super) fn installed(&mut self, map: &StateMachine, is_streamed: bool) {
-        (self.latest, self.has_whole_snapshot) = (Covered::of(map), map.has_tables() && !is_streamed);
+    pub(super) fn on_snapshot_installed(&mut self, map: &StateMachine, is_streamed: bool) {
+        (self.latest, self.has_whole_snapshot) = (SnapshotSummary::of(map), map.has_tables() && !is_streamed);
     }
 
     /// `map` has arrived, and is not installed.
-    pub(super) fn discarded(&mut self, map: &StateMachine) {
-        self.late.extend_from_slice(map.tables());
+    pub(super) fn on_snapshot_discarded(&mut self, map: &StateMachine) {
+        self.late_tables.extend_from_slice(map.tables());
     }
 
     /// The index of the recorded snapshot, if tables have its pairs.
-    pub(super) fn base(&self) -> Option<Index> {
+    pub(super) fn recorded_table_index(&self) -> Option<Index> {
         self.recorded.has_tables.then_some(self.recorded.index)
     }
 
     /// The live bytes of the newest snapshot, if its file has no pairs.
-    pub(super) fn latest_without_pairs(&self) -> Option<u64> {
+    pub(super) fn latest_live_bytes_if_in_tables(&self) -> Option<u64> {
         (self.latest.has_tables && !self.has_whole_snapshot).then_some(self.latest.live_bytes)
     }
 
     /// This batch records the snapshot at `index`.
-    pub(super) fn submitted(&mut self, number: BatchNumber, index: Index) {
+    pub(super) fn on_snapshot_record_submitted(&mut self, number: BatchNumber, index: Index) {
         if index == self.latest.index {
             self.submitted.push_back((number, self.latest));
         }
     }
 
     #[inline]
-    pub(super) fn durable(&mut self, through: BatchNumber) {
+    pub(super) fn on_batch_durable(&mut self, through: BatchNumber) {
         while let Some((_, covered)) =
             self.submitted.front().copied().filter(|(number, _)| *number <= through)
         {
             self.submitted.pop_front();
             self.wants_sweep |= self.has_files;
             self.recorded = covered;
-            self.merges.reconsider();
+            self.merges.invalidate_plan();
         }
     }
 
-    pub(super) fn sweep_later(&mut self) {
-        self.sweep_in.get_or_insert(SLEEP_TICKS_MAX);
+    pub(super) fn schedule_sweep(&mut self) {
+        self.ticks_until_sweep.get_or_insert(SLEEP_TICKS_MAX);
     }
 
     pub(super) fn tick(&mut self) {
         self.merges.tick();
-        self.wants_sweep |= self.sweep_in.take_if(|ticks| *ticks <= 1).is_some();
-        self.sweep_in = self.sweep_in.map(|ticks| ticks - 1);
+        self.wants_sweep |= self.ticks_until_sweep.take_if(|ticks| *ticks <= 1).is_some();
+        self.ticks_until_sweep = self.ticks_until_sweep.map(|ticks| ticks - 1);
     }
 
     /// Follows the node's memory limit.
-    pub(super) fn set_memory(&mut self, memory: Option<u64>) {
+    pub(super) fn set_memory_limit(&mut self, memory: Option<u64>) {
         if self.sizes.follows_memory
             && memory.is_some()
             && std::mem::replace(&mut self.memory, memory) != memory
@@ -180,18 +180,18 @@ impl Tables {
 
 impl Replica {
     /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
-    pub fn found_tables(&mut self, room: Option<u64>, is_built: bool) {
-        (self.tables.room.0, self.tables.has_whole_snapshot) = (room, is_built);
+    pub fn set_initial_table_state(&mut self, room: Option<u64>, is_built: bool) {
+        (self.tables.disk_space.0, self.tables.has_whole_snapshot) = (room, is_built);
     }
 
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn is_sole_member(&self) -> bool {
         self.raft.configuration().named().count() == 1
     }
 
     /// Whether the map has tables, or may move to them. That waits until no member needs a way back to 0.3.0.
     pub(super) fn may_have_tables(&self) -> bool {
         let is_allowed = || {
-            self.is_alone() && self.raft.max_protocol().has_tables()
+            self.is_sole_member() && self.raft.max_protocol().has_tables()
                 || self.raft.settled_configuration().cluster_version.has_tables()
         };
         self.map.has_tables()
@@ -205,7 +205,7 @@ impl Replica {
         self.map.has_tables()
             || footprint > self.tables.sizes.map_bytes
                 && self.may_have_tables()
-                && self.has_room_for_first_table()
+                && self.has_space_for_first_table()
     }
 
     /// The size of the tree at which applying waits. On a full disk a restart must still be able to apply its log.
@@ -228,21 +228,21 @@ impl Replica {
     }
 
     /// Whether the map needs a snapshot, however short the log is.
-    pub(super) fn is_table_due(&self) -> bool {
+    pub(super) fn is_flush_due(&self) -> bool {
         let (sizes, latest) = (&self.tables.sizes, self.tables.latest);
         let shrunk = latest.live_bytes.saturating_sub(self.map.live_record_bytes());
         // A snapshot also writes all sessions and TTLs, which is worth it only after as much log.
-        let outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.bytes();
+        let outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
         !self.map.has_tables()
             || self.map.tree_bytes() >= sizes.tree_bytes
-            || self.map.table_lookups() >= sizes.lookups && outweighs_snapshot
+            || self.map.table_lookups() >= sizes.lookups_max && outweighs_snapshot
             || shrunk > (latest.live_bytes / 8).max(sizes.slack_bytes)
             // The snapshot of a leader or of a map in memory takes the space of the pairs a second time.
-            || self.tables.has_whole_snapshot && sizes.merges
+            || self.tables.has_whole_snapshot && sizes.merges_enabled
     }
 
     /// Freezes the tree for the snapshot that is taken next.
-    pub(super) fn freeze(&mut self, host: &mut impl Host) {
+    pub(super) fn freeze_tree(&mut self, host: &mut impl Host) {
         if !self.map.has_tables() {
             sometimes!("a map moved to tables");
             tracing::info!(
@@ -250,48 +250,50 @@ impl Replica {
                 "the map has outgrown its memory, and goes on in tables on disk"
             );
         }
-        self.withdraw(host);
+        self.withdraw_lent_map(host);
         self.map.freeze();
     }
 
     pub(super) fn on_table_event(&mut self, now: Duration, event: TableEvent, host: &mut impl Host) {
         match event {
-            TableEvent::Flushed(table) => self.flushed(table, host),
-            TableEvent::Applied(result) => self.backlog.returned(result),
-            TableEvent::Read(ticket, result) => self.cold_read_ended(now, ticket, result, host),
-            TableEvent::Tried(ticket, result) => self.trial_ended(now, ticket, result, host),
-            TableEvent::Merged(inputs, merged) => self.merged(inputs, merged, host),
-            TableEvent::Scrubbed(result) => self.scrubbed(result, host),
+            TableEvent::Flushed(table) => self.on_table_flushed(table, host),
+            TableEvent::Applied(result) => self.backlog.on_job_finished(result),
+            TableEvent::Read(ticket, result) => self.on_cold_read_finished(now, ticket, result, host),
+            TableEvent::GrowthMeasured(ticket, result) => {
+                self.on_cold_quota_check_finished(now, ticket, result, host)
+            }
+            TableEvent::Merged(inputs, merged) => self.on_merge_finished(inputs, merged, host),
+            TableEvent::Scrubbed(result) => self.on_scrub_step_finished(result, host),
             TableEvent::Damaged(damage, result) => {
                 match damage.is_missing {
-                    true => _ = self.note_damage(damage, host),
-                    false => self.fail_on(damage, host),
+                    true => _ = self.record_damage(damage, host),
+                    false => self.on_needed_block_damaged(damage, host),
                 }
                 result.into_iter().for_each(|result| self.on_table_event(now, *result, host));
             }
-            TableEvent::Swept { room, is_complete } => {
+            TableEvent::Swept { disk_space, is_complete } => {
                 if !is_complete {
-                    self.tables.sweep_later();
+                    self.tables.schedule_sweep();
                 }
-                (self.tables.is_sweeping, self.tables.room) = (false, (room, now));
-                self.tables.merges.reconsider();
-                self.tend_quota();
-                self.report_tables(host);
+                (self.tables.is_sweeping, self.tables.disk_space) = (false, (disk_space, now));
+                self.tables.merges.invalidate_plan();
+                self.update_quota();
+                self.send_table_report_if_changed(host);
             }
         }
     }
 
-    fn flushed(&mut self, table: Table, host: &mut impl Host) {
+    fn on_table_flushed(&mut self, table: Table, host: &mut impl Host) {
         // Or the end of the loan would free the tree on this thread.
-        self.withdraw(host);
-        let Some(frozen) = self.map.replace_frozen(&table) else { return self.retire([table]) };
-        self.snapshot.flushed();
-        self.counts.tables_written += 1;
+        self.withdraw_lent_map(host);
+        let Some(frozen) = self.map.replace_frozen(&table) else { return self.retire_tables([table]) };
+        self.snapshot.on_tree_flushed();
+        self.counters.tables_written += 1;
         self.read_snapshots.on_frozen_tree_written(&frozen, &self.map, self.tables.sizes.held_tree_bytes);
-        host.start(Job::Tables(TableJob::Discard(frozen)));
+        host.start_job(Job::Tables(TableJob::DropTree(frozen)));
     }
 
-    pub(super) fn retire(&mut self, tables: impl IntoIterator<Item = Table>) {
+    pub(super) fn retire_tables(&mut self, tables: impl IntoIterator<Item = Table>) {
         for table in tables {
             // Two clones in the list would each wait for the other.
             if !self.tables.retired.iter().any(|retired| retired.is(&table)) {
@@ -303,28 +305,29 @@ impl Replica {
 
     /// Starts the merges and the sweep that are due.
     #[inline]
-    pub(super) fn tend_tables(&mut self, host: &mut impl Host) {
+    pub(super) fn start_table_maintenance(&mut self, host: &mut impl Host) {
         if self.tables.has_files || self.tables.wants_sweep {
-            self.tend_repair(host);
-            self.adopt_late(host);
-            self.sweep(host);
+            self.update_repair_state(host);
+            self.adopt_late_tables(host);
+            self.maybe_start_sweep(host);
             self.start_merges(host);
         }
     }
 
-    fn adopt_late(&mut self, host: &mut impl Host) {
+    fn adopt_late_tables(&mut self, host: &mut impl Host) {
         let recorded = self.tables.recorded.index.0;
-        while let Some(at) = self.tables.late.iter().position(|table| table.name().through <= recorded) {
-            let table = self.tables.late.swap_remove(at);
-            self.withdraw(host);
+        while let Some(at) = self.tables.late_tables.iter().position(|table| table.name().through <= recorded)
+        {
+            let table = self.tables.late_tables.swap_remove(at);
+            self.withdraw_lent_map(host);
             let replaced = self.map.replace_tables(&table);
-            self.retire(replaced.unwrap_or_else(|| vec![table]));
+            self.retire_tables(replaced.unwrap_or_else(|| vec![table]));
         }
     }
 
-    fn sweep(&mut self, host: &mut impl Host) {
-        let held = |tables: &Tables| tables.retired.iter().filter(|table| table.is_shared()).count();
-        if held(&self.tables) > self.tables.sizes.tables && self.read_snapshots.release_oldest() {
+    fn maybe_start_sweep(&mut self, host: &mut impl Host) {
+        let held = |tables: &TableState| tables.retired.iter().filter(|table| table.is_shared()).count();
+        if held(&self.tables) > self.tables.sizes.tables_max && self.read_snapshots.release_oldest() {
             sometimes!("a read snapshot held too many tables");
         }
         let tables = &mut self.tables;
@@ -333,9 +336,10 @@ impl Replica {
         }
         let retired = tables.retired.extract_if(.., |table| !table.is_shared()).collect();
         tables.retired_awaited_since.take_if(|_| tables.retired.is_empty());
-        let (Covered { index, has_tables, .. }, cache_bytes) = (tables.recorded, tables.sizes.cache_bytes);
-        host.start(Job::Tables(TableJob::Sweep {
-            recorded: index.0,
+        let (SnapshotSummary { index, has_tables, .. }, cache_bytes) =
+            (tables.recorded, tables.sizes.cache_bytes);
+        host.start_job(Job::Tables(TableJob::Sweep {
+            recorded_index: index.0,
             needs_tables: has_tables,
             retired,
             cache_bytes,

@@ -12,66 +12,68 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub(super) use self::queue::Turns;
+pub(super) use self::queue::TurnQueue;
 use self::queue::{HeldWrite, KeySet};
 use super::pending::ReadWaiter;
-use super::{Asker, ClientId, Host, Replica};
+use super::{ClientId, Host, Replica, Requester};
 use crate::kv::{Owner, RequestId, Select, Step, Wanted, pushed_keys_range};
 use crate::raft::RoleKind;
-use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
-use crate::wire::turn::{OUTRUN_BY, Ticket, TurnRequest};
+use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
+use crate::wire::turn::{HELD_WRITE_LAG_MAX, TurnId, TurnRequest};
 
 impl Replica {
-    pub(super) fn ask_about_turn(
+    pub(super) fn handle_turn_request(
         &mut self,
         now: Duration,
-        asker @ Asker { client, id }: Asker,
+        requester @ Requester { client, id }: Requester,
         owner: Owner,
         request: TurnRequest,
         host: &mut impl Host,
     ) {
         match request {
-            TurnRequest::Take { .. } if self.soft.role != RoleKind::Leader || !self.has_cluster() => {
-                host.reply(client, Response { id, body: Err(self.not_leader()) });
+            TurnRequest::Take { .. }
+                if self.soft_state.role != RoleKind::Leader || !self.is_in_serving_cluster() =>
+            {
+                host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
             }
-            TurnRequest::Take { ticket, cover, length_ms } => {
+            TurnRequest::Take { turn_id, keys, length_ms } => {
                 let length = Duration::from_millis(length_ms.into());
-                match self.turns.take(now, asker, (owner, ticket), cover, length) {
-                    Ok(replaced) => {
-                        replaced.into_iter().for_each(|asker| answer(asker, Ok(Answer::Queued), host))
-                    }
-                    Err(refusal) => answer(asker, Err(refusal), host),
+                match self.turns.enqueue(now, requester, (owner, turn_id), keys, length) {
+                    Ok(replaced) => replaced
+                        .into_iter()
+                        .for_each(|requester| answer(requester, Ok(ResponseBody::Queued), host)),
+                    Err(refusal) => answer(requester, Err(refusal), host),
                 }
             }
-            TurnRequest::Commit { ticket, transact } => {
-                let request = Request { id, body: Ask::Transact(transact) };
-                if self.end_turn(owner, ticket, host) {
+            TurnRequest::Commit { turn_id, transact } => {
+                let request = Request { id, body: RequestBody::Transact(transact) };
+                if self.end_turn(owner, turn_id, host) {
                     sometimes!("a transaction was committed in its turn");
-                    self.counts.turn_commits += 1;
-                    self.dispatch(now, client, owner, request, host);
+                    self.counters.turn_commits += 1;
+                    self.dispatch_request(now, client, owner, request, host);
                 } else {
                     sometimes!("a transaction came after its turn");
-                    self.admit(now, client, owner, request, host);
+                    self.dispatch_unless_held(now, client, owner, request, host);
                 }
             }
-            TurnRequest::End(ticket) => {
-                self.end_turn(owner, ticket, host);
-                answer(asker, Ok(Answer::Granted), host);
+            TurnRequest::End(turn_id) => {
+                self.end_turn(owner, turn_id, host);
+                answer(requester, Ok(ResponseBody::Granted), host);
             }
         }
-        self.tend_turns(now, host);
+        self.advance_turns(now, host);
     }
 
     /// Returns whether the turn had begun.
-    fn end_turn(&mut self, owner: Owner, ticket: Ticket, host: &mut impl Host) -> bool {
+    fn end_turn(&mut self, owner: Owner, ticket: TurnId, host: &mut impl Host) -> bool {
         let (had_begun, poll) = self.turns.end((owner, ticket));
-        poll.into_iter().for_each(|asker| answer(asker, Ok(Answer::Queued), host));
+        poll.into_iter().for_each(|requester| answer(requester, Ok(ResponseBody::Queued), host));
         had_begun
     }
 
     /// Passes a request on, unless it is a write to a key of a turn.
     #[inline]
-    pub(super) fn admit(
+    pub(super) fn dispatch_unless_held(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -79,14 +81,14 @@ impl Replica {
         request: Request,
         host: &mut impl Host,
     ) {
-        match self.turns.covers_nothing() {
-            true => self.dispatch(now, client, owner, request, host),
-            false => self.admit_beside_turns(now, client, owner, request, host),
+        match self.turns.has_no_locked_keys() {
+            true => self.dispatch_request(now, client, owner, request, host),
+            false => self.dispatch_or_hold_for_turn(now, client, owner, request, host),
         }
     }
 
     #[cold]
-    fn admit_beside_turns(
+    fn dispatch_or_hold_for_turn(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -94,49 +96,53 @@ impl Replica {
         request: Request,
         host: &mut impl Host,
     ) {
-        if let Some(number) =
-            number_of(&request.body).filter(|it| it.sequence.saturating_sub(it.acked_below) >= OUTRUN_BY)
+        if let Some(number) = first_request_id(&request.body)
+            .filter(|it| it.sequence.saturating_sub(it.acked_below) >= HELD_WRITE_LAG_MAX)
         {
             let is_outrun = |held: RequestId| {
-                held.session == number.session && number.sequence.saturating_sub(held.sequence) >= OUTRUN_BY
+                held.session == number.session
+                    && number.sequence.saturating_sub(held.sequence) >= HELD_WRITE_LAG_MAX
             };
             for held in self.turns.take_writes(|held| {
-                held.owner == owner && number_of(&held.request.body).is_some_and(is_outrun)
+                held.owner == owner && first_request_id(&held.request.body).is_some_and(is_outrun)
             }) {
-                answer(Asker { client: held.client, id: held.request.id }, Err(Refusal::Busy), host);
+                answer(Requester { client: held.client, id: held.request.id }, Err(Refusal::Busy), host);
             }
         }
-        if matches!(request.body, Ask::WriteBatch(_)) {
-            let singles = request.clone().singles();
+        if matches!(request.body, RequestBody::WriteBatch(_)) {
+            let singles = request.clone().into_singles();
             // The batch's other writes do not wait.
-            if singles.iter().any(|single| self.turns.covers(&changed_by(&single.body))) {
+            if singles.iter().any(|single| self.turns.locks_any_of(&keys_changed_by(&single.body))) {
                 return singles
                     .into_iter()
-                    .for_each(|single| self.admit_beside_turns(now, client, owner, single, host));
+                    .for_each(|single| self.dispatch_or_hold_for_turn(now, client, owner, single, host));
             }
         }
-        let (keys, id) = (changed_by(&request.body), request.id);
-        if !self.turns.covers(&keys) {
-            return self.dispatch(now, client, owner, request, host);
+        let (keys, id) = (keys_changed_by(&request.body), request.id);
+        if !self.turns.locks_any_of(&keys) {
+            return self.dispatch_request(now, client, owner, request, host);
         }
         sometimes!("a write was held back for a turn");
-        if let Err(refusal) = self.turns.hold(HeldWrite { client, owner, request, keys }) {
-            answer(Asker { client, id }, Err(refusal), host);
+        if let Err(refusal) = self.turns.hold_write(HeldWrite { client, owner, request, keys }) {
+            answer(Requester { client, id }, Err(refusal), host);
         }
     }
 
     /// Ends the turns that are over, proposes the writes that waited for them, and begins the next ones.
-    pub(super) fn tend_turns(&mut self, now: Duration, host: &mut impl Host) {
+    pub(super) fn advance_turns(&mut self, now: Duration, host: &mut impl Host) {
         if self.turns.count() == 0 {
             return;
         }
-        self.turns.expire(now).into_iter().for_each(|asker| answer(asker, Ok(Answer::Queued), host));
-        for HeldWrite { client, owner, request, .. } in self.turns.release() {
-            self.dispatch(now, client, owner, request, host);
+        self.turns
+            .expire(now)
+            .into_iter()
+            .for_each(|requester| answer(requester, Ok(ResponseBody::Queued), host));
+        for HeldWrite { client, owner, request, .. } in self.turns.release_unblocked_writes() {
+            self.dispatch_request(now, client, owner, request, host);
         }
-        if self.turns.claim(now) {
-            self.begin_round(now, host);
-            self.turns.settle_at(self.raft.last_index());
+        if self.turns.lock_keys_of_next_turns(now) {
+            self.begin_write_round(now, host);
+            self.turns.set_drain_index(self.raft.last_index());
         }
         self.grant_turns(now, host);
     }
@@ -144,13 +150,13 @@ impl Replica {
     /// Begins the turns whose earlier writes are applied.
     pub(super) fn grant_turns(&mut self, now: Duration, host: &mut impl Host) {
         let (index, log_time) = (self.map.applied().index, self.expiry.latest());
-        for (asker, keys) in self.turns.grant(now, index) {
+        for (requester, keys) in self.turns.activate_drained_turns(now, index) {
             let select = Select { conditions: Vec::new(), wanted: Wanted::Ttls(keys) };
             match self.map.select(&select, log_time) {
-                Ok(selected) => answer(asker, Ok(Answer::Selected { index, selected }), host),
+                Ok(selected) => answer(requester, Ok(ResponseBody::Selected { index, selected }), host),
                 Err(_) => {
-                    let (Asker { client, id }, query) = (asker, Query::Select(select));
-                    self.read_cold(ReadWaiter { client, id, query, arrived: now }, host);
+                    let (Requester { client, id }, query) = (requester, Query::Select(select));
+                    self.start_cold_read(ReadWaiter { client, id, query, arrived_at: now }, host);
                 }
             }
         }
@@ -158,26 +164,26 @@ impl Replica {
 
     /// Refuses all that waits: this node no longer leads, or stops.
     pub(super) fn refuse_turns(&mut self, refusal: &Refusal, host: &mut impl Host) {
-        self.turns.clear().into_iter().for_each(|asker| answer(asker, Err(refusal.clone()), host));
+        self.turns.clear().into_iter().for_each(|requester| answer(requester, Err(refusal.clone()), host));
     }
 }
 
 /// The sequence number of a request's first write.
-fn number_of(ask: &Ask) -> Option<RequestId> {
-    match ask {
-        Ask::Write(write) => Some(write.id),
-        Ask::Transact(transact) => Some(transact.id),
-        Ask::WriteBatch(batch) => Some(batch.request_id_at(0)),
+fn first_request_id(request_body: &RequestBody) -> Option<RequestId> {
+    match request_body {
+        RequestBody::Write(write) => Some(write.id),
+        RequestBody::Transact(transact) => Some(transact.id),
+        RequestBody::WriteBatch(batch) => Some(batch.request_id_at(0)),
         _ => None,
     }
 }
 
 /// The keys whose versions a request may change. A new TTL changes none, so the renewal of a lock is never held back.
-fn changed_by(ask: &Ask) -> KeySet {
+fn keys_changed_by(request_body: &RequestBody) -> KeySet {
     let mut changed = KeySet::default();
-    match ask {
-        Ask::Write(write) => changed.add_key(Bytes::copy_from_slice(write.command.key())),
-        Ask::Transact(transact) => {
+    match request_body {
+        RequestBody::Write(write) => changed.add_key(Bytes::copy_from_slice(write.command.key())),
+        RequestBody::Transact(transact) => {
             for step in transact.transaction.parts().1 {
                 match step {
                     Step::Put { key, .. }
@@ -196,6 +202,6 @@ fn changed_by(ask: &Ask) -> KeySet {
     changed
 }
 
-fn answer(Asker { client, id }: Asker, body: Result<Answer, Refusal>, host: &mut impl Host) {
+fn answer(Requester { client, id }: Requester, body: Result<ResponseBody, Refusal>, host: &mut impl Host) {
     host.reply(client, Response { id, body });
 }

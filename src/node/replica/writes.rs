@@ -13,9 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::Position;
 
-use self::rounds::{Queued, Writes};
-use super::pending::Origin;
-use super::{Asker, Host, Replica};
+use self::rounds::{QueuedRequest, QueuedWrites};
+use super::pending::WriteOrigin;
+use super::{Host, Replica, Requester};
 use crate::kv::{self, Growth, LogTime, Proposal, WriteBatch, WriteRef};
 use crate::node::membership::{NotServing, id_entry};
 use crate::raft::entry::COMMAND;
@@ -25,93 +25,97 @@ use crate::wire::client::{Refusal, Response};
 
 impl Replica {
     /// Proposes the writes that have waited for this round, or refuses them.
-    pub(super) fn begin_round(&mut self, now: Duration, host: &mut impl Host) {
-        if self.rounds.waiting() == 0 {
+    pub(super) fn begin_write_round(&mut self, now: Duration, host: &mut impl Host) {
+        if self.rounds.queued_writes() == 0 {
             return;
         }
-        self.follow_clocks(now, host);
+        self.update_private_log_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_sessions(now);
-        let leads = self.check_leadership().map(|()| self.expiry.stamp(now));
-        for queued in self.rounds.take() {
+        let leads = self.check_leadership().map(|()| self.expiry.log_time_at(now));
+        for queued in self.rounds.take_queued() {
             match (&leads, &queued.writes) {
-                (Err(refusal), _) => queued.askers().for_each(|asker| refuse(asker, refusal.clone(), host)),
-                (Ok(at), Writes::Session(request)) => self
+                (Err(refusal), _) => {
+                    queued.requesters().for_each(|requester| refuse(requester, refusal.clone(), host))
+                }
+                (Ok(at), QueuedWrites::Session(request)) => self
                     .propose_session(Proposal { at: *at, request: request.clone() }, queued.origin, host)
-                    .unwrap_or_else(|refusal| refuse(queued.origin.asker, refusal, host)),
-                (Ok(at), Writes::Command(..) | Writes::Batch(..)) => {
+                    .unwrap_or_else(|refusal| refuse(queued.origin.requester, refusal, host)),
+                (Ok(at), QueuedWrites::Command(..) | QueuedWrites::Batch(..)) => {
                     queued.writes().for_each(|(origin, write)| {
                         self.propose_write((now, *at), write, origin, None, host)
-                            .unwrap_or_else(|refusal| refuse(origin.asker, refusal, host))
+                            .unwrap_or_else(|refusal| refuse(origin.requester, refusal, host))
                     })
                 }
             }
         }
         self.propose_span(host);
-        self.rounds.began(now, self.raft.last_index());
+        self.rounds.on_round_started(now, self.raft.last_index());
     }
 
     /// Proposes a write whose trial against the quota has waited for the disk. The trial may be a few entries old.
-    pub(super) fn propose_tried(
+    pub(super) fn propose_after_quota_check(
         &mut self,
         now: Duration,
-        origin: Origin,
+        origin: WriteOrigin,
         request: kv::Request,
         growth: Growth,
         host: &mut impl Host,
     ) {
-        self.follow_clocks(now, host);
+        self.update_private_log_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_sessions(now);
         let writes = match request {
-            kv::Request::Write { owner, write } => Writes::Command(owner, write),
+            kv::Request::Write { owner, write } => QueuedWrites::Command(owner, write),
             kv::Request::Transact { owner, transact } => {
-                Writes::Batch(owner, WriteBatch::from_one_transaction(&transact))
+                QueuedWrites::Batch(owner, WriteBatch::from_one_transaction(&transact))
             }
             kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => return,
         };
-        let (queued, at) =
-            (Queued { origin, writes }, self.check_leadership().map(|()| self.expiry.stamp(now)));
+        let (queued, at) = (
+            QueuedRequest { origin, writes },
+            self.check_leadership().map(|()| self.expiry.log_time_at(now)),
+        );
         if let Some((origin, write)) = queued.writes().next() {
             at.and_then(|at| self.propose_write((now, at), write, origin, Some(growth), host))
-                .unwrap_or_else(|refusal| refuse(origin.asker, refusal, host));
+                .unwrap_or_else(|refusal| refuse(origin.requester, refusal, host));
         }
         self.propose_span(host);
     }
 
     fn check_leadership(&self) -> Result<(), Refusal> {
-        if self.soft.role != RoleKind::Leader || self.awaits_repair() {
-            return Err(self.not_leader());
+        if self.soft_state.role != RoleKind::Leader || self.awaits_repair() {
+            return Err(self.not_leader_refusal());
         }
-        if self.is_leaving_alone() {
+        if self.is_stopping_as_sole_member() {
             return Err(Refusal::Stopping);
         }
-        match self.membership.not_serving(&self.raft) {
+        match self.membership.not_serving_reason(&self.raft) {
             Some(NotServing::NoClusterId) => Err(Refusal::Busy),
-            Some(NotServing::Initializing | NotServing::Restored) => Err(self.not_leader()),
-            None => self.check_cleanup(),
+            Some(NotServing::Initializing | NotServing::Restored) => Err(self.not_leader_refusal()),
+            None => self.check_cleanup_finished(),
         }
     }
 
     /// Whether this node is asked to stop, and no other could tell the outcome of its writes.
-    fn is_leaving_alone(&self) -> bool {
-        self.leaving.is_some() && self.is_alone()
+    fn is_stopping_as_sole_member(&self) -> bool {
+        self.shutdown.is_some() && self.is_sole_member()
     }
 
     /// Whether a node that stops must first answer writes that are in its log. On a full or failing disk they might wait
     /// for ever.
-    pub(super) fn has_last_writes(&self) -> bool {
-        self.is_leaving_alone()
-            && self.waiting.writes() > 0
+    pub(super) fn must_finish_writes_before_stop(&self) -> bool {
+        self.is_stopping_as_sole_member()
+            && self.pending.write_count() > 0
             && !self.raft.no_space()
             && !self.has_failed_to_apply()
     }
 
     /// Whether there is room for one more write, on the disk and among the pending ones.
-    fn check_room(&self) -> Result<(), Refusal> {
+    fn check_write_capacity(&self) -> Result<(), Refusal> {
         if self.raft.no_space() {
             sometimes!("a write was refused for a full disk");
             return Err(Refusal::NoSpace);
         }
-        if self.waiting.is_full_of_writes() {
+        if self.pending.is_full_of_writes() {
             sometimes!("a write was refused for those that wait");
             return Err(Refusal::Busy);
         }
@@ -123,50 +127,51 @@ impl Replica {
         &mut self,
         (now, at): (Duration, LogTime),
         write: WriteRef<'_>,
-        origin: Origin,
+        origin: WriteOrigin,
         tried: Option<Growth>,
         host: &mut impl Host,
     ) -> Result<(), Refusal> {
         let WriteRef { owner, id, operation } = write;
         operation.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
         if operation.is_transaction() {
-            self.knows_transactions()?;
+            self.check_transactions_supported()?;
         }
         // Retries come singly. The first one of a batched write gets an entry of its own, which the session answers from its
         // cache, and later ones wait for that entry.
         let retry_id =
             (!origin.is_batched).then(|| (id.session, id.sequence, owner, operation.fingerprint()));
         if retry_id.is_some_and(|it| {
-            !self.waiting.is_full_of_writes() && self.waiting.write_again(&it, origin.asker)
+            !self.pending.is_full_of_writes() && self.pending.attach_retry(&it, origin.requester)
         }) {
             sometimes!("a write came again before its entry was applied");
             return Ok(());
         }
         if !self.is_disk_full() {
-            self.voids = 0;
-        } else if self.answer_from_session(origin.asker, &write.into(), host) {
+            self.voids_on_full_disk = 0;
+        } else if self.reply_from_session_cache(origin.requester, &write.into(), host) {
             return Ok(());
         } else if operation.is_void() {
             let position = self.append_void(write, host)?;
-            self.waiting.write(position, retry_id, origin);
+            self.pending.add_write(position, retry_id, origin);
             return Ok(());
         }
-        self.check_room()?;
-        let ttl_growth = if self.is_beyond_memory() { self.check_table_space(now, operation)? } else { 0 };
+        self.check_write_capacity()?;
+        let ttl_growth =
+            if self.map_exceeds_a_voters_memory() { self.check_table_space(now, operation)? } else { 0 };
         let growth = operation.growth_bound();
         let mut exemption = None;
-        if let Some(quota) = self.quota_in_reach(growth)? {
+        if let Some(quota) = self.quota_if_near(growth)? {
             let request = write.into();
             let Ok(growth) = tried.map_or_else(|| self.map.growth_of(&request), Ok) else {
-                return self.try_cold(origin, request, host);
+                return self.start_cold_quota_check(origin, request, host);
             };
             exemption = self.check_near_quota(now, quota, &request, growth)?;
         }
         let position = self.append_write(at, write, host)?;
-        self.accounting.reserve(position.index, growth, exemption);
-        self.accounting.reserve_for_ttls(position.index, ttl_growth);
-        self.waiting.write(position, retry_id, origin);
-        self.stages.proposed(origin.arrived);
+        self.quota_accounting.reserve(position.index, growth, exemption);
+        self.quota_accounting.reserve_for_ttls(position.index, ttl_growth);
+        self.pending.add_write(position, retry_id, origin);
+        self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
     }
 
@@ -174,20 +179,20 @@ impl Replica {
     fn propose_session(
         &mut self,
         proposal: Proposal,
-        origin: Origin,
+        origin: WriteOrigin,
         host: &mut impl Host,
     ) -> Result<(), Refusal> {
-        self.check_room()?;
-        let position = self.append_alone(self.encode(&proposal)?, host)?;
-        self.waiting.write(position, None, origin);
-        self.stages.proposed(origin.arrived);
+        self.check_write_capacity()?;
+        let position = self.append_outside_span(self.encode_proposal(&proposal)?, host)?;
+        self.pending.add_write(position, None, origin);
+        self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
     }
 
     /// Checks that the cluster version allows transactions: members of version 0.1.0 stop at an entry that holds one.
-    fn knows_transactions(&self) -> Result<(), Refusal> {
+    fn check_transactions_supported(&self) -> Result<(), Refusal> {
         self.raft.check_version_raised().map_err(|error| match error {
-            AdminError::NotLeader { .. } => self.not_leader(),
+            AdminError::NotLeader { .. } => self.not_leader_refusal(),
             error => Refusal::AdminRequest(error),
         })
     }
@@ -195,31 +200,34 @@ impl Replica {
     /// Gives a new cluster its id by an entry, if the cluster version cannot be raised to 2 yet. Entries of earlier leaders are
     /// applied first: one of them may carry an id.
     pub(super) fn propose_cluster_id(&mut self) {
-        let Some(id) = self.membership.id_to_propose().filter(|_| self.soft.role == RoleKind::Leader) else {
+        let Some(id) =
+            self.membership.cluster_id_to_propose().filter(|_| self.soft_state.role == RoleKind::Leader)
+        else {
             return;
         };
-        let is_due = self.map.applied().term == self.soft.term && self.proposed_id_in < self.soft.term;
+        let is_due = self.map.applied().term == self.soft_state.term
+            && self.cluster_id_proposed_term < self.soft_state.term;
         if is_due
             && self.raft.configuration().cluster_version.has_static_membership()
-            && self.append_proposal(id_entry::proposal(id)).is_ok()
+            && self.append_proposal(id_entry::cluster_id_proposal(id)).is_ok()
         {
             sometimes!("a cluster id was proposed at level 1");
-            self.proposed_id_in = self.soft.term;
+            self.cluster_id_proposed_term = self.soft_state.term;
         }
     }
 
     /// Appends one entry, stamped with log time.
-    fn append(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
+    fn append_stamped_request(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
         self.renew_sessions(now)?;
-        let at = self.expiry.stamp(now);
+        let at = self.expiry.log_time_at(now);
         self.append_proposal(Proposal { at, request })
     }
 
     pub(super) fn append_proposal(&mut self, proposal: Proposal) -> Result<Position, Refusal> {
-        self.append_payload(self.encode(&proposal)?)
+        self.append_payload(self.encode_proposal(&proposal)?)
     }
 
-    fn encode(&self, proposal: &Proposal) -> Result<Bytes, Refusal> {
+    fn encode_proposal(&self, proposal: &Proposal) -> Result<Bytes, Refusal> {
         let mut payload = vec![COMMAND];
         let encoded = proposal.encode_into(&mut payload, self.map.limits());
         encoded.map(|()| payload.into()).map_err(|error| Refusal::TooLarge { what: error.to_string() })
@@ -227,7 +235,7 @@ impl Replica {
 
     pub(super) fn append_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {
         self.raft.propose(payload).map_err(|error| match error {
-            ProposeError::NotLeader { .. } => self.not_leader(),
+            ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::LogFull { .. } if self.snapshot.no_space() => {
                 sometimes!("a write was refused for a snapshot that had no room");
                 Refusal::NoSpace
@@ -240,27 +248,29 @@ impl Replica {
     }
 
     /// Proposes an entry that only advances log time, if one is due.
-    pub(super) fn expire(&mut self, now: Duration) {
+    pub(super) fn maybe_propose_time_entry(&mut self, now: Duration) {
         // On a full disk no client can use a session or renew a TTL, so none expires.
-        if self.soft.role == RoleKind::Leader
+        if self.soft_state.role == RoleKind::Leader
             && !self.is_disk_full()
             && !self.awaits_repair()
-            && self.expiry.is_entry_due(now, &self.map)
+            && self.expiry.poll_time_entry(now, &self.map)
         {
             sometimes!("a leader moved log time on where nobody wrote");
-            let _retried_after_the_pause = self.append(now, kv::Request::Tick);
+            let _retried_after_the_pause = self.append_stamped_request(now, kv::Request::Tick);
         }
     }
 
     /// A leader that is about to stop or transfer leadership writes its log time, from which the next leader continues.
     pub(super) fn write_log_time(&mut self, now: Duration) {
-        if self.soft.role == RoleKind::Leader && self.map.next_key_expiry().is_some() && !self.is_disk_full()
+        if self.soft_state.role == RoleKind::Leader
+            && self.map.next_key_expiry().is_some()
+            && !self.is_disk_full()
         {
-            let _refused_while_it_hands_over = self.append(now, kv::Request::Tick);
+            let _refused_while_it_hands_over = self.append_stamped_request(now, kv::Request::Tick);
         }
     }
 }
 
-fn refuse(Asker { client, id }: Asker, refusal: Refusal, host: &mut impl Host) {
+fn refuse(Requester { client, id }: Requester, refusal: Refusal, host: &mut impl Host) {
     host.reply(client, Response { id, body: Err(refusal) });
 }

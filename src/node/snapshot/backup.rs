@@ -11,97 +11,106 @@ use bytes::Bytes;
 use raftmap_storage::table::TableError;
 use raftmap_storage::types::ClusterId;
 
-use super::save::configuration_bytes;
+use super::save::encode_configuration;
 use crate::kv::{Chunks, Image, ReadResult};
-use crate::node::host::Asker;
+use crate::node::host::Requester;
 use crate::node::replica::ClientId;
-use crate::node::shared::Shared;
+use crate::node::shared::SharedState;
 use crate::node::stop::chain;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
-use crate::wire::client::{Answer, PART_BYTES, Refusal, Response};
+use crate::wire::client::{IMAGE_PART_BYTES, Refusal, Response, ResponseBody};
 
 /// Maximum of images held at once: each keeps in memory the pairs that the map overwrites meanwhile.
 const IMAGES_MAX: usize = 4;
 /// An image is released when its client has requested no part for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout after the last part, which may have been lost and be requested again.
-const SILENCE_AT_END_MAX: Duration = Duration::from_secs(5);
+const LAST_PART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The polling interval: an image is released this soon after its client disconnects.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The images that are being served.
-pub struct Images {
-    shared: Arc<Shared>,
+pub struct BackupImages {
+    shared: Arc<SharedState>,
     cluster: ClusterId,
-    next: u64,
-    held: BTreeMap<u64, Held>,
+    next_id: u64,
+    held: BTreeMap<u64, HeldImage>,
 }
 
-struct Held {
+struct HeldImage {
     client: ClientId,
-    parts: Sender<(Asker, u64)>,
+    part_requests: Sender<(Requester, u64)>,
     thread: JoinHandle<()>,
 }
 
-impl Images {
+impl BackupImages {
     /// An empty set, for a node of this cluster.
-    pub fn new(shared: Arc<Shared>, cluster: ClusterId) -> Self {
-        Self { shared, cluster, next: 1, held: BTreeMap::new() }
+    pub fn new(shared: Arc<SharedState>, cluster: ClusterId) -> Self {
+        Self { shared, cluster, next_id: 1, held: BTreeMap::new() }
     }
 
     /// Holds another image, and responds with its number.
-    pub fn hold(&mut self, asker: Asker, image: Image, configuration: &Configuration) {
+    pub fn hold(&mut self, requester: Requester, image: Image, configuration: &Configuration) {
         let clients = &self.shared.clients;
-        self.held.retain(|_, held| !held.thread.is_finished() && clients.has(held.client));
+        self.held.retain(|_, held| !held.thread.is_finished() && clients.is_connected(held.client));
         // An image with tables also keeps two trees, and the tables that merges replace meanwhile.
         let body = match self.held.len() < if image.has_tables() { 1 } else { IMAGES_MAX } {
-            true => self.start(asker.client, image, configuration),
+            true => self.spawn_image_thread(requester.client, image, configuration),
             false => Err(Refusal::Busy),
         };
-        self.reply(asker, body);
+        self.reply(requester, body);
     }
 
-    fn start(
+    fn spawn_image_thread(
         &mut self,
         client: ClientId,
         image: Image,
         configuration: &Configuration,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<ResponseBody, Refusal> {
         let unfit = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let (membership, configuration) =
-            (configuration.membership(), configuration_bytes(configuration).map_err(unfit)?);
-        let (number, position, shared) = (self.next, image.applied(), self.shared.clone());
-        let (parts, wanted) = channel();
+            (configuration.membership(), encode_configuration(configuration).map_err(unfit)?);
+        let (number, position, shared) = (self.next_id, image.applied(), self.shared.clone());
+        let (part_requests, wanted) = channel();
         let thread = std::thread::Builder::new().name("raftmap-image".into());
-        let thread =
-            thread.spawn(move || give_out(client, image, &wanted, &shared)).map_err(|_| Refusal::Busy)?;
-        self.next += 1;
-        self.held.insert(number, Held { client, parts, thread });
-        Ok(Answer::Image { image: number, position, cluster: self.cluster, membership, configuration })
+        let thread = thread
+            .spawn(move || serve_image_parts(client, image, &wanted, &shared))
+            .map_err(|_| Refusal::Busy)?;
+        self.next_id += 1;
+        self.held.insert(number, HeldImage { client, part_requests, thread });
+        Ok(ResponseBody::Image { image: number, position, cluster: self.cluster, membership, configuration })
     }
 
     /// Answers with the part at `offset`.
-    pub fn part(&self, asker: Asker, image: u64, offset: u64) {
-        let asked = self.held.get(&image).is_some_and(|held| held.parts.send((asker, offset)).is_ok());
+    pub fn send_part(&self, requester: Requester, image: u64, offset: u64) {
+        let asked =
+            self.held.get(&image).is_some_and(|held| held.part_requests.send((requester, offset)).is_ok());
         if !asked {
             let what = format!("image {image} is not held any more: begin the backup again");
-            self.reply(asker, Err(Refusal::BadRequest { what }));
+            self.reply(requester, Err(Refusal::BadRequest { what }));
         }
     }
 
-    fn reply(&self, Asker { client, id }: Asker, body: Result<Answer, Refusal>) {
+    fn reply(&self, Requester { client, id }: Requester, body: Result<ResponseBody, Refusal>) {
         self.shared.clients.reply(client, Response { id, body });
     }
 }
 
 /// Serves parts until the client disconnects or times out.
-fn give_out(holder: ClientId, image: Image, wanted: &Receiver<(Asker, u64)>, shared: &Shared) {
-    let (mut parts, mut asked) = (Parts::new(image.into_chunks()), Instant::now());
-    while shared.clients.has(holder) && asked.elapsed() < parts.timeout() {
-        match wanted.recv_timeout(LOOK) {
-            Ok((Asker { client, id }, offset)) => {
-                let body = parts.at(offset).unwrap_or_else(|error| Err(refusal_for(&error, shared)));
+fn serve_image_parts(
+    holder: ClientId,
+    image: Image,
+    wanted: &Receiver<(Requester, u64)>,
+    shared: &SharedState,
+) {
+    let (mut parts, mut asked) = (ImageParts::new(image.into_chunks()), Instant::now());
+    while shared.clients.is_connected(holder) && asked.elapsed() < parts.timeout() {
+        match wanted.recv_timeout(POLL_INTERVAL) {
+            Ok((Requester { client, id }, offset)) => {
+                let body = parts
+                    .part_at(offset)
+                    .unwrap_or_else(|error| Err(refusal_for_table_error(&error, shared)));
                 shared.clients.reply(client, Response { id, body });
                 asked = Instant::now();
             }
@@ -112,8 +121,8 @@ fn give_out(holder: ClientId, image: Image, wanted: &Receiver<(Asker, u64)>, sha
 }
 
 /// After damage no retry of the part can succeed.
-fn refusal_for(error: &TableError, shared: &Shared) -> Refusal {
-    match super::jobs::reports_damage(error, shared) {
+fn refusal_for_table_error(error: &TableError, shared: &SharedState) -> Refusal {
+    match super::jobs::report_if_damage(error, shared) {
         true => {
             Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
         }
@@ -122,27 +131,27 @@ fn refusal_for(error: &TableError, shared: &Shared) -> Refusal {
 }
 
 /// An image's content in order. The latest part can be requested again.
-struct Parts {
+struct ImageParts {
     chunks: Chunks,
     offset: u64,
-    latest: Bytes,
-    last: bool,
+    latest_part: Bytes,
+    is_last: bool,
     /// The start of the next part, if a table has failed within it.
     unfinished: Vec<u8>,
 }
 
-impl Parts {
+impl ImageParts {
     fn new(chunks: Chunks) -> Self {
-        Self { chunks, offset: 0, latest: Bytes::new(), last: false, unfinished: Vec::new() }
+        Self { chunks, offset: 0, latest_part: Bytes::new(), is_last: false, unfinished: Vec::new() }
     }
 
     fn timeout(&self) -> Duration {
-        if self.last { SILENCE_AT_END_MAX } else { SILENCE_MAX }
+        if self.is_last { LAST_PART_TIMEOUT } else { IDLE_TIMEOUT }
     }
 
-    fn at(&mut self, offset: u64) -> ReadResult<Result<Answer, Refusal>> {
-        if offset == self.offset + self.latest.len() as u64 && !self.last {
-            (self.latest, self.offset) = (self.next()?, offset);
+    fn part_at(&mut self, offset: u64) -> ReadResult<Result<ResponseBody, Refusal>> {
+        if offset == self.offset + self.latest_part.len() as u64 && !self.is_last {
+            (self.latest_part, self.offset) = (self.next_part()?, offset);
         }
         if offset != self.offset {
             let what = format!(
@@ -151,15 +160,15 @@ impl Parts {
             );
             return Ok(Err(Refusal::BadRequest { what }));
         }
-        Ok(Ok(Answer::Part { bytes: self.latest.clone(), last: self.last }))
+        Ok(Ok(ResponseBody::Part { bytes: self.latest_part.clone(), last: self.is_last }))
     }
 
-    fn next(&mut self) -> ReadResult<Bytes> {
-        self.unfinished.reserve(PART_BYTES);
-        while self.unfinished.len() < PART_BYTES && !self.last {
+    fn next_part(&mut self) -> ReadResult<Bytes> {
+        self.unfinished.reserve(IMAGE_PART_BYTES);
+        while self.unfinished.len() < IMAGE_PART_BYTES && !self.is_last {
             match self.chunks.next().transpose()? {
                 Some(mut chunk) => self.unfinished.append(&mut chunk),
-                None => self.last = true,
+                None => self.is_last = true,
             }
         }
         Ok(std::mem::take(&mut self.unfinished).into())
@@ -175,9 +184,9 @@ mod tests {
     use super::*;
     use crate::kv::RequestId;
     use crate::kv::{Command, Limits, LogTime, Owner, Proposal, Request, SessionId, StateMachine, Write};
-    use crate::node::io::clients::ReplyTo;
+    use crate::node::io::clients::ResponseSink;
 
-    fn map() -> StateMachine {
+    fn sample_map() -> StateMachine {
         let mut map = StateMachine::new(Limits::default());
         let (owner, session) = (Owner::default(), SessionId(1));
         let mut apply = |index, request| {
@@ -194,28 +203,28 @@ mod tests {
 
     #[test]
     fn the_parts_are_the_whole_content_and_the_latest_comes_again() {
-        let image = map().image();
-        let mut parts = Parts::new(image.chunks());
+        let image = sample_map().image();
+        let mut parts = ImageParts::new(image.chunks());
         let mut content = Vec::new();
         loop {
             let offset = content.len() as u64;
-            let part = parts.at(offset).unwrap();
-            assert_eq!(parts.at(offset).unwrap(), part, "its answer was lost");
-            let Ok(Answer::Part { bytes, last }) = part else { panic!("{part:?}") };
-            assert!(bytes.len() < 2 * PART_BYTES + 100_000);
+            let part = parts.part_at(offset).unwrap();
+            assert_eq!(parts.part_at(offset).unwrap(), part, "its answer was lost");
+            let Ok(ResponseBody::Part { bytes, last }) = part else { panic!("{part:?}") };
+            assert!(bytes.len() < 2 * IMAGE_PART_BYTES + 100_000);
             content.extend_from_slice(&bytes);
             if last {
                 break;
             }
-            assert!(parts.at(offset + 1).unwrap().is_err(), "{offset}");
+            assert!(parts.part_at(offset + 1).unwrap().is_err(), "{offset}");
         }
         assert_eq!(content, image.chunks().flat_map(Result::unwrap).collect::<Vec<_>>());
-        assert!(content.len() > 3 * PART_BYTES);
+        assert!(content.len() > 3 * IMAGE_PART_BYTES);
     }
 
-    struct Answers(Sender<Response>);
+    struct ResponseChannel(Sender<Response>);
 
-    impl ReplyTo for Answers {
+    impl ResponseSink for ResponseChannel {
         fn reply(&self, response: Response) {
             self.0.send(response).unwrap();
         }
@@ -223,15 +232,16 @@ mod tests {
 
     #[test]
     fn an_image_goes_with_its_client() {
-        let (shared, image, (sender, answers)) = (Arc::<Shared>::default(), map().image(), channel());
-        let mut images = Images::new(shared.clone(), ClusterId([1; 16]));
-        let hold = |images: &mut Images| {
-            let client = shared.clients.add(Arc::new(Answers(sender.clone())));
-            images.hold(Asker { client, id: 1 }, image.clone(), &Configuration::first(&BTreeSet::new()));
-            (client, answers.recv().unwrap().body)
+        let (shared, image, (sender, responses)) =
+            (Arc::<SharedState>::default(), sample_map().image(), channel());
+        let mut images = BackupImages::new(shared.clone(), ClusterId([1; 16]));
+        let hold = |images: &mut BackupImages| {
+            let client = shared.clients.add(Arc::new(ResponseChannel(sender.clone())));
+            images.hold(Requester { client, id: 1 }, image.clone(), &Configuration::first(&BTreeSet::new()));
+            (client, responses.recv().unwrap().body)
         };
         let held: Vec<_> = (0..IMAGES_MAX).map(|_| hold(&mut images)).collect();
-        assert!(held.iter().all(|(_, answer)| answer.is_ok()), "{held:?}");
+        assert!(held.iter().all(|(_, response)| response.is_ok()), "{held:?}");
         assert_eq!(hold(&mut images).1, Err(Refusal::Busy));
 
         shared.clients.remove(held[0].0);
@@ -241,7 +251,7 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(60);
         while !images.held.values().any(|held| held.thread.is_finished()) {
             assert!(Instant::now() < end, "the image is still held");
-            std::thread::sleep(LOOK / 20);
+            std::thread::sleep(POLL_INTERVAL / 20);
         }
     }
 }

@@ -13,23 +13,26 @@ use crate::kv::{RestoreError, SnapshotDecoder, StateMachine};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
 /// The snapshot size from which a thread is worthwhile.
-const LARGE: u64 = 4 << 20;
+const THREADED_LOAD_BYTES_MIN: u64 = 4 << 20;
 /// Maximum of chunks queued for the thread: 8 MiB.
-const WAITING: usize = 128;
+const QUEUED_CHUNKS_MAX: usize = 128;
 
 /// A map under construction. Dropping it early leaves nothing behind.
-pub(in crate::node) enum Building {
-    Here(Box<SnapshotDecoder>),
-    Beside(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, RestoreError>>),
+pub(in crate::node) enum MapBuilder {
+    Inline(Box<SnapshotDecoder>),
+    OnThread(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, RestoreError>>),
 }
 
-impl Building {
+impl MapBuilder {
     pub(in crate::node) fn new(length: u64) -> Self {
-        (length >= LARGE).then(Self::beside).flatten().unwrap_or_else(|| Self::Here(Box::default()))
+        (length >= THREADED_LOAD_BYTES_MIN)
+            .then(Self::spawn_thread)
+            .flatten()
+            .unwrap_or_else(|| Self::Inline(Box::default()))
     }
 
-    fn beside() -> Option<Self> {
-        let (sender, chunks) = sync_channel::<Vec<u8>>(WAITING);
+    fn spawn_thread() -> Option<Self> {
+        let (sender, chunks) = sync_channel::<Vec<u8>>(QUEUED_CHUNKS_MAX);
         let thread = std::thread::Builder::new().name("raftmap-build".into()).spawn(move || {
             let mut restore = SnapshotDecoder::new();
             for chunk in chunks {
@@ -40,21 +43,21 @@ impl Building {
             }
             restore.finish()
         });
-        Some(Self::Beside(sender, thread.ok()?))
+        Some(Self::OnThread(sender, thread.ok()?))
     }
 
-    /// Takes the next chunk. [`Building::finish`] reports any error in it.
+    /// Takes the next chunk. [`MapBuilder::finish`] reports any error in it.
     pub(in crate::node) fn feed(&mut self, content: &[u8]) {
         match self {
-            Self::Here(restore) => drop(restore.feed(content)),
-            Self::Beside(chunks, _) => drop(chunks.send(content.to_vec())),
+            Self::Inline(restore) => drop(restore.feed(content)),
+            Self::OnThread(chunks, _) => drop(chunks.send(content.to_vec())),
         }
     }
 
     pub(in crate::node) fn finish(self) -> Result<StateMachine, RestoreError> {
         match self {
-            Self::Here(restore) => restore.finish(),
-            Self::Beside(chunks, thread) => {
+            Self::Inline(restore) => restore.finish(),
+            Self::OnThread(chunks, thread) => {
                 drop(chunks);
                 thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             }
@@ -64,7 +67,7 @@ impl Building {
 
 /// Why a published snapshot cannot be loaded into a map.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadError {
+pub enum SnapshotLoadError {
     /// The file is damaged or unreadable.
     #[error(transparent)]
     File(#[from] SnapshotError),
@@ -95,20 +98,23 @@ pub enum LoadError {
 /// A snapshot's map.
 ///
 /// # Errors
-/// See [`LoadError`].
-pub fn map_of(reader: &Reader) -> Result<StateMachine, LoadError> {
-    let mut building = Building::new(reader.id().length);
+/// See [`SnapshotLoadError`].
+pub fn read_map(reader: &Reader) -> Result<StateMachine, SnapshotLoadError> {
+    let mut building = MapBuilder::new(reader.id().length);
     for slice in reader.content() {
         building.feed(&slice?);
     }
-    as_named(building.finish()?, reader)
+    check_position(building.finish()?, reader)
 }
 
 /// The map, if it ends where its snapshot's name says.
-pub(in crate::node) fn as_named(map: StateMachine, reader: &Reader) -> Result<StateMachine, LoadError> {
+pub(in crate::node) fn check_position(
+    map: StateMachine,
+    reader: &Reader,
+) -> Result<StateMachine, SnapshotLoadError> {
     let name = reader.id().position;
     match map.applied() {
-        found if found != name => Err(LoadError::OtherPosition { name, found }),
+        found if found != name => Err(SnapshotLoadError::OtherPosition { name, found }),
         _ => Ok(map),
     }
 }
@@ -117,23 +123,23 @@ pub(in crate::node) fn as_named(map: StateMachine, reader: &Reader) -> Result<St
 ///
 /// # Errors
 /// The file is intact, but this version cannot decode its configuration.
-pub fn configuration_of(reader: &Reader) -> Result<Configuration, ConfigurationError> {
+pub fn read_configuration(reader: &Reader) -> Result<Configuration, ConfigurationError> {
     match reader.roster() {
         bytes if bytes.is_empty() => Ok(Configuration::first(&reader.header().membership.voters)),
         bytes => Configuration::decode(bytes),
     }
 }
 
-/// As [`configuration_of`], if the snapshot is of this cluster.
-pub(in crate::node) fn own_configuration(
+/// As [`read_configuration`], if the snapshot is of this cluster.
+pub(in crate::node) fn read_configuration_of_cluster(
     reader: &Reader,
     cluster: ClusterId,
-) -> Result<Arc<Configuration>, LoadError> {
+) -> Result<Arc<Configuration>, SnapshotLoadError> {
     let found = reader.header().cluster;
     if found != cluster {
-        return Err(LoadError::OtherCluster { found, ours: cluster });
+        return Err(SnapshotLoadError::OtherCluster { found, ours: cluster });
     }
-    Ok(Arc::new(configuration_of(reader)?))
+    Ok(Arc::new(read_configuration(reader)?))
 }
 
 #[cfg(test)]
@@ -146,13 +152,13 @@ mod tests {
         let map = StateMachine::new(Limits::default());
         let whole: Vec<u8> = map.image().chunks().flat_map(Result::unwrap).collect();
         let build = |length, content: &[u8]| {
-            let mut building = Building::new(length);
+            let mut building = MapBuilder::new(length);
             content.chunks(1).for_each(|byte| building.feed(byte));
             building.finish().map(|map| map.digest().unwrap())
         };
-        assert_eq!(build(LARGE, &whole), Ok(map.digest().unwrap()));
-        for wrong in [&whole[..9], &[0xff; 2 * WAITING]] {
-            assert_eq!(build(LARGE, wrong), Err(build(0, wrong).unwrap_err()));
+        assert_eq!(build(THREADED_LOAD_BYTES_MIN, &whole), Ok(map.digest().unwrap()));
+        for wrong in [&whole[..9], &[0xff; 2 * QUEUED_CHUNKS_MAX]] {
+            assert_eq!(build(THREADED_LOAD_BYTES_MIN, wrong), Err(build(0, wrong).unwrap_err()));
         }
     }
 }

@@ -18,34 +18,34 @@ pub(in crate::node) struct PauseRequest(Arc<AtomicBool>);
 
 impl PauseRequest {
     /// Asks for a pause after the current step.
-    pub(in crate::node) fn set(&self) {
+    pub(in crate::node) fn request_pause(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Divides the writing of one snapshot into steps.
-pub(in crate::node) struct Pace<'a> {
+pub(in crate::node) struct WriteThrottle<'a> {
     request: &'a PauseRequest,
-    step_began: Instant,
+    step_started_at: Instant,
     step_bytes: usize,
 }
 
-impl<'a> Pace<'a> {
+impl<'a> WriteThrottle<'a> {
     pub(in crate::node) fn new(request: &'a PauseRequest, now: Instant) -> Self {
-        Self { request, step_began: now, step_bytes: 0 }
+        Self { request, step_started_at: now, step_bytes: 0 }
     }
 
     /// Counts written bytes, and returns how long to pause.
-    pub(in crate::node) fn wrote(&mut self, bytes: usize, now: Instant) -> Duration {
+    pub(in crate::node) fn pause_after(&mut self, bytes: usize, now: Instant) -> Duration {
         self.step_bytes += bytes;
         if self.step_bytes < STEP_BYTES {
             return Duration::ZERO;
         }
         let pause = match self.request.0.swap(false, Ordering::Relaxed) {
-            true => (now.saturating_duration_since(self.step_began) * PAUSE_FACTOR).min(PAUSE_MAX),
+            true => (now.saturating_duration_since(self.step_started_at) * PAUSE_FACTOR).min(PAUSE_MAX),
             false => Duration::ZERO,
         };
-        (self.step_began, self.step_bytes) = (now + pause, 0);
+        (self.step_started_at, self.step_bytes) = (now + pause, 0);
         pause
     }
 }
@@ -57,13 +57,13 @@ mod tests {
     #[test]
     fn each_request_gives_one_pause_in_proportion_to_its_step() {
         let (request, began) = (PauseRequest::default(), Instant::now());
-        let mut pace = Pace::new(&request, began);
-        let mut pause = |bytes, at| pace.wrote(bytes, began + Duration::from_millis(at)).as_millis();
-        request.set();
+        let mut pace = WriteThrottle::new(&request, began);
+        let mut pause = |bytes, at| pace.pause_after(bytes, began + Duration::from_millis(at)).as_millis();
+        request.request_pause();
         assert_eq!([pause(STEP_BYTES - 1, 4), pause(1, 5), pause(STEP_BYTES, 25)], [0, 15, 0]);
-        request.set();
+        request.request_pause();
         assert_eq!(pause(STEP_BYTES, 27), 6);
-        request.set();
+        request.request_pause();
         assert_eq!(pause(STEP_BYTES, 5_000), PAUSE_MAX.as_millis());
     }
 }

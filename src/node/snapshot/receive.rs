@@ -9,23 +9,23 @@ use raftmap_storage::snapshot::{CHUNK, Reader, Receiver, SnapshotError};
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, Index, NodeId, SnapshotId};
 
-use super::load::Building;
-use super::load::{self, LoadError};
-use super::stream::Incoming;
-use super::tables::Spilling;
+use super::load::MapBuilder;
+use super::load::{self, SnapshotLoadError};
+use super::stream::IncomingStream;
+use super::tables::SnapshotToTable;
 use crate::kv::StateMachine;
 use crate::node::format;
-use crate::node::host::Arrived;
+use crate::node::host::ReceivedSnapshot;
 use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::membership::configuration::Configuration;
-use crate::wire::peer::{Announcement, Offer};
+use crate::wire::peer::{SnapshotAnnouncement, TransferOffer};
 
 /// Maximum size of a snapshot that a leader may send.
-const SNAPSHOT_MAX: u64 = 1 << 40;
+const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 
 /// Receives a node's snapshots.
-pub struct Arrivals<F: Fs> {
+pub struct SnapshotReceiver<F: Fs> {
     fs: F,
     dir: PathBuf,
     cluster: ClusterId,
@@ -33,26 +33,26 @@ pub struct Arrivals<F: Fs> {
     /// Where the pairs of a snapshot go that has more than this many bytes.
     tables: Option<(Arc<TableDir<F>>, u64)>,
     /// An interrupted transfer. A new transfer of the same content resumes it.
-    broken_off: Arc<Mutex<Option<(Content, Work<F>)>>>,
-    progress: Gauge,
+    interrupted: Arc<Mutex<Option<(TransferId, PartialTransfer<F>)>>>,
+    progress: ProgressGauge,
 }
 
 /// What identifies the bytes of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Content {
+struct TransferId {
     snapshot: SnapshotId,
     changes_after: Option<u64>,
     length: u64,
 }
 
 /// What has arrived of a transfer.
-enum Work<F: Fs> {
+enum PartialTransfer<F: Fs> {
     /// A snapshot file with all pairs, and its map so far.
-    File(Box<Receiver<F>>, Option<Loading<F>>),
-    Stream(Box<Incoming<F>>),
+    File(Box<Receiver<F>>, Option<IncomingMap<F>>),
+    Stream(Box<IncomingStream<F>>),
 }
 
-impl<F: Fs> Work<F> {
+impl<F: Fs> PartialTransfer<F> {
     fn offset(&self) -> u64 {
         match self {
             Self::File(receiver, _) => receiver.offset(),
@@ -63,60 +63,60 @@ impl<F: Fs> Work<F> {
 
 /// A shared view of the progress of an incoming snapshot.
 #[derive(Clone, Debug, Default)]
-pub struct Gauge(Arc<Mutex<Option<Progress>>>);
+pub struct ProgressGauge(Arc<Mutex<Option<ReceiveProgress>>>);
 
-impl Gauge {
+impl ProgressGauge {
     /// The progress of the current transfer, if there is one.
-    pub fn read(&self) -> Option<Progress> {
+    pub fn read(&self) -> Option<ReceiveProgress> {
         *lock(&self.0)
     }
 }
 
 /// How much of a snapshot has been received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct ReceiveProgress {
     /// Bytes received.
-    pub here: u64,
+    pub received_bytes: u64,
     /// Total bytes.
-    pub of: u64,
+    pub total_bytes: u64,
 }
 
 /// Why a snapshot is refused.
 #[derive(Debug)]
-pub struct Refused {
+pub struct ReceiveError {
     /// The message for the sender.
-    pub why: String,
+    pub message: String,
     /// Set if the disk itself has failed: its content is unknown, and the node must stop.
     pub fault: Option<StopReason>,
 }
 
-impl From<String> for Refused {
-    fn from(why: String) -> Self {
-        Self { why, fault: None }
+impl From<String> for ReceiveError {
+    fn from(message: String) -> Self {
+        Self { message, fault: None }
     }
 }
 
-impl From<SnapshotError> for Refused {
+impl From<SnapshotError> for ReceiveError {
     fn from(error: SnapshotError) -> Self {
-        let why = chain(&error);
-        let fault = error.is_final().then(|| StopReason::Storage(why.clone()));
-        Self { why, fault }
+        let message = chain(&error);
+        let fault = error.is_final().then(|| StopReason::Storage(message.clone()));
+        Self { message, fault }
     }
 }
 
-impl From<LoadError> for Refused {
-    fn from(error: LoadError) -> Self {
+impl From<SnapshotLoadError> for ReceiveError {
+    fn from(error: SnapshotLoadError) -> Self {
         match error {
-            LoadError::File(error) => error.into(),
-            error @ (LoadError::Content(_)
-            | LoadError::Configuration(_)
-            | LoadError::OtherCluster { .. }
-            | LoadError::OtherPosition { .. }) => chain(&error).into(),
+            SnapshotLoadError::File(error) => error.into(),
+            error @ (SnapshotLoadError::Content(_)
+            | SnapshotLoadError::Configuration(_)
+            | SnapshotLoadError::OtherCluster { .. }
+            | SnapshotLoadError::OtherPosition { .. }) => chain(&error).into(),
         }
     }
 }
 
-impl<F: Fs> Clone for Arrivals<F> {
+impl<F: Fs> Clone for SnapshotReceiver<F> {
     fn clone(&self) -> Self {
         Self {
             fs: self.fs.clone(),
@@ -124,13 +124,13 @@ impl<F: Fs> Clone for Arrivals<F> {
             cluster: self.cluster,
             guard: self.guard.clone(),
             tables: self.tables.clone(),
-            broken_off: self.broken_off.clone(),
+            interrupted: self.interrupted.clone(),
             progress: self.progress.clone(),
         }
     }
 }
 
-impl<F: Fs> Arrivals<F> {
+impl<F: Fs> SnapshotReceiver<F> {
     /// Receives snapshots of `cluster` into `dir`.
     pub fn new(fs: F, dir: PathBuf, cluster: ClusterId) -> Self {
         Self {
@@ -139,13 +139,13 @@ impl<F: Fs> Arrivals<F> {
             cluster,
             guard: None,
             tables: None,
-            broken_off: Arc::default(),
-            progress: Gauge::default(),
+            interrupted: Arc::default(),
+            progress: ProgressGauge::default(),
         }
     }
 
     /// Publishes only in the directory that `guard` holds.
-    pub fn guarded(self, guard: DirGuard<F>) -> Self {
+    pub fn with_guard(self, guard: DirGuard<F>) -> Self {
         Self { guard: Some(guard), ..self }
     }
 
@@ -156,14 +156,14 @@ impl<F: Fs> Arrivals<F> {
     }
 
     /// The gauge for all transfers to this receiver.
-    pub fn progress(&self) -> Gauge {
+    pub fn progress(&self) -> ProgressGauge {
         self.progress.clone()
     }
 
     /// Frees the space of an interrupted transfer that has nothing beyond `index`, which this node has applied.
-    pub fn drop_obsolete(&self, index: Index) {
+    pub fn drop_obsolete_transfer(&self, index: Index) {
         let obsolete =
-            lock(&self.broken_off).take_if(|(content, _)| content.snapshot.position.index <= index);
+            lock(&self.interrupted).take_if(|(content, _)| content.snapshot.position.index <= index);
         drop(obsolete);
     }
 
@@ -171,44 +171,53 @@ impl<F: Fs> Arrivals<F> {
     ///
     /// # Errors
     /// The announcement is invalid, or the snapshot cannot be accepted.
-    pub fn accept(&self, from: NodeId, announcement: &[u8], length: u64) -> Result<Arriving<F>, Refused> {
-        let Offer { announcement, changes_after } =
-            Offer::decode(announcement).map_err(|error| error.to_string())?;
+    pub fn accept(
+        &self,
+        from: NodeId,
+        announcement: &[u8],
+        length: u64,
+    ) -> Result<IncomingSnapshot<F>, ReceiveError> {
+        let TransferOffer { announcement, changes_after } =
+            TransferOffer::decode(announcement).map_err(|error| error.to_string())?;
         let snapshot = announcement.snapshot;
         if changes_after.is_none() && snapshot.length != length {
             return Err(
                 format!("the announcement says {} bytes, the stream {length}", snapshot.length).into()
             );
         }
-        let content = Content { snapshot, changes_after, length };
-        let kept = lock(&self.broken_off).take().filter(|(kept, _)| *kept == content);
-        let work = Some(kept.map_or_else(|| self.begin(content), |(_, work)| Ok(work))?);
-        let arriving = Arriving { arrivals: self.clone(), from, announcement, content, work };
+        let transfer_id = TransferId { snapshot, changes_after, length };
+        let kept = lock(&self.interrupted).take().filter(|(kept, _)| *kept == transfer_id);
+        let partial =
+            Some(kept.map_or_else(|| self.begin_transfer(transfer_id), |(_, partial)| Ok(partial))?);
+        let arriving = IncomingSnapshot { receiver: self.clone(), from, announcement, transfer_id, partial };
         // Check for space first: otherwise every retry would fill the disk for nothing.
-        self.find_room(length.saturating_sub(arriving.offset()))?;
+        self.check_free_space(length.saturating_sub(arriving.offset()))?;
         Ok(arriving)
     }
 
-    fn begin(&self, Content { snapshot, changes_after, length }: Content) -> Result<Work<F>, Refused> {
-        let mut receiver = Receiver::create(self.fs.clone(), &self.dir, snapshot, SNAPSHOT_MAX)?;
+    fn begin_transfer(
+        &self,
+        TransferId { snapshot, changes_after, length }: TransferId,
+    ) -> Result<PartialTransfer<F>, ReceiveError> {
+        let mut receiver = Receiver::create(self.fs.clone(), &self.dir, snapshot, SNAPSHOT_BYTES_MAX)?;
         if let Some(guard) = &self.guard {
             receiver = receiver.guarded(guard.clone());
         }
         match (changes_after, &self.tables) {
-            (None, _) => Ok(Work::File(receiver.into(), None)),
+            (None, _) => Ok(PartialTransfer::File(receiver.into(), None)),
             (Some(after), Some((dir, _))) => {
-                Ok(Work::Stream(Incoming::new(receiver, dir, after, length)?.into()))
+                Ok(PartialTransfer::Stream(IncomingStream::new(receiver, dir, after, length)?.into()))
             }
             (Some(_), None) => Err("this node takes no tables".to_owned().into()),
         }
     }
 
     /// Passes the next chunk to the map, if it has arrived. Where the map is built is decided at the first.
-    fn load_next(
+    fn load_next_chunk(
         &self,
         receiver: &mut Receiver<F>,
-        loading: &mut Option<Loading<F>>,
-    ) -> Result<bool, Refused> {
+        loading: &mut Option<IncomingMap<F>>,
+    ) -> Result<bool, ReceiveError> {
         if loading.is_none() && receiver.read_back()?.is_some() {
             let (SnapshotId { position, length, .. }, configuration) =
                 (*receiver.id(), Configuration::decode(receiver.roster()));
@@ -219,23 +228,23 @@ impl<F: Fs> Arrivals<F> {
             *loading =
                 Some(match self.tables.as_ref().filter(|tables| is_allowed && is_for_tables(tables)) {
                     Some((tables, _)) => {
-                        self.find_room(length - receiver.offset() + length + length / 8)?;
-                        Loading::OnDisk(Spilling::new(tables, position.index.0).into())
+                        self.check_free_space(length - receiver.offset() + length + length / 8)?;
+                        IncomingMap::OnDisk(SnapshotToTable::new(tables, position.index.0).into())
                     }
-                    None => Loading::InMemory(Building::new(length)),
+                    None => IncomingMap::InMemory(MapBuilder::new(length)),
                 });
             receiver.rewind();
         }
         match (loading, receiver.read_back()?) {
-            (Some(Loading::InMemory(building)), Some(content)) => building.feed(content),
-            (Some(Loading::OnDisk(spilling)), Some(content)) => spilling.feed(content),
+            (Some(IncomingMap::InMemory(building)), Some(content)) => building.feed(content),
+            (Some(IncomingMap::OnDisk(spilling)), Some(content)) => spilling.feed(content),
             (None, _) | (_, None) => return Ok(false),
         }
         Ok(true)
     }
 
     /// Whether the disk has room for the remaining `left` bytes.
-    fn find_room(&self, left: u64) -> Result<(), String> {
+    fn check_free_space(&self, left: u64) -> Result<(), String> {
         match self.fs.available_space(&self.dir) {
             Ok(space) if space < left => {
                 Err(format!("the snapshot needs {left} more bytes, the disk has room for {space}"))
@@ -247,54 +256,55 @@ impl<F: Fs> Arrivals<F> {
 }
 
 /// The map of an incoming snapshot.
-enum Loading<F: Fs> {
-    InMemory(Building),
-    OnDisk(Box<Spilling<F>>),
+enum IncomingMap<F: Fs> {
+    InMemory(MapBuilder),
+    OnDisk(Box<SnapshotToTable<F>>),
 }
 
 /// An incoming snapshot. Dropping it early interrupts the transfer: the received bytes are kept for the next transfer if the disk
 /// has room for the rest.
-pub struct Arriving<F: Fs> {
-    arrivals: Arrivals<F>,
+pub struct IncomingSnapshot<F: Fs> {
+    receiver: SnapshotReceiver<F>,
     from: NodeId,
-    announcement: Announcement,
-    content: Content,
+    announcement: SnapshotAnnouncement,
+    transfer_id: TransferId,
     /// `None` once it has ended, or failed: a receiver that failed once takes nothing more.
-    work: Option<Work<F>>,
+    partial: Option<PartialTransfer<F>>,
 }
 
-impl<F: Fs> Arriving<F> {
+impl<F: Fs> IncomingSnapshot<F> {
     /// The number of bytes received.
     pub fn offset(&self) -> u64 {
-        self.work.as_ref().map_or(0, Work::offset)
+        self.partial.as_ref().map_or(0, PartialTransfer::offset)
     }
 
     /// Whether the sender reads the bytes from its tables, and so may fall silent while it passes unchanged ones.
     pub fn is_stream(&self) -> bool {
-        self.content.changes_after.is_some()
+        self.transfer_id.changes_after.is_some()
     }
 
     /// Takes its next bytes.
     ///
     /// # Errors
     /// The transfer is over.
-    pub fn chunk(&mut self, bytes: &[u8]) -> Result<(), Refused> {
-        let mut work = self.take_work()?;
+    pub fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), ReceiveError> {
+        let mut work = self.take_partial()?;
         match &mut work {
-            Work::Stream(incoming) => incoming.feed(bytes)?,
-            Work::File(receiver, loading) => {
+            PartialTransfer::Stream(incoming) => incoming.feed(bytes)?,
+            PartialTransfer::File(receiver, loading) => {
                 receiver.write(bytes)?;
                 // After a resume the map catches up at twice the transfer's pace. Catching up at once would make the sender time
                 // out.
                 for _ in 0..2 * bytes.len().div_ceil(CHUNK) {
-                    if !self.arrivals.load_next(receiver, loading)? {
+                    if !self.receiver.load_next_chunk(receiver, loading)? {
                         break;
                     }
                 }
             }
         }
-        *lock(&self.arrivals.progress.0) = Some(Progress { here: work.offset(), of: self.content.length });
-        self.work = Some(work);
+        *lock(&self.receiver.progress.0) =
+            Some(ReceiveProgress { received_bytes: work.offset(), total_bytes: self.transfer_id.length });
+        self.partial = Some(work);
         Ok(())
     }
 
@@ -302,39 +312,42 @@ impl<F: Fs> Arriving<F> {
     ///
     /// # Errors
     /// The snapshot does not match its announcement, or cannot be stored.
-    pub fn finish(mut self) -> Result<Arrived, Refused> {
-        let (configuration, map) = match self.take_work()? {
-            Work::File(receiver, loading) => self.finish_file(*receiver, loading)?,
-            Work::Stream(incoming) => incoming
-                .finish((&self.arrivals.fs, &self.arrivals.dir), |reader| self.configuration_of(reader))?,
+    pub fn finish(mut self) -> Result<ReceivedSnapshot, ReceiveError> {
+        let (configuration, map) = match self.take_partial()? {
+            PartialTransfer::File(receiver, loading) => self.finish_file(*receiver, loading)?,
+            PartialTransfer::Stream(incoming) => incoming
+                .finish((&self.receiver.fs, &self.receiver.dir), |reader| {
+                    self.checked_configuration(reader)
+                })?,
         };
-        format::require(self.arrivals.guard.as_ref(), &configuration)?;
-        let Announcement { term, snapshot, .. } = self.announcement;
-        let streamed_bytes = self.is_stream().then_some(self.content.length);
-        Ok(Arrived { from: self.from, term, snapshot, configuration, map, streamed_bytes })
+        format::require_format_for(self.receiver.guard.as_ref(), &configuration)?;
+        let SnapshotAnnouncement { term, snapshot, .. } = self.announcement;
+        let streamed_bytes = self.is_stream().then_some(self.transfer_id.length);
+        Ok(ReceivedSnapshot { from: self.from, term, snapshot, configuration, map, streamed_bytes })
     }
 
     fn finish_file(
         &self,
         mut receiver: Receiver<F>,
-        mut loading: Option<Loading<F>>,
-    ) -> Result<(Arc<Configuration>, StateMachine), Refused> {
-        while self.arrivals.load_next(&mut receiver, &mut loading)? {}
+        mut loading: Option<IncomingMap<F>>,
+    ) -> Result<(Arc<Configuration>, StateMachine), ReceiveError> {
+        while self.receiver.load_next_chunk(&mut receiver, &mut loading)? {}
         receiver.publish()?;
-        let reader = Reader::open_verified(&self.arrivals.fs, &self.arrivals.dir, &self.content.snapshot)?;
-        let configuration = self.configuration_of(&reader)?;
-        let map = match loading.unwrap_or_else(|| Loading::InMemory(Building::new(0))) {
-            Loading::InMemory(building) => {
-                load::as_named(building.finish().map_err(LoadError::from)?, &reader)?
+        let reader =
+            Reader::open_verified(&self.receiver.fs, &self.receiver.dir, &self.transfer_id.snapshot)?;
+        let configuration = self.checked_configuration(&reader)?;
+        let map = match loading.unwrap_or_else(|| IncomingMap::InMemory(MapBuilder::new(0))) {
+            IncomingMap::InMemory(building) => {
+                load::check_position(building.finish().map_err(SnapshotLoadError::from)?, &reader)?
             }
-            Loading::OnDisk(spilling) => spilling.finish(&reader)?,
+            IncomingMap::OnDisk(spilling) => spilling.finish(&reader)?,
         };
         Ok((configuration, map))
     }
 
     /// The configuration in the file, if that is of this cluster and as announced.
-    fn configuration_of(&self, reader: &Reader) -> Result<Arc<Configuration>, Refused> {
-        let configuration = load::own_configuration(reader, self.arrivals.cluster)?;
+    fn checked_configuration(&self, reader: &Reader) -> Result<Arc<Configuration>, ReceiveError> {
+        let configuration = load::read_configuration_of_cluster(reader, self.receiver.cluster)?;
         if configuration.membership() != self.announcement.membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());
         }
@@ -344,23 +357,23 @@ impl<F: Fs> Arriving<F> {
         Ok(configuration)
     }
 
-    fn take_work(&mut self) -> Result<Work<F>, Refused> {
-        self.work.take().ok_or_else(|| "the transfer has ended".to_owned().into())
+    fn take_partial(&mut self) -> Result<PartialTransfer<F>, ReceiveError> {
+        self.partial.take().ok_or_else(|| "the transfer has ended".to_owned().into())
     }
 }
 
-impl<F: Fs> Drop for Arriving<F> {
+impl<F: Fs> Drop for IncomingSnapshot<F> {
     fn drop(&mut self) {
-        *lock(&self.arrivals.progress.0) = None;
-        let Some(mut work) = self.work.take() else { return };
+        *lock(&self.receiver.progress.0) = None;
+        let Some(mut work) = self.partial.take() else { return };
         // The partial map is not kept for a transfer that may never resume, so it is rebuilt from the file.
-        if let Work::File(receiver, loading) = &mut work {
+        if let PartialTransfer::File(receiver, loading) = &mut work {
             receiver.rewind();
             *loading = None;
         }
         // On a full disk the partial file would take space that the log needs.
-        if self.arrivals.find_room(self.content.length.saturating_sub(work.offset())).is_ok() {
-            *lock(&self.arrivals.broken_off) = Some((self.content, work));
+        if self.receiver.check_free_space(self.transfer_id.length.saturating_sub(work.offset())).is_ok() {
+            *lock(&self.receiver.interrupted) = Some((self.transfer_id, work));
         }
     }
 }

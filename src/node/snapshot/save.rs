@@ -18,7 +18,7 @@ use crate::node::tables::jobs::TableEvent;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
 /// Where a snapshot is written.
-pub struct Target<'a, F: Fs> {
+pub struct SnapshotTarget<'a, F: Fs> {
     /// The disk.
     pub fs: &'a F,
     /// The directory.
@@ -33,7 +33,7 @@ pub struct Target<'a, F: Fs> {
 ///
 /// # Errors
 /// See [`SnapshotError`]; the snapshot does not count then.
-pub fn write<F: Fs>(
+pub fn write_snapshot<F: Fs>(
     fs: &F,
     dir: &Path,
     cluster: ClusterId,
@@ -41,22 +41,28 @@ pub fn write<F: Fs>(
     configuration: &Configuration,
     guard: Option<&DirGuard<F>>,
 ) -> Result<SnapshotId, SnapshotError> {
-    write_chunks(Target { fs, dir, cluster, guard }, (image.applied(), configuration), image.chunks(), drop)
+    write_chunks(
+        SnapshotTarget { fs, dir, cluster, guard },
+        (image.applied(), configuration),
+        image.chunks(),
+        drop,
+    )
 }
 
 /// Carries out [`Job::WriteSnapshot`], and passes its results to `report`. Calls `wrote` with the length of each chunk.
-pub fn write_own<F: Fs>(
-    target: Target<'_, F>,
+pub fn run_snapshot_job<F: Fs>(
+    target: SnapshotTarget<'_, F>,
     tables: &TableDir<F>,
     (image, configuration): (Image, &Configuration),
     wrote: impl FnMut(usize),
     mut report: impl FnMut(Input),
 ) {
-    let (position, flushed) = (image.applied(), image.frozen().map(|frozen| tables::flush(tables, frozen)));
+    let (position, flushed) =
+        (image.applied(), image.frozen().map(|frozen| tables::flush_frozen_tree(tables, frozen)));
     let (fs, dir, has_tables) = (target.fs, target.dir, image.has_tables());
     let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
     match flushed {
-        Some(Err(error)) => return report(written(Err(error))),
+        Some(Err(error)) => return report(write_result_to_input(Err(error))),
         Some(Ok(table)) => report(Input::Tables(TableEvent::Flushed(table))),
         None => {}
     }
@@ -69,22 +75,22 @@ pub fn write_own<F: Fs>(
             false => Ok(id),
         }
     });
-    report(written(result));
+    report(write_result_to_input(result));
 }
 
-/// As [`write`], for any content at this position. Calls `wrote` with the length of each chunk.
+/// As [`write_snapshot`], for any content at this position. Calls `wrote` with the length of each chunk.
 pub(crate) fn write_chunks<F: Fs>(
-    Target { fs, dir, cluster, guard }: Target<'_, F>,
+    SnapshotTarget { fs, dir, cluster, guard }: SnapshotTarget<'_, F>,
     (position, configuration): (Position, &Configuration),
     chunks: impl Iterator<Item = Result<impl AsRef<[u8]>, impl Into<SnapshotError>>>,
     mut wrote: impl FnMut(usize),
 ) -> Result<SnapshotId, SnapshotError> {
     let header = Header { position, cluster, membership: configuration.membership() };
-    let bytes = configuration_bytes(configuration).map_err(|_| SnapshotError::Unsupported {
+    let bytes = encode_configuration(configuration).map_err(|_| SnapshotError::Unsupported {
         path: dir.join(file_name(position)),
         what: "a configuration that cannot be written",
     })?;
-    format::require(guard, configuration)?;
+    format::require_format_for(guard, configuration)?;
     let mut writer = Writer::with_roster(fs.clone(), dir, header, &bytes)?;
     if let Some(guard) = guard {
         writer = writer.guarded(guard.clone());
@@ -101,7 +107,7 @@ pub(crate) fn write_chunks<F: Fs>(
 ///
 /// # Errors
 /// The configuration cannot be encoded.
-pub fn configuration_bytes(configuration: &Configuration) -> Result<Bytes, ConfigurationError> {
+pub fn encode_configuration(configuration: &Configuration) -> Result<Bytes, ConfigurationError> {
     if configuration.cluster_version.has_static_membership() {
         Ok(Bytes::new())
     } else {
@@ -110,7 +116,7 @@ pub fn configuration_bytes(configuration: &Configuration) -> Result<Bytes, Confi
 }
 
 /// The replica's input for the result of writing a snapshot. After a disk failure its content is unknown, and the node must stop.
-pub fn written(result: Result<SnapshotId, SnapshotError>) -> Input {
+pub fn write_result_to_input(result: Result<SnapshotId, SnapshotError>) -> Input {
     match result {
         Err(error) if error.is_final() => Input::Failed(StopReason::Storage(chain(&error))),
         result => Input::SnapshotWritten(result),
@@ -124,7 +130,7 @@ mod tests {
 
     use super::*;
     use crate::kv::{Limits, StateMachine};
-    use crate::node::snapshot::load::{map_of, own_configuration};
+    use crate::node::snapshot::load::{read_configuration_of_cluster, read_map};
     use crate::raft::membership::configuration::{Member, Role};
 
     #[test]
@@ -140,9 +146,10 @@ mod tests {
         let mut map = StateMachine::new(Limits::default());
         for (index, configuration) in [(1, first), (2, named)] {
             map.skip_entry(Position::new(index, 1));
-            let snapshot = write(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
+            let snapshot = write_snapshot(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
             let reader = Reader::open(&fs, dir, &snapshot).unwrap();
-            let (found, restored) = (own_configuration(&reader, cluster).unwrap(), map_of(&reader).unwrap());
+            let (found, restored) =
+                (read_configuration_of_cluster(&reader, cluster).unwrap(), read_map(&reader).unwrap());
             assert_eq!((&*found, restored.digest().unwrap()), (&configuration, map.digest().unwrap()));
         }
     }

@@ -9,37 +9,37 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError, verify};
 use raftmap_storage::table::Table;
 
-use super::load::LoadError;
-use super::stream::{Outgoing, SendError};
-use super::tables::whole;
+use super::load::SnapshotLoadError;
+use super::stream::{OutgoingStream, StreamSendError};
+use super::tables::snapshot_with_all_pairs;
 use crate::node::io::inbox::Lane;
 use crate::node::replica::Input;
-use crate::node::shared::Shared;
+use crate::node::shared::SharedState;
 use crate::node::stop::chain;
-use crate::node::tables::jobs::{Runner, input_for};
+use crate::node::tables::jobs::{JobContext, input_for_read_error};
 use crate::node::tables::threads::TableThreads;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::ANY_DISK;
-use crate::wire::peer::{Announcement, Offer};
+use crate::wire::peer::{SnapshotAnnouncement, TransferOffer};
 
 /// One attempt to send a snapshot.
-pub(in crate::node) struct Sending<F: Fs> {
+pub(in crate::node) struct SendAttempt<F: Fs> {
     pub(in crate::node) fs: F,
     pub(in crate::node) dir: PathBuf,
-    pub(in crate::node) shared: Arc<Shared>,
+    pub(in crate::node) shared: Arc<SharedState>,
     pub(in crate::node) threads: TableThreads,
     pub(in crate::node) peer: Incarnation,
     /// Of this node's own snapshot file.
-    pub(in crate::node) announcement: Announcement,
+    pub(in crate::node) announcement: SnapshotAnnouncement,
 }
 
 /// What is read as it is sent.
-enum Body<F: Fs> {
-    File(Arc<Sending<F>>, Reader),
-    Stream(Arc<Sending<F>>, Arc<Outgoing>, u64),
+enum TransferBody<F: Fs> {
+    File(Arc<SendAttempt<F>>, Reader),
+    Stream(Arc<SendAttempt<F>>, Arc<OutgoingStream>, u64),
 }
 
-impl<F: Fs> SnapshotBody for Body<F> {
+impl<F: Fs> SnapshotBody for TransferBody<F> {
     fn length(&self) -> u64 {
         match self {
             Self::File(_, reader) => reader.id().length,
@@ -49,19 +49,24 @@ impl<F: Fs> SnapshotBody for Body<F> {
 
     fn read(&self, offset: u64, length: usize) -> Result<Bytes, String> {
         match self {
-            Self::File(sending, reader) => {
-                reader.read_checked(offset, length).map_err(|error| sending.spoiled(&error))
-            }
+            Self::File(sending, reader) => reader
+                .read_checked(offset, length)
+                .map_err(|error| sending.report_if_snapshot_damaged(&error)),
             Self::Stream(sending, stream, _) => stream
                 .read(offset, length, || sending.threads.is_cancelled())
-                .map_err(|error| sending.failed(&error)),
+                .map_err(|error| sending.report_read_failure(&error)),
         }
     }
 }
 
-impl<F: Fs> Sending<F> {
+impl<F: Fs> SendAttempt<F> {
     /// Starts the transfer. Reads from disk, so call it where blocking is allowed.
-    pub(in crate::node) fn start(self, peers: &Peers, tables: Vec<Table>, stream: Option<Arc<Outgoing>>) {
+    pub(in crate::node) fn start(
+        self,
+        peers: &Peers,
+        tables: Vec<Table>,
+        stream: Option<Arc<OutgoingStream>>,
+    ) {
         let this = Arc::new(self);
         let report = Box::new({
             let this = this.clone();
@@ -73,79 +78,94 @@ impl<F: Fs> Sending<F> {
                     let this = this.clone();
                     tokio::task::spawn_blocking(move || {
                         let verified = verify(&this.fs, &this.dir, &this.announcement.snapshot);
-                        this.ended(verified.map_err(|error| this.spoiled(&error)).and(Err(chain(&refused))));
+                        this.report_result(
+                            verified
+                                .map_err(|error| this.report_if_snapshot_damaged(&error))
+                                .and(Err(chain(&refused))),
+                        );
                     });
                 }
-                SnapshotReport::Ended(result) => this.ended(result.map_err(|error| chain(&error))),
+                SnapshotReport::Ended(result) => this.report_result(result.map_err(|error| chain(&error))),
             }
         });
-        let begun = this.body(tables, stream).and_then(|(offer, body)| {
+        let begun = this.open_body(tables, stream).and_then(|(offer, body)| {
             let offer = offer.encode().map_err(|error| chain(&error))?;
             peers
                 .send_snapshot_from(this.peer.id.0, offer, Arc::new(body), report)
                 .map_err(|error| chain(&error))
         });
         if begun.is_err() {
-            this.ended(begun);
+            this.report_result(begun);
         }
     }
 
-    fn body(
+    fn open_body(
         self: &Arc<Self>,
         tables: Vec<Table>,
-        stream: Option<Arc<Outgoing>>,
-    ) -> Result<(Offer, Body<F>), String> {
+        stream: Option<Arc<OutgoingStream>>,
+    ) -> Result<(TransferOffer, TransferBody<F>), String> {
         let Self { fs, dir, shared, threads, peer, announcement } = &**self;
         // Another incarnation of this node id is not a member yet. With a log it would be mistaken for a former member.
         if peer.disk != ANY_DISK
-            && shared.connected(peer.id).map(|connected| connected.disk) != Some(peer.disk)
+            && shared.connected_peer(peer.id).map(|connected| connected.disk) != Some(peer.disk)
         {
             return Err("the peer is not connected with the expected disk id".into());
         }
-        let streamed = |stream: Arc<Outgoing>, length| {
-            let offer = Offer { announcement: announcement.clone(), changes_after: Some(stream.after()) };
-            Ok((offer, Body::Stream(self.clone(), stream, length)))
+        let streamed = |stream: Arc<OutgoingStream>, length| {
+            let offer = TransferOffer {
+                announcement: announcement.clone(),
+                changes_after: Some(stream.base_index()),
+            };
+            Ok((offer, TransferBody::Stream(self.clone(), stream, length)))
         };
         if let Some((stream, length)) = stream.clone().zip(stream.as_ref().and_then(|it| it.length())) {
             return streamed(stream, length);
         }
-        let own =
-            Reader::open_verified(fs, dir, &announcement.snapshot).map_err(|error| self.spoiled(&error))?;
-        let Some(stream) = stream.filter(|_| Outgoing::can_begin_with(&own)) else {
-            let whole = whole((fs, dir), own, tables, || threads.is_cancelled());
-            let whole = whole.map_err(SendError::from).and_then(|whole| whole.ok_or(SendError::Cancelled));
-            let whole = whole.map_err(|error| self.failed(&error))?;
-            let announcement = Announcement { snapshot: *whole.id(), ..announcement.clone() };
-            return Ok((Offer { announcement, changes_after: None }, Body::File(self.clone(), whole)));
+        let own = Reader::open_verified(fs, dir, &announcement.snapshot)
+            .map_err(|error| self.report_if_snapshot_damaged(&error))?;
+        let Some(stream) = stream.filter(|_| OutgoingStream::can_begin_with(&own)) else {
+            let whole = snapshot_with_all_pairs((fs, dir), own, tables, || threads.is_cancelled());
+            let whole = whole
+                .map_err(StreamSendError::from)
+                .and_then(|whole| whole.ok_or(StreamSendError::Cancelled));
+            let whole = whole.map_err(|error| self.report_read_failure(&error))?;
+            let announcement = SnapshotAnnouncement { snapshot: *whole.id(), ..announcement.clone() };
+            return Ok((
+                TransferOffer { announcement, changes_after: None },
+                TransferBody::File(self.clone(), whole),
+            ));
         };
-        let length = stream.open(own, || threads.is_cancelled()).map_err(|error| self.failed(&error))?;
+        let length =
+            stream.open(own, || threads.is_cancelled()).map_err(|error| self.report_read_failure(&error))?;
         streamed(stream, length)
     }
 
-    fn ended(&self, result: Result<(), String>) {
+    fn report_result(&self, result: Result<(), String>) {
         if let Err(error) = &result {
             tracing::info!(peer = %self.peer.id, error, "a snapshot was not delivered; trying again later");
         }
         let result = result.map(|()| self.announcement.snapshot).map_err(|_| ());
-        let _stopping = self.shared.inbox.push(Lane::Own, Input::SnapshotSent { peer: self.peer, result });
+        let _stopping =
+            self.shared.inbox.push(Lane::Internal, Input::SnapshotSent { peer: self.peer, result });
     }
 
     /// The tables or the snapshot file beside them could not be read. Returns the error's text.
-    fn failed(&self, error: &SendError) -> String {
+    fn report_read_failure(&self, error: &StreamSendError) -> String {
         match error {
-            SendError::Load(LoadError::File(error)) if is_of_snapshot_file(error) => {
-                return self.spoiled(error);
+            StreamSendError::Load(SnapshotLoadError::File(error)) if is_of_snapshot_file(error) => {
+                return self.report_if_snapshot_damaged(error);
             }
-            SendError::Load(LoadError::File(error)) => {
-                let _stopping = input_for(error).map(|input| self.shared.inbox.push(Lane::Own, input));
+            StreamSendError::Load(SnapshotLoadError::File(error)) => {
+                let _stopping =
+                    input_for_read_error(error).map(|input| self.shared.inbox.push(Lane::Internal, input));
             }
-            SendError::Load(_) | SendError::Cancelled | SendError::Miscounted => {}
+            StreamSendError::Load(_) | StreamSendError::Cancelled | StreamSendError::Miscounted => {}
         }
         chain(error)
     }
 
     /// Reports a damaged or missing local snapshot to the replica, because every retry would fail alike. Returns the error's text.
-    fn spoiled(&self, error: &SnapshotError) -> String {
+    fn report_if_snapshot_damaged(&self, error: &SnapshotError) -> String {
         let is_damaged = matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. });
         if is_damaged {
             tracing::error!(
@@ -155,7 +175,7 @@ impl<F: Fs> Sending<F> {
         }
         if is_damaged || matches!(error, SnapshotError::Missing { .. }) {
             let _stopping =
-                self.shared.inbox.push(Lane::Own, Input::SnapshotSpoiled(self.announcement.snapshot));
+                self.shared.inbox.push(Lane::Internal, Input::SnapshotDamaged(self.announcement.snapshot));
         }
         chain(error)
     }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Integers are little-endian, and keys rise. The snapshot file is the sender's own, with the sessions and the TTLs. The records
-//! are the [`Changes`] since the index that the [announcement](crate::wire::peer::Offer) names: all pairs if that is 0.
+//! are the [`Changes`] since the index that the [announcement](crate::wire::peer::TransferOffer) names: all pairs if that is 0.
 
 #[cfg(test)]
 mod tests;
@@ -21,15 +21,15 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, Receiver, SnapshotError};
 use raftmap_storage::table::{Changes, Part, Record, Records, TableDir, TableName, Writer};
 
-use super::load::{LoadError, as_named};
-use super::receive::Refused;
-use super::tables::{map_on, needs_tables};
+use super::load::{SnapshotLoadError, check_position};
+use super::receive::ReceiveError;
+use super::tables::{needs_tables, read_map_on_tables};
 use crate::kv::{Limits, SnapshotDecoder, StateMachine};
 use crate::node::shared::lock;
 
 const HEADER_BYTES: usize = 16;
 const CRC_BYTES: u64 = 4;
-const TOMBSTONE: u32 = u32::MAX;
+const TOMBSTONE_VALUE_LENGTH: u32 = u32::MAX;
 /// The longest key and the longest value that any limits allow.
 const KEY_BYTES_MAX: usize = 64 << 10;
 const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -38,29 +38,29 @@ const CHECKPOINTS_MAX: usize = 32;
 
 /// The sender's side. It holds its tables and its snapshot file, so that a later attempt can resume after both were replaced.
 #[derive(Debug)]
-pub struct Outgoing {
+pub struct OutgoingStream {
     changes: Changes,
     /// The snapshot file, and the length of the stream.
     opened: OnceLock<(Reader, u64)>,
-    encoder: Mutex<Option<Encoder>>,
-    furthest: AtomicU64,
+    encoder: Mutex<Option<RecordEncoder>>,
+    furthest_offset: AtomicU64,
 }
 
 /// Encodes the records in order.
 #[derive(Debug)]
-struct Encoder {
+struct RecordEncoder {
     records: Records,
     /// The state after the last record in `buffer`.
-    end: Checkpoint,
+    end: EncoderCheckpoint,
     /// Encoded records, up to `end`.
     buffer: Vec<u8>,
     /// Oldest first.
-    checkpoints: VecDeque<Checkpoint>,
+    checkpoints: VecDeque<EncoderCheckpoint>,
 }
 
 /// A boundary between two records.
 #[derive(Clone, Debug, Default)]
-struct Checkpoint {
+struct EncoderCheckpoint {
     /// Counted from the first record.
     offset: u64,
     /// The key before it; empty at the start.
@@ -71,10 +71,10 @@ struct Checkpoint {
 
 /// Why a stream cannot be sent.
 #[derive(Debug, thiserror::Error)]
-pub enum SendError {
+pub enum StreamSendError {
     /// The snapshot file or a table cannot be read.
     #[error(transparent)]
-    Load(#[from] LoadError),
+    Load(#[from] SnapshotLoadError),
     /// The node stops.
     #[error("the node stops")]
     Cancelled,
@@ -83,20 +83,25 @@ pub enum SendError {
     Miscounted,
 }
 
-impl Outgoing {
+impl OutgoingStream {
     /// Reads nothing.
     pub fn new(changes: Changes) -> Self {
-        Self { changes, opened: OnceLock::new(), encoder: Mutex::new(None), furthest: AtomicU64::new(0) }
+        Self {
+            changes,
+            opened: OnceLock::new(),
+            encoder: Mutex::new(None),
+            furthest_offset: AtomicU64::new(0),
+        }
     }
 
     /// The index after which the changes begin; 0 for the whole map.
-    pub fn after(&self) -> u64 {
+    pub fn base_index(&self) -> u64 {
         self.changes.name().after
     }
 
     /// The end of the furthest read so far.
-    pub fn furthest(&self) -> u64 {
-        self.furthest.load(Ordering::Relaxed)
+    pub fn furthest_offset(&self) -> u64 {
+        self.furthest_offset.load(Ordering::Relaxed)
     }
 
     /// The length of the stream, once it is open.
@@ -113,19 +118,19 @@ impl Outgoing {
     /// Takes the snapshot file, which has no pairs, and returns the length of the stream. Changes are read once to count them.
     ///
     /// # Errors
-    /// See [`SendError`].
-    pub fn open(&self, snapshot: Reader, is_cancelled: impl Fn() -> bool) -> Result<u64, SendError> {
+    /// See [`StreamSendError`].
+    pub fn open(&self, snapshot: Reader, is_cancelled: impl Fn() -> bool) -> Result<u64, StreamSendError> {
         let mut bytes = 0;
-        if self.after() == 0 {
-            let map = map_on(&snapshot, self.changes.tables().to_vec())?;
+        if self.base_index() == 0 {
+            let map = read_map_on_tables(&snapshot, self.changes.tables().to_vec())?;
             bytes = map.data_bytes() + map.len() as u64 * HEADER_BYTES as u64;
         } else {
             let count = |record: Record<'_>| {
                 bytes += (HEADER_BYTES + record.key.len() + record.value.len()) as u64;
                 Ok(())
             };
-            if !self.changes.for_each(is_cancelled, count).map_err(unreadable)? {
-                return Err(SendError::Cancelled);
+            if !self.changes.for_each(is_cancelled, count).map_err(read_error)? {
+                return Err(StreamSendError::Cancelled);
             }
         }
         let length = snapshot.id().length + bytes + CRC_BYTES;
@@ -135,51 +140,51 @@ impl Outgoing {
     /// Reads a range of the open stream. Blocks on the disk, for long where few records have changed.
     ///
     /// # Errors
-    /// See [`SendError`].
+    /// See [`StreamSendError`].
     pub fn read(
         &self,
         offset: u64,
         length: usize,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<Bytes, SendError> {
-        let (snapshot, total) = self.opened.get().ok_or(SendError::Cancelled)?;
+    ) -> Result<Bytes, StreamSendError> {
+        let (snapshot, total) = self.opened.get().ok_or(StreamSendError::Cancelled)?;
         let (file_end, end) = (snapshot.id().length, offset + length as u64);
         let mut out = Vec::with_capacity(length);
         if offset < file_end {
             let bytes = snapshot.read_checked(offset, (end.min(file_end) - offset) as usize);
-            out.extend_from_slice(&bytes.map_err(LoadError::File)?);
+            out.extend_from_slice(&bytes.map_err(SnapshotLoadError::File)?);
         }
         if end > file_end {
             let (wanted, mut kept) = (offset.saturating_sub(file_end)..end - file_end, lock(&self.encoder));
             // After an error, no encoder is kept.
-            let mut encoder = Encoder::at(kept.take(), &self.changes, wanted.start)?;
+            let mut encoder = RecordEncoder::resume_at(kept.take(), &self.changes, wanted.start)?;
             encoder.read(wanted, total - file_end - CRC_BYTES, &mut out, is_cancelled)?;
             *kept = Some(encoder);
         }
-        self.furthest.fetch_max(end, Ordering::Relaxed);
+        self.furthest_offset.fetch_max(end, Ordering::Relaxed);
         Ok(out.into())
     }
 }
 
-fn unreadable(error: impl Into<SnapshotError>) -> SendError {
-    LoadError::File(error.into()).into()
+fn read_error(error: impl Into<SnapshotError>) -> StreamSendError {
+    SnapshotLoadError::File(error.into()).into()
 }
 
-impl Encoder {
+impl RecordEncoder {
     /// An encoder that has not passed `offset`: `kept` itself, or one from its last checkpoint before that.
-    fn at(kept: Option<Self>, changes: &Changes, offset: u64) -> Result<Self, SendError> {
+    fn resume_at(kept: Option<Self>, changes: &Changes, offset: u64) -> Result<Self, StreamSendError> {
         let mut checkpoints = match kept {
-            Some(kept) if kept.start() <= offset => return Ok(kept),
+            Some(kept) if kept.buffer_offset() <= offset => return Ok(kept),
             kept => kept.map(|kept| kept.checkpoints).unwrap_or_default(),
         };
         checkpoints.retain(|checkpoint| checkpoint.offset <= offset);
         let end = checkpoints.back().cloned().unwrap_or_default();
-        let records = changes.records_after(&end.key).map_err(unreadable)?;
+        let records = changes.records_after(&end.key).map_err(read_error)?;
         Ok(Self { records, end, buffer: Vec::new(), checkpoints })
     }
 
     /// The offset of the buffer.
-    fn start(&self) -> u64 {
+    fn buffer_offset(&self) -> u64 {
         self.end.offset - self.buffer.len() as u64
     }
 
@@ -190,17 +195,20 @@ impl Encoder {
         total: u64,
         out: &mut Vec<u8>,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), StreamSendError> {
         while self.end.offset < wanted.end.min(total) {
             if self.end.offset <= wanted.start {
                 self.buffer.clear();
             }
-            self.encode(wanted.end.min(total).min(self.end.offset + VALUE_BYTES_MAX as u64), &is_cancelled)?;
+            self.encode_until(
+                wanted.end.min(total).min(self.end.offset + VALUE_BYTES_MAX as u64),
+                &is_cancelled,
+            )?;
         }
         if self.end.offset > total {
-            return Err(SendError::Miscounted);
+            return Err(StreamSendError::Miscounted);
         }
-        let [from, to] = [wanted.start, wanted.end].map(|at| (at.min(total) - self.start()) as usize);
+        let [from, to] = [wanted.start, wanted.end].map(|at| (at.min(total) - self.buffer_offset()) as usize);
         out.extend_from_slice(&self.buffer[from..to]);
         self.buffer.drain(..to);
         let [from, to] =
@@ -210,27 +218,31 @@ impl Encoder {
     }
 
     /// Encodes records until they reach `offset`, and notes a checkpoint there.
-    fn encode(&mut self, offset: u64, is_cancelled: impl Fn() -> bool) -> Result<(), SendError> {
+    fn encode_until(&mut self, offset: u64, is_cancelled: impl Fn() -> bool) -> Result<(), StreamSendError> {
         let Self { records, end, buffer, checkpoints } = self;
         let before = buffer.len();
         while end.offset + ((buffer.len() - before) as u64) < offset {
             let put = |Record { part, key, value, version }: Record<'_>| {
                 buffer.put_u64_le(version);
                 buffer.put_u32_le(key.len() as u32);
-                buffer.put_u32_le(if part == Part::Pairs { value.len() as u32 } else { TOMBSTONE });
+                buffer.put_u32_le(if part == Part::Pairs {
+                    value.len() as u32
+                } else {
+                    TOMBSTONE_VALUE_LENGTH
+                });
                 buffer.put_slice(key);
                 buffer.put_slice(value);
                 key.clone_into(&mut end.key);
                 Ok(())
             };
             if is_cancelled() {
-                return Err(SendError::Cancelled);
+                return Err(StreamSendError::Cancelled);
             }
-            if !records.step(put).map_err(unreadable)? {
-                return Err(SendError::Miscounted);
+            if !records.step(put).map_err(read_error)? {
+                return Err(StreamSendError::Miscounted);
             }
         }
-        end.crc = crc_after(end.crc, &buffer[before..]);
+        end.crc = extend_crc(end.crc, &buffer[before..]);
         end.offset += (buffer.len() - before) as u64;
         checkpoints.drain(..checkpoints.len().saturating_sub(CHECKPOINTS_MAX));
         checkpoints.push_back(end.clone());
@@ -238,14 +250,14 @@ impl Encoder {
     }
 }
 
-fn crc_after(crc: u32, bytes: &[u8]) -> u32 {
+fn extend_crc(crc: u32, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(crc);
     hasher.update(bytes);
     hasher.finalize()
 }
 
 /// The receiver's side. Dropped unfinished, it leaves nothing behind.
-pub(super) struct Incoming<F: Fs> {
+pub(super) struct IncomingStream<F: Fs> {
     snapshot: Receiver<F>,
     table: Writer<F>,
     name: TableName,
@@ -259,22 +271,33 @@ pub(super) struct Incoming<F: Fs> {
     /// The number of pairs, and the bytes of their keys and values.
     pairs: (u64, u64),
     /// The longest key, and the longest value.
-    longest: (usize, usize),
+    longest_key_and_value: (usize, usize),
 }
 
-impl<F: Fs> Incoming<F> {
+impl<F: Fs> IncomingStream<F> {
     /// Begins a stream of `length` bytes with the changes after `after`.
     pub(super) fn new(
         snapshot: Receiver<F>,
         dir: &TableDir<F>,
         after: u64,
         length: u64,
-    ) -> Result<Self, Refused> {
+    ) -> Result<Self, ReceiveError> {
         let name = TableName { after, through: snapshot.id().position.index.0 };
-        check(after < name.through && length >= snapshot.id().length + CRC_BYTES, "its announcement")?;
+        check_stream(after < name.through && length >= snapshot.id().length + CRC_BYTES, "its announcement")?;
         let table = dir.receive(name, dir.covered()?)?;
-        let (pending, last_key, pairs, longest) = Default::default();
-        Ok(Self { snapshot, table, name, length, offset: 0, pending, crc: 0, last_key, pairs, longest })
+        let (pending, last_key, pairs, longest_key_and_value) = Default::default();
+        Ok(Self {
+            snapshot,
+            table,
+            name,
+            length,
+            offset: 0,
+            pending,
+            crc: 0,
+            last_key,
+            pairs,
+            longest_key_and_value,
+        })
     }
 
     pub(super) fn offset(&self) -> u64 {
@@ -282,34 +305,35 @@ impl<F: Fs> Incoming<F> {
     }
 
     /// Takes the next bytes.
-    pub(super) fn feed(&mut self, bytes: &[u8]) -> Result<(), Refused> {
-        check(bytes.len() as u64 <= self.length - self.offset, "its length")?;
+    pub(super) fn feed(&mut self, bytes: &[u8]) -> Result<(), ReceiveError> {
+        check_stream(bytes.len() as u64 <= self.length - self.offset, "its length")?;
         let up_to = |end: u64| end.saturating_sub(self.offset).min(bytes.len() as u64) as usize;
         let (file_end, records_end) = (up_to(self.snapshot.id().length), up_to(self.length - CRC_BYTES));
         self.offset += bytes.len() as u64;
         self.snapshot.write(&bytes[..file_end])?;
-        self.crc = crc_after(self.crc, &bytes[file_end..records_end]);
+        self.crc = extend_crc(self.crc, &bytes[file_end..records_end]);
         let mut pending = std::mem::take(&mut self.pending);
         pending.extend_from_slice(&bytes[file_end..]);
         let mut rest = &pending[..];
         while let Some(record) = take_record(&mut rest)? {
-            self.add(record)?;
+            self.add_record(record)?;
         }
         pending.drain(..pending.len() - rest.len());
         self.pending = pending;
         Ok(())
     }
 
-    fn add(&mut self, record: Record<'_>) -> Result<(), Refused> {
+    fn add_record(&mut self, record: Record<'_>) -> Result<(), ReceiveError> {
         let Record { part, key, value, version } = record;
-        check(*key > *self.last_key, "the order of its keys")?;
-        check(self.name.after < version && version <= self.name.through, "the version of a record")?;
-        check(part == Part::Pairs || self.name.after > 0, "a tombstone in a whole map")?;
+        check_stream(*key > *self.last_key, "the order of its keys")?;
+        check_stream(self.name.after < version && version <= self.name.through, "the version of a record")?;
+        check_stream(part == Part::Pairs || self.name.after > 0, "a tombstone in a whole map")?;
         key.clone_into(&mut self.last_key);
         if part == Part::Pairs {
             self.pairs = (self.pairs.0 + 1, self.pairs.1 + (key.len() + value.len()) as u64);
         }
-        self.longest = (self.longest.0.max(key.len()), self.longest.1.max(value.len()));
+        self.longest_key_and_value =
+            (self.longest_key_and_value.0.max(key.len()), self.longest_key_and_value.1.max(value.len()));
         Ok(self.table.add(record)?)
     }
 
@@ -318,34 +342,44 @@ impl<F: Fs> Incoming<F> {
     pub(super) fn finish<T>(
         self,
         (fs, dir): (&F, &Path),
-        admit: impl FnOnce(&Reader) -> Result<T, Refused>,
-    ) -> Result<(T, StateMachine), Refused> {
-        check(self.offset == self.length && self.pending == self.crc.to_le_bytes(), "its checksum")?;
+        admit: impl FnOnce(&Reader) -> Result<T, ReceiveError>,
+    ) -> Result<(T, StateMachine), ReceiveError> {
+        check_stream(self.offset == self.length && self.pending == self.crc.to_le_bytes(), "its checksum")?;
         let id = *self.snapshot.id();
         self.snapshot.publish()?;
         let reader = Reader::open_verified(fs, dir, &id)?;
         let admitted = admit(&reader)?;
-        check(needs_tables(&reader)?, "its snapshot file")?;
+        check_stream(needs_tables(&reader)?, "its snapshot file")?;
         let mut restore = SnapshotDecoder::for_tables();
-        reader.content().try_for_each(|chunk| Ok::<_, LoadError>(restore.feed(&chunk?)?))?;
+        reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
         let (position, Limits { key_bytes, value_bytes, .. }, pairs) =
-            restore.summary().map_err(LoadError::from)?;
-        check(position == id.position, "its position")?;
-        check(self.longest.0 <= key_bytes as usize && self.longest.1 <= value_bytes as usize, "its limits")?;
-        check(self.name.after > 0 || self.pairs == pairs, "the count of its pairs")?;
-        let map = restore.finish_on_tables(vec![self.table.publish()?]).map_err(LoadError::from)?;
-        Ok((admitted, as_named(map, &reader)?))
+            restore.summary().map_err(SnapshotLoadError::from)?;
+        check_stream(position == id.position, "its position")?;
+        check_stream(
+            self.longest_key_and_value.0 <= key_bytes as usize
+                && self.longest_key_and_value.1 <= value_bytes as usize,
+            "its limits",
+        )?;
+        check_stream(self.name.after > 0 || self.pairs == pairs, "the count of its pairs")?;
+        let map = restore.finish_on_tables(vec![self.table.publish()?]).map_err(SnapshotLoadError::from)?;
+        Ok((admitted, check_position(map, &reader)?))
     }
 }
 
 /// The first record of `bytes`, which advance past it. `None`: it is incomplete.
-fn take_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, Refused> {
+fn take_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, ReceiveError> {
     let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let header = u128::from_le_bytes(*header);
     let (version, key_length, value_length) = (header as u64, (header >> 64) as u32, (header >> 96) as u32);
-    let (part, value_length) =
-        if value_length == TOMBSTONE { (Part::Tombstones, 0) } else { (Part::Pairs, value_length as usize) };
-    check(key_length as usize <= KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX, "the length of a record")?;
+    let (part, value_length) = if value_length == TOMBSTONE_VALUE_LENGTH {
+        (Part::Tombstones, 0)
+    } else {
+        (Part::Pairs, value_length as usize)
+    };
+    check_stream(
+        key_length as usize <= KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
+        "the length of a record",
+    )?;
     let Some((both, rest)) = rest.split_at_checked(key_length as usize + value_length) else {
         return Ok(None);
     };
@@ -354,6 +388,6 @@ fn take_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, Refused> 
     Ok(Some(Record { part, key, value, version }))
 }
 
-fn check(holds: bool, what: &str) -> Result<(), Refused> {
+fn check_stream(holds: bool, what: &str) -> Result<(), ReceiveError> {
     if holds { Ok(()) } else { Err(format!("the stream of the snapshot is invalid: {what}").into()) }
 }

@@ -8,11 +8,14 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError, Writer as SnapshotWriter};
 use raftmap_storage::table::{Table, TableDir, TableName, Writer};
 
-use super::load::{LoadError, as_named};
+use super::load::{SnapshotLoadError, check_position};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine};
 
 /// Writes a frozen tree, even an empty one: the tables must cover every index.
-pub(super) fn flush<F: Fs>(dir: &TableDir<F>, frozen: &FrozenTree) -> Result<Table, SnapshotError> {
+pub(super) fn flush_frozen_tree<F: Fs>(
+    dir: &TableDir<F>,
+    frozen: &FrozenTree,
+) -> Result<Table, SnapshotError> {
     let mut writer = dir.create(frozen.name(), frozen.horizon())?;
     frozen.records().try_for_each(|record| writer.add(record))?;
     writer.publish()
@@ -29,21 +32,21 @@ pub fn needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
 /// The map of a snapshot whose pairs are in `tables`, oldest first.
 ///
 /// # Errors
-/// See [`LoadError`].
-pub fn map_on(reader: &Reader, tables: Vec<Table>) -> Result<StateMachine, LoadError> {
+/// See [`SnapshotLoadError`].
+pub fn read_map_on_tables(reader: &Reader, tables: Vec<Table>) -> Result<StateMachine, SnapshotLoadError> {
     let mut restore = SnapshotDecoder::for_tables();
-    reader.content().try_for_each(|chunk| Ok::<_, LoadError>(restore.feed(&chunk?)?))?;
-    as_named(restore.finish_on_tables(tables)?, reader)
+    reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
+    check_position(restore.finish_on_tables(tables)?, reader)
 }
 
 /// Builds one table from a snapshot that holds all pairs, as its content is read.
-pub(crate) struct Spilling<F: Fs> {
+pub(crate) struct SnapshotToTable<F: Fs> {
     restore: SnapshotDecoder,
     /// The first error, once there is one.
     writer: Result<Writer<F>, SnapshotError>,
 }
 
-impl<F: Fs> Spilling<F> {
+impl<F: Fs> SnapshotToTable<F> {
     pub(crate) fn new(dir: &TableDir<F>, index: u64) -> Self {
         sometimes!("a snapshot was loaded into a table");
         Self {
@@ -52,7 +55,7 @@ impl<F: Fs> Spilling<F> {
         }
     }
 
-    /// Takes the next chunk. [`Spilling::finish`] reports any error.
+    /// Takes the next chunk. [`SnapshotToTable::finish`] reports any error.
     pub(crate) fn feed(&mut self, content: &[u8]) {
         let writer = &mut self.writer;
         let _reported_at_the_end = self.restore.feed_and_pass_pairs(content, |record| {
@@ -63,10 +66,10 @@ impl<F: Fs> Spilling<F> {
     }
 
     /// Publishes the table, if the content is that of the whole map at `index`.
-    pub(crate) fn finish(self, reader: &Reader) -> Result<StateMachine, LoadError> {
+    pub(crate) fn finish(self, reader: &Reader) -> Result<StateMachine, SnapshotLoadError> {
         let (writer, position) = (self.writer?, self.restore.check_complete_with_pairs()?);
         if position != reader.id().position {
-            return Err(LoadError::OtherPosition { name: reader.id().position, found: position });
+            return Err(SnapshotLoadError::OtherPosition { name: reader.id().position, found: position });
         }
         Ok(self.restore.finish_on_tables(vec![writer.publish()?])?)
     }
@@ -75,18 +78,18 @@ impl<F: Fs> Spilling<F> {
 /// The snapshot to send to a member: `reader` itself, or a temporary file with all pairs if those are in `tables`.
 ///
 /// # Errors
-/// See [`LoadError`]. `None`: `is_cancelled` has become true.
-pub fn whole<F: Fs>(
+/// See [`SnapshotLoadError`]. `None`: `is_cancelled` has become true.
+pub fn snapshot_with_all_pairs<F: Fs>(
     (fs, dir): (&F, &Path),
     reader: Reader,
     tables: Vec<Table>,
     is_cancelled: impl Fn() -> bool,
-) -> Result<Option<Reader>, LoadError> {
+) -> Result<Option<Reader>, SnapshotLoadError> {
     if !needs_tables(&reader)? {
         return Ok(Some(reader));
     }
     sometimes!("a snapshot for a member was written from tables");
-    let map = map_on(&reader, tables)?;
+    let map = read_map_on_tables(&reader, tables)?;
     // A file that cannot fit would fill the disk for the log.
     if fs.available_space(dir).is_ok_and(|free| free < map.pair_records_bytes() + reader.id().length) {
         return Err(SnapshotError::NoSpace {

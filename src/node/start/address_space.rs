@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use rustix::process::{Resource, getrlimit};
 
-use super::memory::read_small;
+use super::memory::read_proc_file;
 
 /// The stack of a thread.
 const STACK_BYTES: u64 = 2 << 20;
@@ -19,27 +19,27 @@ const ARENA_BYTES: u64 = 64 << 20;
 
 /// What a process had mapped when its first node started, and the most arenas that it gets besides the main one.
 #[derive(Clone, Copy, Debug)]
-struct Process {
+struct ProcessMappings {
     address_space: u64,
     data: u64,
-    more_arenas: u64,
+    extra_arenas: u64,
 }
 
 /// Measured once: later figures include the map, and a quota must not move with them. Unset without a limit.
-static PROCESS: OnceLock<Process> = OnceLock::new();
+static INITIAL_MAPPINGS: OnceLock<ProcessMappings> = OnceLock::new();
 
-/// Whether [`usable`] has found a limit.
+/// Whether [`usable_bytes`] has found a limit.
 pub(super) fn is_limited() -> bool {
-    PROCESS.get().is_some()
+    INITIAL_MAPPINGS.get().is_some()
 }
 
 /// The bytes that the limits leave to a node that starts this many threads. `None`: there is no such limit.
-pub(super) fn usable(threads: impl FnOnce() -> u64) -> Option<u64> {
+pub(super) fn usable_bytes(threads: impl FnOnce() -> u64) -> Option<u64> {
     let [address_space, data] = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
     address_space.or(data)?;
     let threads = threads();
-    let process = PROCESS.get_or_init(|| {
-        let process = Process::measure();
+    let process = INITIAL_MAPPINGS.get_or_init(|| {
+        let process = ProcessMappings::measure();
         if address_space.is_some_and(|limit| process.arena_bytes(threads) > limit / 4) {
             tracing::warn!(
                 "the allocator reserves much of this process's limit on address space, which lowers the quota: start the process \
@@ -48,26 +48,26 @@ pub(super) fn usable(threads: impl FnOnce() -> u64) -> Option<u64> {
         }
         process
     });
-    process.left_of(address_space, data, threads)
+    process.bytes_left_within(address_space, data, threads)
 }
 
-impl Process {
+impl ProcessMappings {
     fn measure() -> Self {
-        let status = read_small("/proc/self/status".as_ref()).unwrap_or_default();
-        let bytes = |name| super::memory::field_bytes(&status, name).unwrap_or(0);
+        let status = read_proc_file("/proc/self/status".as_ref()).unwrap_or_default();
+        let bytes = |name| super::memory::parse_kb_field(&status, name).unwrap_or(0);
         let setting = |name| std::env::var(name).ok();
-        let more_arenas = match cfg!(all(target_os = "linux", target_env = "gnu")) {
+        let extra_arenas = match cfg!(all(target_os = "linux", target_env = "gnu")) {
             true => arenas_max(setting("GLIBC_TUNABLES"), setting("MALLOC_ARENA_MAX")) - 1,
             false => 0,
         };
-        Self { address_space: bytes("VmSize:"), data: bytes("VmData:"), more_arenas }
+        Self { address_space: bytes("VmSize:"), data: bytes("VmData:"), extra_arenas }
     }
 
     fn arena_bytes(&self, threads: u64) -> u64 {
-        self.more_arenas.min(threads) * ARENA_BYTES
+        self.extra_arenas.min(threads) * ARENA_BYTES
     }
 
-    fn left_of(&self, address_space: Option<u64>, data: Option<u64>, threads: u64) -> Option<u64> {
+    fn bytes_left_within(&self, address_space: Option<u64>, data: Option<u64>, threads: u64) -> Option<u64> {
         let left =
             |limit: u64, mapped: u64| limit.saturating_sub(mapped + BUFFER_BYTES + threads * STACK_BYTES);
         let address_space = address_space.map(|limit| {
@@ -95,10 +95,10 @@ mod tests {
 
     #[test]
     fn what_is_mapped_and_what_threads_will_reserve_is_not_usable() {
-        let left = |more_arenas, address_space: Option<u64>, data: Option<u64>| {
-            let process = Process { address_space: 50 << 20, data: 10 << 20, more_arenas };
+        let left = |extra_arenas, address_space: Option<u64>, data: Option<u64>| {
+            let process = ProcessMappings { address_space: 50 << 20, data: 10 << 20, extra_arenas };
             let [address_space, data] = [address_space, data].map(|limit| limit.map(|limit| limit << 20));
-            process.left_of(address_space, data, 10).map(|bytes| bytes >> 20)
+            process.bytes_left_within(address_space, data, 10).map(|bytes| bytes >> 20)
         };
         assert_eq!(left(0, None, None), None);
         assert_eq!(left(0, Some(512), None), Some(512 - 50 - 36));

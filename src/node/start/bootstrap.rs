@@ -6,8 +6,8 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, ClusterId, Entry, EntryMeta, Index, NodeId};
 use raftmap_storage::{Recovered, Wal};
 
-use super::open::settle;
-use super::recovered::entry_at;
+use super::open::sync_all_queued;
+use super::recovered::read_entry;
 use crate::kv::Limits;
 use crate::node::StartError;
 use crate::node::options::NodeOptions;
@@ -16,14 +16,17 @@ use crate::node::stop::chain;
 use crate::raft::entry::Bootstrap;
 
 /// The first entry of the log, equal on every member.
-pub(super) fn bootstrap(options: &NodeOptions, cluster: ClusterId) -> Result<Bootstrap, StartError> {
+pub(super) fn bootstrap_from_options(
+    options: &NodeOptions,
+    cluster: ClusterId,
+) -> Result<Bootstrap, StartError> {
     let voters: BTreeSet<NodeId> = options.members().into_keys().collect();
-    let limits = options.config.limits.encode().map_err(no_bootstrap)?.into();
+    let limits = options.config.limits.encode().map_err(bootstrap_error)?.into();
     Ok(Bootstrap { cluster, voters, limits })
 }
 
 /// Makes the bootstrap entry durable before the node sends any message.
-pub(super) fn write_bootstrap<F: Fs>(
+pub(super) fn write_bootstrap_entry<F: Fs>(
     wal: &mut Wal<F>,
     recovered: &mut Recovered,
     entry: Entry,
@@ -34,7 +37,7 @@ pub(super) fn write_bootstrap<F: Fs>(
         false => (recovered.hard_state, None),
     };
     wal.push(0, Batch { hard_state: new, entries: vec![entry.clone()], ..Batch::default() })?;
-    settle(wal)?;
+    sync_all_queued(wal)?;
     recovered.hard_state = hard_state;
     recovered.last = entry.position;
     let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX);
@@ -44,38 +47,39 @@ pub(super) fn write_bootstrap<F: Fs>(
 }
 
 /// The voters and the limits in the bootstrap entry.
-pub(super) fn bootstrapped(recovered: &Recovered) -> Result<(BTreeSet<NodeId>, Limits), StartError> {
-    let bootstrap = Bootstrap::decode(&entry_at(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
-        .map_err(no_bootstrap)?;
-    let limits = Limits::decode(&bootstrap.limits).map_err(no_bootstrap)?;
+pub(super) fn read_bootstrap_entry(recovered: &Recovered) -> Result<(BTreeSet<NodeId>, Limits), StartError> {
+    let bootstrap =
+        Bootstrap::decode(&read_entry(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
+            .map_err(bootstrap_error)?;
+    let limits = Limits::decode(&bootstrap.limits).map_err(bootstrap_error)?;
     Ok((bootstrap.voters, limits))
 }
 
-pub(super) fn no_bootstrap(error: impl std::error::Error) -> StartError {
+pub(super) fn bootstrap_error(error: impl std::error::Error) -> StartError {
     StartError::Bootstrap(chain(&error))
 }
 
 /// Checks the node's initial members and limits against those in its log. A joining node specifies neither, and with dynamic
 /// membership the limits need not be repeated.
-pub(super) fn belongs(
+pub(super) fn check_bootstrap_settings(
     options: &NodeOptions,
     initial_members: Option<&BTreeSet<NodeId>>,
     limits: &Limits,
 ) -> Result<(), StartError> {
-    let Some(asked) = options.initial_members() else { return Ok(()) };
+    let Some(configured) = options.initial_members() else { return Ok(()) };
     let asked_limits = &options.config.limits;
     let unsaid = initial_members.is_none() && *asked_limits == Limits::default();
-    let initial_members = initial_members.unwrap_or(&asked);
-    if asked != *initial_members || asked_limits != limits && !unsaid {
+    let initial_members = initial_members.unwrap_or(&configured);
+    if configured != *initial_members || asked_limits != limits && !unsaid {
         return Err(StartError::OtherTerms {
-            ours: terms(initial_members, limits),
-            asked: terms(&asked, asked_limits),
+            ours: describe_settings(initial_members, limits),
+            asked: describe_settings(&configured, asked_limits),
         });
     }
     Ok(())
 }
 
-pub(super) fn terms(voters: &BTreeSet<NodeId>, limits: &Limits) -> String {
+pub(super) fn describe_settings(voters: &BTreeSet<NodeId>, limits: &Limits) -> String {
     let ids: Vec<String> = voters.iter().map(ToString::to_string).collect();
     format!(
         "nodes {}, keys to {} bytes, values to {} bytes, {} sessions for {} ms, window {}",

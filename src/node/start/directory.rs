@@ -9,14 +9,14 @@ use raftmap_storage::os::{OsDir, anchored};
 use raftmap_storage::{Kind, foreign_file, has_log};
 
 use crate::node::options::NodeOptions;
-use crate::node::{Node, StartError, Starting};
+use crate::node::{Node, StartError, StartFuture};
 
 /// Resolves the paths in `options` now, and runs `start` on the directory. Until the node begins to stop, or the future is dropped,
 /// a second open in this process does not wait for the lock.
-pub(in crate::node) fn hold<S>(
+pub(in crate::node) fn start_in_directory<S>(
     mut options: NodeOptions,
     start: impl FnOnce(OsDir, NodeOptions) -> S + Send + 'static,
-) -> Starting
+) -> StartFuture
 where
     S: Future<Output = Result<Node, StartError>> + Send,
 {
@@ -37,14 +37,16 @@ where
         let node = start(dir.clone(), options).await?;
         let shared = Arc::downgrade(&node.shared);
         dir.stays_while(move || {
-            shared.upgrade().is_some_and(|it| !it.leaves.load(Ordering::Acquire) && !it.inbox.is_closed())
+            shared
+                .upgrade()
+                .is_some_and(|it| !it.is_stopping.load(Ordering::Acquire) && !it.inbox.is_closed())
         });
         Ok(node)
     })
 }
 
 /// Refuses a directory that the node must not open, before anything in it is touched.
-pub(super) fn check<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
+pub(super) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
     let dir = &options.config.dir;
     // A path that cannot be looked at fails below.
     if let Some(kind) = fs.identify(dir).ok().flatten().filter(|kind| !may_hold_log(kind, options)) {
@@ -73,7 +75,7 @@ fn may_hold_log(kind: &Kind, options: &NodeOptions) -> bool {
 
 /// The options for the log of a read-only map, whose new entries and snapshots stay in memory. Its bound counts only the new
 /// entries: a long log on the disk must not cause a snapshot.
-pub(super) fn for_reading<F: Fs>(fs: &F, options: &NodeOptions) -> NodeOptions {
+pub(super) fn read_only_options<F: Fs>(fs: &F, options: &NodeOptions) -> NodeOptions {
     let (mut options, dir) = (options.clone(), &options.config.dir);
     let length = |name: &String| fs.open(&dir.join(name), false).and_then(|file| file.len()).unwrap_or(0);
     let names = fs.list(dir).unwrap_or_default();

@@ -5,64 +5,64 @@ use std::path::{Path, PathBuf};
 
 use super::address_space;
 use crate::config::MEMBER_MEMORY_MIN;
-use crate::node::io::runtime::worker_threads;
-use crate::wire::client::REQUEST_MAX;
+use crate::node::io::runtime::worker_thread_count;
+use crate::wire::client::REQUEST_BYTES_MAX;
 
 /// One queue takes at most this fraction of the memory.
-const QUEUE_SHARE: u64 = 32;
+const MEMORY_TO_QUEUE_RATIO: u64 = 32;
 /// The threads that a node may have at once besides those of its runtime: five permanent ones, and some for snapshots and backups.
 const OTHER_THREADS: u64 = 10;
 /// With less memory, the part that the quota reserves does not hold a busy member's queues.
-const MEMBER_SAFE_FROM: u64 = 96 << 20;
+const MEMBER_SAFE_BYTES_MIN: u64 = 96 << 20;
 
 /// Warns if the quota cannot keep a member within its memory.
-pub(super) fn warn_if_short(memory: Option<u64>) {
-    if let Some(memory) = memory.filter(|memory| *memory < MEMBER_SAFE_FROM) {
+pub(super) fn warn_if_memory_is_low(memory: Option<u64>) {
+    if let Some(memory) = memory.filter(|memory| *memory < MEMBER_SAFE_BYTES_MIN) {
         tracing::warn!(
             "this member can use only {} MiB of memory, and may run out of it under load whatever the quota: leave it at least {} MiB",
             memory >> 20,
-            MEMBER_SAFE_FROM >> 20
+            MEMBER_SAFE_BYTES_MIN >> 20
         );
     }
 }
 
 /// The usable memory in bytes, at most `given`. `None`: no limit is known.
-pub(crate) fn usable(given: Option<u64>) -> Option<u64> {
+pub(crate) fn usable_memory(given: Option<u64>) -> Option<u64> {
     // Other members would take a smaller figure for a mistake, and ignore it.
-    let left = address_space::usable(|| worker_threads() as u64 + OTHER_THREADS)
+    let left = address_space::usable_bytes(|| worker_thread_count() as u64 + OTHER_THREADS)
         .map(|left| left.max(MEMBER_MEMORY_MIN));
     #[cfg(target_os = "macos")]
     let given = given.into_iter().chain(ram_of_macos());
-    left.into_iter().chain(given).chain(of_system(read_small)).min()
+    left.into_iter().chain(given).chain(system_memory_limit(read_proc_file)).min()
 }
 
 /// The resident memory of this process without mapped files, where Linux tells it.
-pub(in crate::node) fn resident() -> Option<u64> {
-    let status = read_small("/proc/self/status".as_ref())?;
-    field_bytes(&status, "RssAnon:").or_else(|| field_bytes(&status, "VmRSS:"))
+pub(in crate::node) fn resident_memory() -> Option<u64> {
+    let status = read_proc_file("/proc/self/status".as_ref())?;
+    parse_kb_field(&status, "RssAnon:").or_else(|| parse_kb_field(&status, "VmRSS:"))
 }
 
 /// Whether the process has a limit that counts the stacks and heaps of its threads.
-pub(super) fn counts_threads() -> bool {
+pub(super) fn limit_counts_thread_stacks() -> bool {
     address_space::is_limited()
 }
 
 /// The bytes in a line such as `MemTotal: 8 kB`.
-pub(super) fn field_bytes(text: &str, name: &str) -> Option<u64> {
+pub(super) fn parse_kb_field(text: &str, name: &str) -> Option<u64> {
     let field = text.lines().find_map(|line| line.strip_prefix(name))?;
     field.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
 }
 
 /// A file of `/proc` or `/sys`. These have no length, and would be read in pieces from 32 bytes up.
-pub(super) fn read_small(path: &Path) -> Option<String> {
+pub(super) fn read_proc_file(path: &Path) -> Option<String> {
     let mut text = String::with_capacity(4_096);
     std::fs::File::open(path).ok()?.take(u64::MAX).read_to_string(&mut text).ok().map(|_| text)
 }
 
 /// The bound of one queue, in bytes: `usual`, or less if memory is short. A few of the largest requests always fit.
-pub(in crate::node) fn queue_bytes(usual: usize, memory: Option<u64>) -> usize {
-    let share = memory.and_then(|memory| usize::try_from(memory / QUEUE_SHARE).ok());
-    share.map_or(usual, |share| usual.min(share.max(2 * REQUEST_MAX)))
+pub(in crate::node) fn queue_bytes_max(usual: usize, memory: Option<u64>) -> usize {
+    let share = memory.and_then(|memory| usize::try_from(memory / MEMORY_TO_QUEUE_RATIO).ok());
+    share.map_or(usual, |share| usual.min(share.max(2 * REQUEST_BYTES_MAX)))
 }
 
 #[cfg(target_os = "macos")]
@@ -72,17 +72,18 @@ fn ram_of_macos() -> Option<u64> {
 }
 
 /// The smallest limit in Linux's `/proc` and cgroup files.
-fn of_system(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let ram = read("/proc/meminfo".as_ref()).and_then(|text| field_bytes(&text, "MemTotal:"));
+fn system_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let ram = read("/proc/meminfo".as_ref()).and_then(|text| parse_kb_field(&text, "MemTotal:"));
     let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
     // Version 2 writes `max` for no limit.
-    let limits = groups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
+    let limits =
+        groups.lines().flat_map(cgroup_limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
     limits.chain(ram).min()
 }
 
 /// The files that limit the cgroup in one line of `/proc/self/cgroup`. Its ancestors count too, and a container has its own
 /// cgroup at the root.
-fn limit_files(line: &str) -> Vec<PathBuf> {
+fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
     let Some((controllers, group)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':')) else {
         return Vec::new();
     };
@@ -111,7 +112,7 @@ mod tests {
                 .find(|(name, _)| Path::new(name) == path)
                 .map(|(_, text)| (*text).to_owned())
         };
-        assert_eq!(of_system(read), Some(expected));
+        assert_eq!(system_memory_limit(read), Some(expected));
     }
 
     #[test]

@@ -11,14 +11,14 @@ use tokio::runtime::Handle;
 
 use super::assemble;
 use super::directory;
-use super::open::Opened;
+use super::open::OpenedNode;
 use crate::config::NodeConfig;
 use crate::node::io::inbox::Lane;
 use crate::node::replica::{Input, LogGrowth};
 use crate::node::stop::chain;
-use crate::node::{Node, NodeOptions, OpenOptions, StartError, Starting, open_off_the_runtime};
+use crate::node::{Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread};
 
-const ID: u64 = 1;
+const PRIVATE_NODE_ID: u64 = 1;
 
 impl Node {
     /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket. Its data
@@ -61,12 +61,12 @@ impl Node {
         dir: impl Into<PathBuf>,
         options: OpenOptions,
     ) -> impl Future<Output = Result<Self, StartError>> {
-        Self::opening(dir.into(), options)
+        Self::open_boxed(dir.into(), options)
     }
 
     #[inline(never)]
-    fn opening(dir: PathBuf, private: OpenOptions) -> Starting {
-        directory::hold(private_options(dir, private), Self::open_private)
+    fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
+        directory::start_in_directory(private_options(dir, private), Self::open_private)
     }
 
     /// As [`open_with`](Self::open_with), on another file system than the operating system's.
@@ -82,25 +82,25 @@ impl Node {
         drop(tokio::time::sleep(Duration::ZERO));
         // A new log gets a name like that of a CA. One for this name can be made when the map grows into a cluster.
         let name = fs.entropy().map_err(|source| StartError::Io { path: dir.clone(), source })?;
-        let is_alone = |opened: &Opened<F>| {
-            opened.replica.raft().configuration().named().map(|(id, _)| *id).eq([NodeId(ID)])
+        let is_alone = |opened: &OpenedNode<F>| {
+            opened.replica.raft().configuration().named().map(|(id, _)| *id).eq([NodeId(PRIVATE_NODE_ID)])
         };
-        let opened = match open_off_the_runtime(&fs, &options, ClusterId(name)).await {
+        let opened = match open_on_blocking_thread(&fs, &options, ClusterId(name)).await {
             Ok(opened) if is_alone(&opened) => opened,
             Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
                 return Err(StartError::NotAlone { dir });
             }
             Err(error) => return Err(error),
         };
-        let mut node = assemble::run(fs, options, None, opened)?;
-        node.is_offline = true;
+        let mut node = assemble::start_node(fs, options, None, opened)?;
+        node.is_private = true;
         if is_read_only {
             node.clerk.refuse_writes();
         }
         // A sole voter elects itself at its first tick, which need not wait for the clock.
-        let _stopped_already = node.shared.inbox.push(Lane::Own, Input::Tick);
+        let _stopped_already = node.shared.inbox.push(Lane::Internal, Input::Tick);
         // A read before the election would be refused, and its retry would wait.
-        let _fails_below_if_stopped = node.soft.wait_for(|soft| soft.leader.is_some()).await.is_ok();
+        let _fails_below_if_stopped = node.soft_state.wait_for(|soft| soft.leader.is_some()).await.is_ok();
         let ready = node.wait_ready(Duration::MAX).await;
         ready.map_err(|error| {
             StartError::NotReady(node.shared.fault().map_or_else(|| chain(&error), |fault| chain(&fault)))
@@ -111,7 +111,7 @@ impl Node {
 }
 
 fn private_options(dir: PathBuf, private: OpenOptions) -> NodeOptions {
-    let mut config = NodeConfig::new(ID, dir, (Ipv4Addr::LOCALHOST, 0).into());
+    let mut config = NodeConfig::new(PRIVATE_NODE_ID, dir, (Ipv4Addr::LOCALHOST, 0).into());
     config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
     let mut options = NodeOptions::of(config);
     options.log_growth = if private.max_raft_state.is_some() { LogGrowth::Fixed } else { LogGrowth::Long };

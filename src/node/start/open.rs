@@ -11,17 +11,20 @@ use raftmap_storage::table::{BlockCache, TableDir};
 use raftmap_storage::types::{ClusterId, Index, Membership as Voters, NodeId, Position};
 use raftmap_storage::{Identity, OpenError, Recovered, Wal, boots};
 
-use super::bootstrap::{belongs, bootstrap, bootstrapped, no_bootstrap, write_bootstrap};
-use super::recovered::{configurations, found, sealed_through};
-use super::settings::{Drawn, at_level, hello, raft_config, replica_config};
-use super::sizes::{Sizes, payload_max};
-use super::snapshot::{self, Loaded};
+use super::bootstrap::{
+    bootstrap_error, bootstrap_from_options, check_bootstrap_settings, read_bootstrap_entry,
+    write_bootstrap_entry,
+};
+use super::recovered::{decode_configurations, read_membership_files, sealed_through};
+use super::settings::{RandomIds, initial_hello, raft_config, replica_config, with_required_protocol};
+use super::sizes::{NodeSizes, entry_payload_max};
+use super::snapshot::{self, LoadedSnapshot};
 use super::{directory, memory, restored};
 use crate::config::ticks;
 use crate::kv::{Limits, StateMachine};
 use crate::node::io::state_files::{self, StateFiles};
-use crate::node::membership::files::{NotStored, StateFile};
-use crate::node::membership::{Membership, Own, Settings};
+use crate::node::membership::files::{StateFile, StateFileError};
+use crate::node::membership::{LocalNode, Membership, MembershipSettings};
 use crate::node::options::NodeOptions;
 use crate::node::replica::{LogGrowth, Replica};
 use crate::node::stop::chain;
@@ -30,11 +33,11 @@ use crate::node::{StartError, format};
 use crate::raft::entry::{self, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Config, Raft, Restored, Start, Version};
-use crate::wire::handshake::Process;
+use crate::wire::handshake::ProcessInfo;
 use crate::wire::hello::Hello;
 
 /// A node's parts, ready to run.
-pub struct Opened<F: Fs> {
+pub struct OpenedNode<F: Fs> {
     /// The log, locked.
     pub wal: Wal<F>,
     /// Core and map.
@@ -58,30 +61,31 @@ pub struct Opened<F: Fs> {
 ///
 /// # Errors
 /// See [`StartError`]. Nothing acknowledged is touched.
-pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<Opened<F>, StartError> {
-    directory::check(fs, options)?;
-    let for_reading = options.is_read_only().then(|| directory::for_reading(fs, options));
+pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<OpenedNode<F>, StartError> {
+    directory::check_directory(fs, options)?;
+    let for_reading = options.is_read_only().then(|| directory::read_only_options(fs, options));
     let options = for_reading.as_ref().unwrap_or(options);
     let config = &options.config;
-    let payload_max = u32::try_from(payload_max(&config.limits)).unwrap_or(u32::MAX);
-    let sizes = Sizes::new(config.max_raft_state, payload_max).within(memory::usable(options.memory));
-    let sizes = if options.private.is_some() { sizes.growing() } else { sizes };
+    let payload_max = u32::try_from(entry_payload_max(&config.limits)).unwrap_or(u32::MAX);
+    let sizes = NodeSizes::new(config.max_raft_state, payload_max)
+        .limited_to_memory(memory::usable_memory(options.memory));
+    let sizes = if options.private.is_some() { sizes.with_growing_segments() } else { sizes };
     let tables = match options.is_read_only() {
         true => sizes.tables.read_only(),
         // Tables need snapshots, which a log without a bound does not have.
-        false if config.max_raft_state.is_none() => sizes.tables.staying_in_memory(),
+        false if config.max_raft_state.is_none() => sizes.tables.without_moving_to_tables(),
         false => sizes.tables,
     };
-    let sizes = Sizes { tables, ..sizes };
+    let sizes = NodeSizes { tables, ..sizes };
     // Without the stored name, every reopening of a private map would take two attempts.
     let stored = options.private.as_ref().and_then(|_| raftmap_storage::identity_of(fs, &config.dir).ok());
-    let opened = open_sized(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);
+    let opened = open_with_sizes(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;
     };
     match &config.identity {
         _ if found_node.0 != config.id => opened,
-        None => open_sized(fs, options, *found_cluster, &sizes),
+        None => open_with_sizes(fs, options, *found_cluster, &sizes),
         Some(identity) => Err(StartError::OtherCluster {
             identity: identity.clone(),
             certified: cluster,
@@ -95,14 +99,14 @@ pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<
 ///
 /// # Errors
 /// As [`open`].
-pub fn open_sized<F: Fs>(
+pub fn open_with_sizes<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
-    sizes: &Sizes,
-) -> Result<Opened<F>, StartError> {
+    sizes: &NodeSizes,
+) -> Result<OpenedNode<F>, StartError> {
     loop {
-        match open_unless_given_way(fs, options, cluster, sizes)? {
+        match open_unless_yielded(fs, options, cluster, sizes)? {
             Some(opened) => return Ok(opened),
             None => raftmap_storage::set_aside(fs, &options.config.dir)?,
         }
@@ -110,18 +114,18 @@ pub fn open_sized<F: Fs>(
 }
 
 /// `None`: the directory holds a restored copy that has given way to a sibling, and still has no writes.
-fn open_unless_given_way<F: Fs>(
+fn open_unless_yielded<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
-    sizes: &Sizes,
-) -> Result<Option<Opened<F>>, StartError> {
+    sizes: &NodeSizes,
+) -> Result<Option<OpenedNode<F>>, StartError> {
     let config = &options.config;
     let io = |source| StartError::Io { path: config.dir.clone(), source };
-    if let Some(why) = state_files::fenced(fs, &config.dir).map_err(io)? {
+    if let Some(why) = state_files::read_fence_reason(fs, &config.dir).map_err(io)? {
         return Err(StartError::Fenced { path: config.dir.join(FENCED), why });
     }
-    let asked = bootstrap(options, cluster)?;
+    let configured = bootstrap_from_options(options, cluster)?;
     let identity = Identity { cluster, node: NodeId(config.id) };
     let first = sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.starting_at(bytes));
     let (mut wal, mut recovered, kept) =
@@ -130,50 +134,55 @@ fn open_unless_given_way<F: Fs>(
         wal.grow_to(sizes.log)?;
     }
     wal.allow_spans(entry::span);
-    wal.require_formats(format::announced_by);
+    wal.require_formats(format::format_required_by_entry);
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
     wal.recycle_segments(if options.log_growth == LogGrowth::Fixed { log_bytes_max } else { u64::MAX });
     if options.private.is_some() {
-        make_room_for_election(&mut wal)?;
+        reserve_space_for_election(&mut wal)?;
     }
-    let mut configurations = configurations(&kept)?;
+    let mut configurations = decode_configurations(&kept)?;
     if recovered.fresh {
-        tell_of_new_log(options);
+        log_new_directory(options);
     }
     let unknown = if recovered.fresh { 1 } else { boots::LOST };
     // Only peers tell runs apart by the count, and none meets a private map.
     let uncounted = options.private.as_ref().and_then(|_| boots::current(fs, &config.dir));
     let boot = uncounted.map_or_else(|| boots::count_from(fs, &config.dir, unknown), Ok).map_err(io)?;
     let files = StateFiles::new(fs.clone(), &config.dir, wal.disk_id(), wal.guard());
-    let mut found = found(fs, &config.dir, &files, &recovered, configurations.len()).map_err(io)?;
+    let mut found =
+        read_membership_files(fs, &config.dir, &files, &recovered, configurations.len()).map_err(io)?;
     let is_empty = recovered.last == Position::ZERO && recovered.snapshot.is_none();
-    let awaits_leader = is_empty && (found.record.is_some() || found.quarantine.is_some());
-    let waits = awaits_leader || is_empty && asks_others(options);
+    let awaits_leader = is_empty && (found.cluster_record.is_some() || found.quarantine.is_some());
+    let waits = awaits_leader || is_empty && waits_for_peer_handshakes(options);
     if is_empty && !waits {
-        write_bootstrap(&mut wal, &mut recovered, asked.entry().map_err(no_bootstrap)?)?;
-        found.bootstrapped_alone = asked.voters.len() == 1;
+        write_bootstrap_entry(&mut wal, &mut recovered, configured.entry().map_err(bootstrap_error)?)?;
+        found.bootstrapped_alone = configured.voters.len() == 1;
     }
     let tables =
         TableDir::new(fs.clone(), &config.dir, wal.disk_id(), BlockCache::new(sizes.tables.cache_bytes));
     let tables = Arc::new(tables.guarded(wal.guard()).with_block_bytes(sizes.tables.block_bytes));
-    let Loaded { configuration: first_configuration, mut map, has_built_table } = match &recovered.snapshot {
-        Some(recorded) => {
-            snapshot::load((fs, &tables), options, (recorded, cluster), sizes.tables.map_bytes)?
-        }
-        None => {
-            if !recovered.fresh {
-                tables
-                    .recover(0)
-                    .map_err(|error| OpenError::of_snapshot(error, &config.dir, Position::ZERO))?;
+    let LoadedSnapshot { configuration: first_configuration, mut map, has_built_table } =
+        match &recovered.snapshot {
+            Some(recorded) => snapshot::load_recorded_snapshot(
+                (fs, &tables),
+                options,
+                (recorded, cluster),
+                sizes.tables.map_bytes,
+            )?,
+            None => {
+                if !recovered.fresh {
+                    tables
+                        .recover(0)
+                        .map_err(|error| OpenError::of_snapshot(error, &config.dir, Position::ZERO))?;
+                }
+                let (voters, limits) =
+                    if waits { (BTreeSet::new(), config.limits) } else { read_bootstrap_entry(&recovered)? };
+                let (configuration, map) = (Configuration::first(&voters).into(), StateMachine::new(limits));
+                LoadedSnapshot { configuration, map, has_built_table: false }
             }
-            let (voters, limits) =
-                if waits { (BTreeSet::new(), config.limits) } else { bootstrapped(&recovered)? };
-            let (configuration, map) = (Configuration::first(&voters).into(), StateMachine::new(limits));
-            Loaded { configuration, map, has_built_table: false }
-        }
-    };
-    files.recall_leased(&mut map);
+        };
+    files.load_leased_keys(&mut map);
     let membership = first_configuration.membership();
     if let Some(snapshot) =
         recovered.snapshot.filter(|_| first_configuration.cluster_version.has_dynamic_membership())
@@ -181,17 +190,22 @@ fn open_unless_given_way<F: Fs>(
         configurations.insert(0, (snapshot.position.index, first_configuration));
     }
     if let Some((_, newest)) = configurations.last() {
-        format::require(Some(&wal.guard()), newest).map_err(|error| io(io::Error::other(error)))?;
+        format::require_format_for(Some(&wal.guard()), newest)
+            .map_err(|error| io(io::Error::other(error)))?;
     }
     if let Some((_, newest)) = configurations.last().filter(|(_, it)| it.era > 0 && options.private.is_none())
     {
-        let stored = state_files::lineage_of(fs, &config.dir, wal.disk_id()).map_err(io)?;
-        found.lineage =
-            restored::lineage(stored, (identity.node, wal.disk_id()), (&recovered, newest), map.limits());
+        let stored = state_files::read_lineage(fs, &config.dir, wal.disk_id()).map_err(io)?;
+        found.lineage = restored::current_lineage(
+            stored,
+            (identity.node, wal.disk_id()),
+            (&recovered, newest),
+            map.limits(),
+        );
         if let Some(lineage) = &mut found.lineage {
             let can_join =
                 found.quarantine.is_none() && (!options.join.is_empty() || options.members().len() > 1);
-            if std::mem::take(&mut lineage.gives_way) && lineage.unwritten_through.is_some() && can_join {
+            if std::mem::take(&mut lineage.has_yielded) && lineage.no_writes_through.is_some() && can_join {
                 tracing::warn!(
                     dir = %config.dir.display(),
                     "another restored node goes on: this copy has no writes of its own, and stays in `damaged` until this node has \
@@ -200,76 +214,91 @@ fn open_unless_given_way<F: Fs>(
                 return Ok(None);
             }
             if stored != Some(*lineage)
-                && let Err(NotStored::Failed(why)) = files.store(&StateFile::Lineage(*lineage))
+                && let Err(StateFileError::Failed(why)) = files.store(&StateFile::Lineage(*lineage))
             {
                 return Err(io(io::Error::other(why)));
             }
         }
     }
     // The handshake reports the log's bootstrap settings, even if the command line has changed since.
-    let mut begun = asked.clone();
+    let mut begun = configured.clone();
     if !waits {
         // Once configurations have disk ids, the log alone defines the membership.
         let initial_members = configurations.is_empty().then_some(&membership.voters);
-        belongs(options, initial_members, map.limits())?;
+        check_bootstrap_settings(options, initial_members, map.limits())?;
         (begun.voters, begun.limits) =
-            (membership.voters.clone(), map.limits().encode().map_err(no_bootstrap)?.into());
+            (membership.voters.clone(), map.limits().encode().map_err(bootstrap_error)?.into());
     }
-    let options = &at_level(options, &configurations, awaits_leader);
-    let Drawn { seed, process, cluster_id } = Drawn::new(fs.entropy().map_err(io)?, config.id);
+    let options = &with_required_protocol(options, &configurations, awaits_leader);
+    let RandomIds { seed, process_id: process, cluster_id } =
+        RandomIds::new(fs.entropy().map_err(io)?, config.id);
     let start = Start { count: boot, mark: seed as u16 }; // any part of it will do
-    let mut hello =
-        hello(options, &wal, boot, &begun, map.limits())?.marked(start.mark).with_no_lead(options.no_lead);
+    let mut hello = initial_hello(options, &wal, boot, &begun, map.limits())?
+        .with_run_nonce(start.mark)
+        .with_no_lead(options.no_lead);
     if waits && options.initial_members().is_none() {
         // Protocol 1 cannot add this node, and no initial member may count it as one of them.
         hello.protocol_min = Version::V2;
     }
-    let process = Process { id: process, address: options.address() };
-    let settings = Settings {
-        own: Own { hello: hello.clone(), process, peers: options.members(), join: options.join.clone() },
+    let process = ProcessInfo { id: process, address: options.advertised_address() };
+    let settings = MembershipSettings {
+        local: LocalNode {
+            hello: hello.clone(),
+            process,
+            peers: options.members(),
+            join: options.join.clone(),
+        },
         listen: options.private.is_none().then_some(config.listen),
         dir: config.dir.display().to_string(),
         wanted_role: options.wanted_role,
-        bootstrap: asked,
+        bootstrap: configured,
         wait_unit_ticks: options.wait_unit_ticks(),
-        drawn_id: cluster_id,
+        random_cluster_id: cluster_id,
         startup_wait_ticks: ticks(options.startup_wait.max(config.timing.election_max.saturating_mul(2))),
     };
     // An empty log may catch up from a cluster with any limits.
     let limits = if waits { &Limits::WIDEST } else { map.limits() };
     let raft_config = raft_config(options, limits, sizes, (wal.disk_id(), start), seed);
     let (sealed, snapshot) = (std::mem::take(&mut recovered.sealed), recovered.snapshot);
-    let mut raft = raft(raft_config, recovered, membership, configurations)?;
+    let mut raft = restore_raft(raft_config, recovered, membership, configurations)?;
     let membership = Membership::new(settings, found, &mut raft, &map);
     let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
     replica.set_disk_bytes(wal.disk_bytes());
-    replica.found_tables(tables.room(), has_built_table);
+    replica.set_initial_table_state(tables.room(), has_built_table);
     if replica.map().has_tables() {
-        replica.resume_scrub(files.scrub_mark());
+        replica.resume_scrub(files.read_scrub_mark());
     }
     if let Some(private) = &options.private {
         let status = replica.raft().status();
         let wall_clock =
-            private.wall_clock_ttls.then(|| files.wall_clock(status.last.term, status.term.next()));
+            private.wall_clock_ttls.then(|| files.load_wall_clock(status.last.term, status.term.next()));
         replica.begin_private_run(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
     }
-    Ok(Some(Opened { wal, replica, hello, files, memory: sizes.memory, tables, table_sizes: sizes.tables }))
+    Ok(Some(OpenedNode {
+        wal,
+        replica,
+        hello,
+        files,
+        memory: sizes.memory,
+        tables,
+        table_sizes: sizes.tables,
+    }))
 }
 
 /// Whether an empty log waits for its peers' handshakes. Under protocol 1 initial members bootstrap without waiting.
-fn asks_others(options: &NodeOptions) -> bool {
+fn waits_for_peer_handshakes(options: &NodeOptions) -> bool {
     options.initial_members().is_none_or(|initial_members| {
         options.max_protocol.has_dynamic_membership()
-            && (initial_members.len() > 1 || options.is_open_to_others())
+            && (initial_members.len() > 1 || options.is_reachable_from_other_hosts())
     })
 }
 
 /// Logs that the directory is new: nothing else reveals an unmounted volume, or a relative path that now resolves elsewhere.
-fn tell_of_new_log(options: &NodeOptions) {
+fn log_new_directory(options: &NodeOptions) {
     let config = &options.config;
     let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
     let (node, dir) = (config.id, dir.display());
-    if asks_others(options) {
+    if waits_for_peer_handshakes(options) {
         tracing::warn!(
             node,
             %dir,
@@ -288,7 +317,7 @@ fn tell_of_new_log(options: &NodeOptions) {
 }
 
 /// The open of a private map waits for its election, and so must fail if that would wait for disk space.
-fn make_room_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
+fn reserve_space_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     while !wal.has_room_for_election()
         && let Some(chore) = wal.next_chore()
     {
@@ -304,7 +333,7 @@ fn make_room_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
 ///
 /// # Errors
 /// The disk is full or fails.
-pub fn settle<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
+pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     while wal.queued() {
         let waits = wal.sync()?.waiting_for_spare;
         if waits && wal.no_space() {
@@ -317,7 +346,7 @@ pub fn settle<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     Ok(())
 }
 
-fn raft(
+fn restore_raft(
     config: Config,
     recovered: Recovered,
     membership: Voters,

@@ -19,23 +19,23 @@ use crate::raft::SoftState;
 use crate::raft::membership::configuration::Address;
 
 /// How long a node of this process that has just stopped may still hold its address.
-const ENDING_HERE: Duration = Duration::from_millis(250);
+const PORT_RELEASE_TIMEOUT_IN_PROCESS: Duration = Duration::from_millis(250);
 /// How long a killed process may hold the address: it first frees its memory, which takes a second for 4 GiB.
-const ENDING: Duration = Duration::from_secs(10);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The three seconds for which a single node listens before it bootstraps, plus an election.
-const LISTENING: Duration = Duration::from_secs(5);
+const SOLE_MEMBER_ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A non-loopback address among those that the node listens on or dials, if any. One is enough to require a real identity.
-fn farthest(options: &NodeOptions) -> SocketAddr {
+fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
     let (listen, members) = (options.config.listen, options.members());
     let others = members.values().chain(&options.join).filter_map(Address::socket);
     std::iter::once(listen).chain(others).find(|address| !is_loopback(*address)).unwrap_or(listen)
 }
 
 /// The node's mTLS identity.
-pub(in crate::node) fn identity(options: &NodeOptions) -> Result<Identity, StartError> {
+pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, StartError> {
     let config = &options.config;
-    let (role, farthest) = (Role::Node(config.id), farthest(options));
+    let (role, farthest) = (Role::Node(config.id), first_non_loopback_address(options));
     Ok(match &config.identity {
         None if is_loopback(farthest) => dev_identity_beside(&config.dir, &role)?,
         dir => Identity::resolve(dir.as_deref(), farthest, &role)?,
@@ -58,11 +58,11 @@ pub(in crate::node) fn record_cluster_name(options: &NodeOptions, identity: &Ide
 }
 
 /// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.
-pub(in crate::node) async fn hold_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<Port, StartError> {
+pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<Port, StartError> {
     let limits = raftmap_net::Limits::default();
-    let in_use = match Port::bind(config.listen, &limits, ENDING_HERE).await {
+    let in_use = match Port::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT_IN_PROCESS).await {
         Err(raftmap_net::StartError::Bind { source, .. }) if source.kind() == io::ErrorKind::AddrInUse => {
-            holder(fs, config).await
+            directory_in_use_error(fs, config).await
         }
         bound => return Ok(bound?),
     };
@@ -71,27 +71,27 @@ pub(in crate::node) async fn hold_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
         in_use => in_use,
     };
     let by = in_use.map_or_else(|| "unknown".into(), |in_use| in_use.to_string());
-    tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {ENDING:?} for it to be released");
-    match Port::bind(config.listen, &limits, ENDING).await {
-        Err(error) => Err(holder(fs, config).await.map_or(error.into(), StartError::Storage)),
+    tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {PORT_RELEASE_TIMEOUT:?} for it to be released");
+    match Port::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT).await {
+        Err(error) => Err(directory_in_use_error(fs, config).await.map_or(error.into(), StartError::Storage)),
         Ok(port) => Ok(port),
     }
 }
 
 /// Waits while the only initial member listens for peers: callers expect a single node to serve once it has started.
-pub(in crate::node) async fn lead_alone(mut soft: watch::Receiver<SoftState>) {
+pub(in crate::node) async fn wait_for_leader(mut soft: watch::Receiver<SoftState>) {
     let _is_filled_instead =
-        tokio::time::timeout(LISTENING, soft.wait_for(|soft| soft.leader.is_some())).await;
+        tokio::time::timeout(SOLE_MEMBER_ELECTION_TIMEOUT, soft.wait_for(|soft| soft.leader.is_some())).await;
 }
 
 /// The error that names the process holding the node's directory, if there is one.
-async fn holder<F: Fs>(fs: &F, config: &NodeConfig) -> Option<OpenError> {
+async fn directory_in_use_error<F: Fs>(fs: &F, config: &NodeConfig) -> Option<OpenError> {
     let (fs, dir) = (fs.clone(), config.dir.clone());
     tokio::task::spawn_blocking(move || raftmap_storage::in_use(&fs, &dir)).await.ok().flatten()
 }
 
 /// Checks that this node can reach the members with higher ids: the smaller id dials first, from its listening socket.
-pub(in crate::node) fn check_reach(options: &NodeOptions) -> Result<(), StartError> {
+pub(in crate::node) fn check_peers_reachable(options: &NodeOptions) -> Result<(), StartError> {
     let (id, listen) = (NodeId(options.config.id), options.config.listen);
     let family = |address: SocketAddr| address.ip().to_canonical().is_ipv4();
     // An IPv6 wildcard socket also covers IPv4.

@@ -11,34 +11,37 @@ use raftmap_storage::types::{Entry, Index};
 use super::repair;
 use crate::node::StartError;
 use crate::node::io::state_files::StateFiles;
-use crate::node::membership::Found;
+use crate::node::membership::RecoveredMembership;
 use crate::node::stop::chain;
 use crate::raft::entry;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::cluster::CommitMark;
 
 /// Reads the state files beside a log that has `configurations` configuration entries.
-pub(super) fn found<F: Fs>(
+pub(super) fn read_membership_files<F: Fs>(
     fs: &F,
     dir: &Path,
     files: &StateFiles<F>,
     log: &Recovered,
     configurations: usize,
-) -> io::Result<Found> {
-    let record = files.cluster()?;
-    let marks = [files.commit()?, record.as_ref().and_then(|record| record.id_entry)];
+) -> io::Result<RecoveredMembership> {
+    let cluster_record = files.read_cluster_record()?;
+    let marks = [
+        files.read_commit_mark()?,
+        cluster_record.as_ref().and_then(|cluster_record| cluster_record.id_entry),
+    ];
     let is_in_log = |mark: &CommitMark| {
-        entry_at(log, mark.position.index).is_ok_and(|entry| CommitMark::of(&entry) == *mark)
+        read_entry(log, mark.position.index).is_ok_and(|entry| CommitMark::of(&entry) == *mark)
     };
     // No-ops are one byte. A write needs a session, so it takes two commands; the id entry is one.
     let others = configurations + usize::from(log.snapshot.is_none());
     let commands =
         log.log.iter().filter(|entry| entry.payload_len > 1).take(others + 2).count().saturating_sub(others);
-    Ok(Found {
-        record,
+    Ok(RecoveredMembership {
+        cluster_record,
         commit_mark: marks.into_iter().flatten().find(is_in_log),
-        last_starts: files.peers()?,
-        quarantine: repair::quarantine(fs, dir)?,
+        last_starts: files.read_peers()?,
+        quarantine: repair::read_quarantine(fs, dir)?,
         has_writes: commands > 1,
         bootstrapped_alone: false,
         lineage: None,
@@ -46,7 +49,9 @@ pub(super) fn found<F: Fs>(
 }
 
 /// Decodes configuration entries, each with its index.
-pub(super) fn configurations(entries: &[Entry]) -> Result<Vec<(Index, Arc<Configuration>)>, StartError> {
+pub(super) fn decode_configurations(
+    entries: &[Entry],
+) -> Result<Vec<(Index, Arc<Configuration>)>, StartError> {
     let read = |entry: &Entry| {
         let broken =
             |error| StartError::Core(format!("the configuration in entry {}: {error}", entry.position));
@@ -56,7 +61,7 @@ pub(super) fn configurations(entries: &[Entry]) -> Result<Vec<(Index, Arc<Config
 }
 
 /// An entry above the log's snapshot; otherwise why there is none.
-pub(super) fn entry_at(recovered: &Recovered, index: Index) -> Result<Entry, String> {
+pub(super) fn read_entry(recovered: &Recovered, index: Index) -> Result<Entry, String> {
     if let Some(entry) = recovered.tail.iter().find(|entry| entry.position.index == index) {
         return Ok(entry.clone());
     }

@@ -6,10 +6,10 @@ use raftmap_storage::Recovered;
 use raftmap_storage::types::{DiskId, Index, NodeId, Position, Term};
 use tokio::time::{Instant, sleep};
 
-use super::recovered::entry_at;
+use super::recovered::read_entry;
 use crate::kv::Limits;
-use crate::node::membership::Awaits;
-use crate::node::membership::lineage::{Lineage, is_write};
+use crate::node::membership::RestoreWait;
+use crate::node::membership::lineage::{Lineage, is_client_write};
 use crate::node::{Node, StopReason};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
@@ -18,10 +18,10 @@ use crate::raft::membership::configuration::Configuration;
 const ANSWERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits if a sibling has answered, which dials this node about once a second.
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The lineage of a directory, brought up to date with its log. `stored` is the content of `LINEAGE`.
-pub(super) fn lineage(
+pub(super) fn current_lineage(
     stored: Option<Lineage>,
     (id, disk): (NodeId, DiskId),
     (log, newest): (&Recovered, &Configuration),
@@ -34,10 +34,11 @@ pub(super) fn lineage(
         && newest.named().count() == 1
         && newest.has_vote(Incarnation { id, disk });
     let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
-    let mut lineage = stored.or_else(|| is_new.then(|| Lineage::restored(newest, base)))?;
-    let may_be_write = |index| entry_at(log, Index(index)).map_or(true, |entry| is_write(&entry, limits));
-    let is_unchanged = lineage.is_unchanged_by(newest);
-    lineage.unwritten_through = lineage.unwritten_through.filter(|through| {
+    let mut lineage = stored.or_else(|| is_new.then(|| Lineage::for_restore(newest, base)))?;
+    let may_be_write =
+        |index| read_entry(log, Index(index)).map_or(true, |entry| is_client_write(&entry, limits));
+    let is_unchanged = lineage.matches_configuration(newest);
+    lineage.no_writes_through = lineage.no_writes_through.filter(|through| {
         is_unchanged && snapshot.index <= *through && !(through.next().0..=log.last.index.0).any(may_be_write)
     });
     Some(lineage)
@@ -45,18 +46,19 @@ pub(super) fn lineage(
 
 /// Whether a node that has just started gives way to a sibling at once. It has stopped then, and can be started again before any
 /// caller has a handle to it.
-pub(in crate::node) async fn gives_way(node: &Node) -> bool {
+pub(in crate::node) async fn yields_to_sibling(node: &Node) -> bool {
     let begun = Instant::now();
     while !node.monitor.has_stopped() {
-        let timeout = match node.shared.admission().map(|admission| admission.awaits()).unwrap_or_default() {
-            Awaits::Nothing => return false,
-            Awaits::Answers => ANSWERS_TIMEOUT,
-            Awaits::Sibling => SIBLING_TIMEOUT,
-        };
+        let timeout =
+            match node.shared.admission().map(|admission| admission.restore_wait()).unwrap_or_default() {
+                RestoreWait::Nothing => return false,
+                RestoreWait::Answers => ANSWERS_TIMEOUT,
+                RestoreWait::Sibling => SIBLING_TIMEOUT,
+            };
         if begun.elapsed() >= timeout {
             return false;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     matches!(node.shared.fault(), Some(StopReason::GaveWay(_))) && node.stop().await.is_err()
 }

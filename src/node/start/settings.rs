@@ -8,8 +8,8 @@ use raftmap_storage::Wal;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{DiskId, Index, NodeId};
 
-use super::bootstrap::{no_bootstrap, terms};
-use super::sizes::{Sizes, payload_max};
+use super::bootstrap::{bootstrap_error, describe_settings};
+use super::sizes::{NodeSizes, entry_payload_max};
 use crate::config::{TICK, ticks};
 use crate::kv::Limits;
 use crate::node::StartError;
@@ -24,7 +24,7 @@ use crate::wire::hello::Hello;
 /// much, because it deletes only whole segments.
 const SLACK_SEGMENTS: u64 = 4;
 
-pub(super) fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
+pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizes) -> ReplicaConfig {
     let max_raft_state = options.config.max_raft_state;
     let frames = max_raft_state.unwrap_or(0).saturating_mul(2);
     ReplicaConfig {
@@ -32,11 +32,11 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaCon
         log_growth: options.log_growth,
         log_bytes_max: frames.saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
         // The snapshot of a read-only map would stay in memory.
-        shrunk_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrunk_bytes },
+        shrink_threshold_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrink_threshold_bytes },
         first_segment_bytes: sizes.first_segment_bytes,
-        addresses: addresses(options),
-        waiting_max: sizes.waiting,
-        round_writes: sizes.round_writes,
+        addresses: numeric_addresses(options),
+        pending_max: sizes.pending_requests,
+        writes_before_batching: sizes.writes_before_batching,
         history_bytes: sizes.history_bytes,
         read_snapshots: match options.private {
             Some(_) => sizes.read_snapshots.without_expiry(),
@@ -45,19 +45,19 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaCon
         tables: sizes.tables,
         no_lead: options.no_lead,
         scrub_period: Some(options.scrub_period).filter(|_| !options.is_read_only()),
-        repairs: options.repair == Repair::Auto,
+        repair_enabled: options.repair == Repair::Auto,
     }
 }
 
 /// The members that have IP addresses rather than host names.
-fn addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
+fn numeric_addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
     options.members().into_iter().filter_map(|(id, address)| Some((id, address.socket()?))).collect()
 }
 
 pub(super) fn raft_config(
     options: &NodeOptions,
     limits: &Limits,
-    sizes: &Sizes,
+    sizes: &NodeSizes,
     (disk, start): (DiskId, Start),
     seed: u64,
 ) -> Config {
@@ -80,7 +80,7 @@ pub(super) fn raft_config(
         inflight_bytes_max: sizes.inflight_bytes,
         uncommitted_bytes_max: sizes.uncommitted_bytes,
         log_bytes_max: config.max_raft_state.map(|bound| bound.saturating_mul(2)),
-        payload_max: payload_max(limits),
+        payload_max: entry_payload_max(limits),
         tail_bytes: sizes.tail_bytes,
         seed,
     }
@@ -88,7 +88,7 @@ pub(super) fn raft_config(
 
 /// Raises the protocol version to what the log needs, whatever the option says: only protocol 2 can share a log whose
 /// configurations have disk ids, or send a snapshot to a log that `awaits_leader`.
-pub(super) fn at_level(
+pub(super) fn with_required_protocol(
     options: &NodeOptions,
     configurations: &[(Index, Arc<Configuration>)],
     awaits_leader: bool,
@@ -106,7 +106,7 @@ pub(super) fn at_level(
     options.clone().max_protocol(options.max_protocol.max(cluster_version).0)
 }
 
-pub(super) fn hello<F: Fs>(
+pub(super) fn initial_hello<F: Fs>(
     options: &NodeOptions,
     wal: &Wal<F>,
     boot: u64,
@@ -122,27 +122,27 @@ pub(super) fn hello<F: Fs>(
         disk: wal.disk_id(),
         boot,
         group: 0,
-        bootstrap: *blake3::hash(&begun.entry().map_err(no_bootstrap)?.payload).as_bytes(),
-        terms: terms(&begun.voters, limits),
+        bootstrap: *blake3::hash(&begun.entry().map_err(bootstrap_error)?.payload).as_bytes(),
+        settings_text: describe_settings(&begun.voters, limits),
     })
 }
 
 /// The random numbers of one run.
-pub(super) struct Drawn {
+pub(super) struct RandomIds {
     /// For election timeouts.
     pub(super) seed: u64,
-    pub(super) process: u64,
+    pub(super) process_id: u64,
     pub(super) cluster_id: ClusterUuid,
 }
 
-impl Drawn {
+impl RandomIds {
     pub(super) fn new(entropy: [u8; 16], id: u64) -> Self {
         let digest = *blake3::Hasher::new().update(&entropy).update(&id.to_le_bytes()).finalize().as_bytes();
         let number =
             |from| digest.iter().skip(from).take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
         Self {
             seed: number(0),
-            process: number(8),
+            process_id: number(8),
             cluster_id: ClusterUuid::from_bytes(std::array::from_fn(|at| digest[16 + at])),
         }
     }

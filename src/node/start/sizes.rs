@@ -11,13 +11,13 @@ use crate::wire::peer::ENTRIES_MAX;
 
 /// Sizes that are not settings, because they suit every node in production. The simulator picks smaller ones.
 #[derive(Clone, Copy, Debug)]
-pub struct Sizes {
+pub struct NodeSizes {
     /// The log's segments, spares and writes.
     pub log: Options,
     /// The size of the first segment, if segments grow from that to their size in `log`.
     pub first_segment_bytes: Option<u64>,
     /// Bytes by which the map must shrink, and by half, before that alone starts a compaction.
-    pub shrunk_bytes: u64,
+    pub shrink_threshold_bytes: u64,
     /// Maximum payload bytes of the log's tail that stay in memory, in addition to unsealed entries.
     pub tail_bytes: usize,
     /// Payload bytes in one append.
@@ -31,9 +31,9 @@ pub struct Sizes {
     /// Payload bytes proposed and not committed, or not on the leader's disk.
     pub uncommitted_bytes: u64,
     /// Maximum of pending writes, and of pending reads.
-    pub waiting: usize,
+    pub pending_requests: usize,
     /// Pending writes from which on further ones wait for the next replication round.
-    pub round_writes: usize,
+    pub writes_before_batching: usize,
     /// Bytes of recent changes that are kept for watches.
     pub history_bytes: usize,
     /// The bounds of the read snapshots that are held for clients.
@@ -44,25 +44,25 @@ pub struct Sizes {
     pub memory: Option<u64>,
 }
 
-impl Sizes {
-    /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most `payload_max`.
+impl NodeSizes {
+    /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most `entry_payload_max`.
     pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
         let log = Options::new(max_raft_state, payload_max);
         Self {
             log,
             first_segment_bytes: None,
             // A compaction costs up to two new segments.
-            shrunk_bytes: 2 * log.segment_bytes,
+            shrink_threshold_bytes: 2 * log.segment_bytes,
             // A follower that lags by more gets a snapshot. The tail is at most this multiple of the log's bound.
             tail_bytes: max_raft_state
-                .map_or(TAIL_BYTES, |bound| bound.saturating_mul(64).min(TAIL_BYTES as u64) as usize),
+                .map_or(TAIL_BYTES_MAX, |bound| bound.saturating_mul(64).min(TAIL_BYTES_MAX as u64) as usize),
             append_bytes: 1 << 20,
             append_entries: ENTRIES_MAX,
             inflight_appends: 64,
             inflight_bytes: 8 << 20,
             uncommitted_bytes: 64 << 20,
-            waiting: 65_536,
-            round_writes: 16,
+            pending_requests: 65_536,
+            writes_before_batching: 16,
             history_bytes: 16 << 20,
             read_snapshots: ReadSnapshotLimits::default(),
             tables: TableSizes::for_memory(None),
@@ -71,13 +71,13 @@ impl Sizes {
     }
 
     /// These sizes, with files that start small. A member's do not: they reserve disk space for its leader's entries.
-    pub(super) fn growing(self) -> Self {
-        let shrunk_bytes = self.log.segment_bytes / 4;
-        Self { first_segment_bytes: Some(FIRST_SEGMENT_BYTES), shrunk_bytes, ..self }
+    pub(super) fn with_growing_segments(self) -> Self {
+        let shrink_threshold_bytes = self.log.segment_bytes / 4;
+        Self { first_segment_bytes: Some(FIRST_SEGMENT_BYTES), shrink_threshold_bytes, ..self }
     }
 
     /// These sizes, with shorter queues and smaller segments if memory is short: entries stay in memory until their segment is sealed.
-    pub(super) fn within(self, memory: Option<u64>) -> Self {
+    pub(super) fn limited_to_memory(self, memory: Option<u64>) -> Self {
         // The segments of a log with this bound are a quarter of it.
         let short = Options::new(memory.map(|memory| memory / 8), self.log.payload_max);
         let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
@@ -85,18 +85,18 @@ impl Sizes {
         let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
         Self {
             log: Options { segment_bytes, ..self.log },
-            shrunk_bytes: 2 * segment_bytes,
-            tail_bytes: memory::queue_bytes(self.tail_bytes, memory),
-            inflight_bytes: memory::queue_bytes(self.inflight_bytes, memory),
-            uncommitted_bytes: memory::queue_bytes(uncommitted, memory) as u64,
-            history_bytes: memory::queue_bytes(self.history_bytes, memory),
+            shrink_threshold_bytes: 2 * segment_bytes,
+            tail_bytes: memory::queue_bytes_max(self.tail_bytes, memory),
+            inflight_bytes: memory::queue_bytes_max(self.inflight_bytes, memory),
+            uncommitted_bytes: memory::queue_bytes_max(uncommitted, memory) as u64,
+            history_bytes: memory::queue_bytes_max(self.history_bytes, memory),
             read_snapshots: ReadSnapshotLimits {
-                bytes: memory::queue_bytes(self.read_snapshots.bytes, memory),
+                bytes: memory::queue_bytes_max(self.read_snapshots.bytes, memory),
                 ..self.read_snapshots
             },
             // Each thread would take address space that the quota has promised to keys.
             tables: TableSizes {
-                readers: if memory::counts_threads() { 2 } else { tables.readers },
+                readers: if memory::limit_counts_thread_stacks() { 2 } else { tables.readers },
                 ..tables
             },
             memory,
@@ -108,13 +108,13 @@ impl Sizes {
 /// The first segment of a private map. Every open writes what is left of the active segment.
 const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
 
-/// The upper limit of [`Sizes::tail_bytes`].
-const TAIL_BYTES: usize = 8 << 20;
+/// The upper limit of [`NodeSizes::tail_bytes`].
+const TAIL_BYTES_MAX: usize = 8 << 20;
 
 /// Room for a bootstrap entry with the maximum number of members.
-const BOOTSTRAP_BYTES: usize = 8 * VOTERS_MAX + LIMITS_BYTES_MAX + 64;
+const BOOTSTRAP_ENTRY_BYTES_MAX: usize = 8 * VOTERS_MAX + LIMITS_BYTES_MAX + 64;
 
 /// Bytes of the largest entry: its kind and a proposal, the bootstrap entry, or a configuration.
-pub fn payload_max(limits: &Limits) -> usize {
-    limits.proposal_bytes().max(BOOTSTRAP_BYTES).max(CONFIGURATION_BYTES_MAX) + 1
+pub fn entry_payload_max(limits: &Limits) -> usize {
+    limits.proposal_bytes().max(BOOTSTRAP_ENTRY_BYTES_MAX).max(CONFIGURATION_BYTES_MAX) + 1
 }

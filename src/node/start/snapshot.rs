@@ -9,14 +9,14 @@ use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
 use crate::kv::StateMachine;
-use crate::node::snapshot::load::{self, LoadError};
-use crate::node::snapshot::tables::{self, Spilling};
+use crate::node::snapshot::load::{self, SnapshotLoadError};
+use crate::node::snapshot::tables::{self, SnapshotToTable};
 use crate::node::stop::chain;
 use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
 
 /// A snapshot's content.
-pub(super) struct Loaded {
+pub(super) struct LoadedSnapshot {
     pub(super) configuration: Arc<Configuration>,
     pub(super) map: StateMachine,
     /// The snapshot holds all pairs, and a table was built from it.
@@ -25,36 +25,42 @@ pub(super) struct Loaded {
 
 /// Loads a snapshot that was verified when its directory was opened, and unlinks the tables that it does not need. One with more
 /// than `map_bytes` of pairs, as a node with more memory or an earlier release has left it, goes into a table.
-pub(super) fn load<F: Fs>(
+pub(super) fn load_recorded_snapshot<F: Fs>(
     (fs, dir): (&F, &TableDir<F>),
     NodeOptions { config, max_protocol, .. }: &NodeOptions,
     (snapshot, cluster): (&SnapshotId, ClusterId),
     map_bytes: u64,
-) -> Result<Loaded, StartError> {
+) -> Result<LoadedSnapshot, StartError> {
     let load = || {
         let (reader, index) = (Reader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
-        let configuration = load::own_configuration(&reader, cluster)?;
+        let configuration = load::read_configuration_of_cluster(&reader, cluster)?;
         if tables::needs_tables(&reader)? {
-            let map = tables::map_on(&reader, dir.recover(index)?)?;
-            return Ok(Loaded { configuration, map, has_built_table: false });
+            let map = tables::read_map_on_tables(&reader, dir.recover(index)?)?;
+            return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
         dir.recover(0)?;
         let is_allowed = configuration.named().count() == 1 && max_protocol.has_tables()
             || configuration.cluster_version.has_tables();
         let has_room = || dir.room().is_none_or(|room| room > snapshot.length + snapshot.length / 8);
         if snapshot.length <= map_bytes || !is_allowed || !has_room() {
-            return Ok(Loaded { configuration, map: load::map_of(&reader)?, has_built_table: false });
+            return Ok(LoadedSnapshot {
+                configuration,
+                map: load::read_map(&reader)?,
+                has_built_table: false,
+            });
         }
         tracing::info!(
             bytes = snapshot.length,
             "the map is larger than this node's memory allows, and moves to a table on disk"
         );
-        let mut spilling = Spilling::new(dir, index);
+        let mut spilling = SnapshotToTable::new(dir, index);
         reader.content().try_for_each(|chunk| chunk.map(|chunk| spilling.feed(&chunk)))?;
-        Ok(Loaded { configuration, map: spilling.finish(&reader)?, has_built_table: true })
+        Ok(LoadedSnapshot { configuration, map: spilling.finish(&reader)?, has_built_table: true })
     };
     load().map_err(|error| match error {
-        LoadError::File(error) => OpenError::of_snapshot(error, &config.dir, snapshot.position).into(),
+        SnapshotLoadError::File(error) => {
+            OpenError::of_snapshot(error, &config.dir, snapshot.position).into()
+        }
         error => StartError::Snapshot(chain(&error)),
     })
 }

@@ -7,7 +7,7 @@ use raftmap_storage::table::{TableError, TableName};
 
 /// A byte of a table's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct TableOffset {
     /// The table.
     pub table: TableName,
     /// The offset in its file.
@@ -18,37 +18,41 @@ pub struct Place {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubMark {
     /// The pass takes the tables that end at or below this index. 0: no pass is under way.
-    pub until: u64,
+    pub through_index: u64,
     /// It has read all up to here.
-    pub next: Place,
+    pub next: TableOffset,
     /// A block that was damaged when it was last read. A start reads it first.
-    pub suspect: Option<Place>,
+    pub suspect: Option<TableOffset>,
 }
 
 impl Default for ScrubMark {
     fn default() -> Self {
-        Self { until: 0, next: Place { table: TableName { after: 0, through: 0 }, offset: 0 }, suspect: None }
+        Self {
+            through_index: 0,
+            next: TableOffset { table: TableName { after: 0, through: 0 }, offset: 0 },
+            suspect: None,
+        }
     }
 }
 
 /// Bytes of a table that are lost. They are never skipped: older values would return.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct TableDamage {
     /// Where the block begins. Of missing files, the range of log indexes that no table covers.
-    pub place: Place,
+    pub location: TableOffset,
     /// Whether the file is gone from the directory. An open table can still be read, but the next start would fail.
     pub is_missing: bool,
     /// The finding in words, with the path of the file.
-    pub what: String,
+    pub description: String,
 }
 
-impl Damage {
+impl TableDamage {
     /// `None`: the error is about another file, or says nothing about the table's bytes.
-    pub fn of(error: &SnapshotError) -> Option<Self> {
+    pub fn from_error(error: &SnapshotError) -> Option<Self> {
         let at = |path: &Path, offset, what: String| {
-            let place = Place { table: TableName::parse(path.file_name()?.to_str()?)?, offset };
+            let location = TableOffset { table: TableName::parse(path.file_name()?.to_str()?)?, offset };
             let is_missing = matches!(error, SnapshotError::Missing { .. });
-            Some(Self { place, is_missing, what: format!("{} {what}", path.display()) })
+            Some(Self { location, is_missing, description: format!("{} {what}", path.display()) })
         };
         match error {
             SnapshotError::Damaged { path, offset, what } => {
@@ -62,17 +66,17 @@ impl Damage {
         }
     }
 
-    /// As [`of`](Self::of), for a read of the map.
-    pub fn of_read(error: &TableError) -> Option<Self> {
+    /// As [`from_error`](Self::from_error), for a read of the map.
+    pub fn from_read_error(error: &TableError) -> Option<Self> {
         match error {
-            TableError::File(error) => Self::of(error),
+            TableError::File(error) => Self::from_error(error),
             TableError::NotCached => None,
         }
     }
 
     /// Whether it is in the table of this name.
-    pub fn is_in(&self, name: TableName) -> bool {
-        let TableName { after, through } = self.place.table;
-        name == self.place.table || self.is_missing && after < name.through && name.through <= through
+    pub fn is_in_table(&self, name: TableName) -> bool {
+        let TableName { after, through } = self.location.table;
+        name == self.location.table || self.is_missing && after < name.through && name.through <= through
     }
 }

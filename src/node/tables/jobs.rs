@@ -6,13 +6,13 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{Table, TableDir, Tombstones};
 
-use super::damage::Damage;
+use super::damage::TableDamage;
 use crate::clerk::machine::LentMap;
 use crate::kv::{self, FrozenTree, Growth, ReadResult, StateMachine};
 use crate::node::host::Input;
-use crate::node::replica::{AppliedBatch, ApplyBatch, BatchError};
+use crate::node::replica::{AppliedBatch, ApplyBatch, ApplyBatchError};
 use crate::node::stop::{StopReason, chain};
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::{Query, ResponseBody};
 
 /// Work that may wait for the disk. None may wait for a job of another kind.
 #[derive(Debug)]
@@ -22,16 +22,16 @@ pub enum TableJob {
     /// Answer a query that the cache could not, and report [`TableEvent::Read`].
     Read {
         /// Identifies the result.
-        ticket: u64,
+        job_id: u64,
         /// The state to read, which blocks.
         state: Box<LentMap>,
         /// What to read.
         query: Query,
     },
-    /// Find out what a write near the quota would add, and report [`TableEvent::Tried`].
-    Try {
+    /// Find out what a write near the quota would add, and report [`TableEvent::GrowthMeasured`].
+    MeasureGrowth {
         /// Identifies the result.
-        ticket: u64,
+        job_id: u64,
         /// The state to read, which blocks.
         map: Box<StateMachine>,
         /// The write.
@@ -42,14 +42,14 @@ pub enum TableJob {
         /// Consecutive tables, oldest first.
         inputs: Vec<Table>,
         /// The index of the snapshot whose record is durable.
-        recorded: u64,
+        recorded_index: u64,
         /// Which tombstones stay.
         tombstones: Tombstones,
     },
     /// Give space back and measure it, and report [`TableEvent::Swept`]. One runs at a time.
     Sweep {
         /// The index of the snapshot whose record is durable.
-        recorded: u64,
+        recorded_index: u64,
         /// Whether the map had tables at that index.
         needs_tables: bool,
         /// Replaced tables that no reader holds, to be closed.
@@ -65,7 +65,7 @@ pub enum TableJob {
         range: Range<u64>,
     },
     /// Free a tree whose table is written.
-    Discard(FrozenTree),
+    DropTree(FrozenTree),
 }
 
 /// The result of work on tables.
@@ -74,32 +74,32 @@ pub enum TableEvent {
     /// A frozen tree is durable as this table. The result of its snapshot follows.
     Flushed(Table),
     /// See [`TableJob::Apply`].
-    Applied(Box<Result<AppliedBatch, BatchError>>),
+    Applied(Box<Result<AppliedBatch, ApplyBatchError>>),
     /// See [`TableJob::Read`]. `None`: the read snapshot is not held.
-    Read(u64, ReadResult<Option<Answer>>),
-    /// See [`TableJob::Try`].
-    Tried(u64, ReadResult<Growth>),
+    Read(u64, ReadResult<Option<ResponseBody>>),
+    /// See [`TableJob::MeasureGrowth`].
+    GrowthMeasured(u64, ReadResult<Growth>),
     /// See [`TableJob::Merge`]: the inputs, and what replaces them. `None`: nothing does, as after a lack of space.
     Merged(Vec<Table>, Option<Table>),
     /// See [`TableJob::Sweep`].
     Swept {
         /// See [`TableDir::room`].
-        room: Option<u64>,
+        disk_space: Option<u64>,
         /// Whether all obsolete tables are unlinked.
         is_complete: bool,
     },
     /// See [`TableJob::Scrub`].
     Scrubbed(ReadResult<()>),
     /// A job that reads many tables has met damage. If it has a result for the replica, that is the second field.
-    Damaged(Damage, Option<Box<TableEvent>>),
+    Damaged(TableDamage, Option<Box<TableEvent>>),
 }
 
 /// What a job may ask of the thread that runs it.
-pub trait Runner {
+pub trait JobContext {
     /// Whether the node is stopping.
     fn is_cancelled(&self) -> bool;
     /// As [`is_cancelled`](Self::is_cancelled), for a merge to call before each record. It may pause in favour of the log.
-    fn merge_step(&self) -> impl Fn() -> bool {
+    fn merge_cancel_check(&self) -> impl Fn() -> bool {
         || self.is_cancelled()
     }
     /// May bring into the cache what writes of these keys will read, several at once.
@@ -108,28 +108,32 @@ pub trait Runner {
 
 impl TableJob {
     /// Does the work, and returns the input for the replica.
-    pub fn run<F: Fs>(self, dir: &TableDir<F>, runner: &impl Runner) -> Option<Input> {
+    pub fn run<F: Fs>(self, dir: &TableDir<F>, runner: &impl JobContext) -> Option<Input> {
         let event = match self {
             Self::Apply(batch) => {
                 TableEvent::Applied(batch.run(|map, keys| runner.read_ahead(map, keys)).into())
             }
-            Self::Read { ticket, state, query } => {
-                TableEvent::Read(ticket, state.serve_query(&query, Default::default))
+            Self::Read { job_id, state, query } => {
+                TableEvent::Read(job_id, state.serve_query(&query, Default::default))
             }
-            Self::Try { ticket, map, request } => TableEvent::Tried(ticket, map.growth_of(&request)),
-            Self::Merge { inputs, recorded, tombstones } => {
-                match dir.merge(&inputs, recorded, tombstones, runner.merge_step()) {
+            Self::MeasureGrowth { job_id, map, request } => {
+                TableEvent::GrowthMeasured(job_id, map.growth_of(&request))
+            }
+            Self::Merge { inputs, recorded_index, tombstones } => {
+                match dir.merge(&inputs, recorded_index, tombstones, runner.merge_cancel_check()) {
                     Ok(merged) => TableEvent::Merged(inputs, merged),
-                    Err(error) => return Some(merge_failed(inputs, &error)),
+                    Err(error) => return Some(input_for_failed_merge(inputs, &error)),
                 }
             }
-            Self::Sweep { recorded, needs_tables, retired, cache_bytes } => {
+            Self::Sweep { recorded_index, needs_tables, retired, cache_bytes } => {
                 let mut damage = None;
-                let is_complete = match dir.unlink_obsolete(recorded, needs_tables) {
+                let is_complete = match dir.unlink_obsolete(recorded_index, needs_tables) {
                     Ok(is_complete) => is_complete,
-                    Err(error) if error.is_final() => return Some(Input::Failed(stop_reason(&error))),
+                    Err(error) if error.is_final() => {
+                        return Some(Input::Failed(storage_stop_reason(&error)));
+                    }
                     Err(error @ SnapshotError::Missing { .. }) => {
-                        damage = Damage::of(&error);
+                        damage = TableDamage::from_error(&error);
                         true
                     }
                     Err(error) => {
@@ -142,25 +146,25 @@ impl TableJob {
                 };
                 drop(retired);
                 dir.cache().resize(cache_bytes);
-                let swept = TableEvent::Swept { room: dir.room(), is_complete };
+                let swept = TableEvent::Swept { disk_space: dir.room(), is_complete };
                 match damage {
                     Some(damage) => TableEvent::Damaged(damage, Some(swept.into())),
                     None => swept,
                 }
             }
             Self::Scrub { table, range } => TableEvent::Scrubbed(table.scrub(range)),
-            Self::Discard(_frozen) => return None,
+            Self::DropTree(_frozen) => return None,
         };
         Some(Input::Tables(event))
     }
 }
 
-fn merge_failed(inputs: Vec<Table>, error: &SnapshotError) -> Input {
-    let is_input = |damage: &Damage| inputs.iter().any(|table| damage.is_in(table.name()));
-    Input::Tables(match Damage::of(error).filter(is_input) {
+fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> Input {
+    let is_input = |damage: &TableDamage| inputs.iter().any(|table| damage.is_in_table(table.name()));
+    Input::Tables(match TableDamage::from_error(error).filter(is_input) {
         Some(damage) => TableEvent::Damaged(damage, Some(TableEvent::Merged(inputs, None).into())),
         // A sweep would take a result that was damaged at birth for the replacement of its inputs. A start does not.
-        None if stops_node(error) => return Input::Failed(stop_reason(error)),
+        None if stops_node(error) => return Input::Failed(storage_stop_reason(error)),
         None => {
             tracing::warn!(error = chain(error), "tables could not be merged; trying again");
             TableEvent::Merged(inputs, None)
@@ -169,10 +173,10 @@ fn merge_failed(inputs: Vec<Table>, error: &SnapshotError) -> Input {
 }
 
 /// What the replica must learn of a failure to read the whole map.
-pub fn input_for(error: &SnapshotError) -> Option<Input> {
-    match Damage::of(error) {
+pub fn input_for_read_error(error: &SnapshotError) -> Option<Input> {
+    match TableDamage::from_error(error) {
         Some(damage) => Some(Input::Tables(TableEvent::Damaged(damage, None))),
-        None => stops_node(error).then(|| Input::Failed(stop_reason(error))),
+        None => stops_node(error).then(|| Input::Failed(storage_stop_reason(error))),
     }
 }
 
@@ -182,6 +186,6 @@ fn stops_node(error: &SnapshotError) -> bool {
 }
 
 /// Why the node stops after such an error.
-pub fn stop_reason(error: &dyn std::error::Error) -> StopReason {
+pub fn storage_stop_reason(error: &dyn std::error::Error) -> StopReason {
     StopReason::Storage(chain(error))
 }

@@ -9,7 +9,7 @@ use raftmap_storage::table::BLOCK_BYTES;
 use crate::node::replica::automatic_quota;
 
 /// The share of a node that knows no limit on its memory, and finds tables in its directory.
-const SHARE_UNKNOWN: u64 = 256 << 20;
+const SHARE_WITHOUT_MEMORY_LIMIT: u64 = 256 << 20;
 /// A larger tree makes a restart slow, and saves few merges.
 const TREE_BYTES_MAX: u64 = 128 << 20;
 const LOG_BYTES_MIN: u64 = 1 << 20;
@@ -29,7 +29,7 @@ pub struct TableSizes {
     /// The tree is frozen at this size. Applying waits at one and a half times as much.
     pub tree_bytes: u64,
     /// The tree is also frozen once its writes have looked up this many keys in tables, which bounds a restart.
-    pub lookups: u64,
+    pub lookups_max: u64,
     /// The log's bound, if the configured one is higher. A restart applies the whole log to the tree.
     pub log_bytes: u64,
     /// The compacted log that a leader keeps on its disk for a member that lags, or is being sent a snapshot.
@@ -43,7 +43,7 @@ pub struct TableSizes {
     /// The size of a block.
     pub block_bytes: usize,
     /// With this many tables, snapshots wait for merges.
-    pub tables: usize,
+    pub tables_max: usize,
     /// Superseded records of this size are not worth a merge.
     pub slack_bytes: u64,
     /// The cold reads that run at once. As many threads read ahead for a batch of entries.
@@ -57,26 +57,26 @@ pub struct TableSizes {
     /// Whether the sizes follow the node's memory when its limit changes.
     pub follows_memory: bool,
     /// Whether tables are merged.
-    pub merges: bool,
+    pub merges_enabled: bool,
 }
 
 impl TableSizes {
     /// The sizes for a node with this much memory. Without a limit, a map never moves to tables.
     pub fn for_memory(memory: Option<u64>) -> Self {
-        let share = memory.map_or(SHARE_UNKNOWN, automatic_quota);
+        let share = memory.map_or(SHARE_WITHOUT_MEMORY_LIMIT, automatic_quota);
         let tree_bytes = (share / 3).min(TREE_BYTES_MAX);
         Self {
             // The eighth is more than the headroom: a map within its automatic quota stays in memory.
             map_bytes: memory.map_or(u64::MAX, |_| share + share / 8),
             tree_bytes,
-            lookups: 16_384,
+            lookups_max: 16_384,
             log_bytes: (2 * tree_bytes).max(LOG_BYTES_MIN),
             trailing_bytes: (8 * tree_bytes).min(TRAILING_BYTES_MAX),
             cache_bytes: share,
             ttl_bytes: share / 2,
             held_tree_bytes: share,
             block_bytes: BLOCK_BYTES,
-            tables: 96,
+            tables_max: 96,
             slack_bytes: tree_bytes.min(SLACK_BYTES_MAX),
             readers: memory
                 .map_or(READERS_MAX, |it| (it / MEMORY_PER_READER).clamp(2, READERS_MAX as u64) as usize),
@@ -84,13 +84,13 @@ impl TableSizes {
             amplifying_writes: (tree_bytes >> 22).clamp(2, 16) as usize,
             scrub_bytes: 1 << 20,
             follows_memory: memory.is_some(),
-            merges: true,
+            merges_enabled: true,
         }
     }
 
     /// These sizes for a map that goes on with the tables that it has, but never moves to them.
     #[must_use]
-    pub fn staying_in_memory(self) -> Self {
+    pub fn without_moving_to_tables(self) -> Self {
         Self { map_bytes: u64::MAX, follows_memory: false, ..self }
     }
 
@@ -98,7 +98,14 @@ impl TableSizes {
     #[must_use]
     pub fn read_only(self) -> Self {
         // Far beyond any size, and small enough to be multiplied.
-        let [tree_bytes, lookups, log_bytes, slack_bytes] = [u64::MAX / 16; 4];
-        Self { tree_bytes, lookups, log_bytes, slack_bytes, merges: false, ..self.staying_in_memory() }
+        let [tree_bytes, lookups_max, log_bytes, slack_bytes] = [u64::MAX / 16; 4];
+        Self {
+            tree_bytes,
+            lookups_max,
+            log_bytes,
+            slack_bytes,
+            merges_enabled: false,
+            ..self.without_moving_to_tables()
+        }
     }
 }

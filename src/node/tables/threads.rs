@@ -7,21 +7,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use super::jobs::{Runner, TableJob};
+use super::jobs::{JobContext, TableJob};
 use crate::kv::{StateMachine, Wanted};
 use crate::node::host::Input;
 use crate::node::io::inbox::Lane;
-use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
-use crate::node::shared::{Shared, lock};
-use crate::node::snapshot::pace::{Pace, PauseRequest};
+use crate::node::io::worker::{self, ThreadPolicy, WorkSender, WorkerJoinHandle};
+use crate::node::shared::{SharedState, lock};
+use crate::node::snapshot::pace::{PauseRequest, WriteThrottle};
 use crate::node::stop::StopReason;
 use crate::wire::client::Query;
 
 /// The keys that a thread takes at once when it reads ahead. Neighbours often share a block.
-const KEYS_AT_ONCE: usize = 4;
+const READ_AHEAD_CHUNK_KEYS: usize = 4;
 
 /// A merge looks at the clock after this many records, which count as this many bytes.
-const PACED_RECORDS: (usize, usize) = (256, 64 << 10);
+const THROTTLE_STEP_RECORDS_AND_BYTES: (usize, usize) = (256, 64 << 10);
 
 type Task = Box<dyn FnOnce() -> Option<Input> + Send>;
 
@@ -30,21 +30,21 @@ type Task = Box<dyn FnOnce() -> Option<Input> + Send>;
 pub(in crate::node) struct TableThreads(Arc<Pools>);
 
 /// A thread that waits for one task.
-pub(in crate::node) struct Reserved(Arc<WorkSender<Task>>);
+pub(in crate::node) struct ReservedThread(Arc<WorkSender<Task>>);
 
 struct Pools {
     /// Apart from the others, so that all pages of the tree come from one thread's heap.
     apply: Pool,
     reads: Pool,
     /// The reads of pages. They are few, because each thread's heap keeps the mebibytes that a page has needed.
-    pages: Pool,
+    page_reads: Pool,
     /// Merges, unlinks, and whatever reads the whole map.
-    long: Pool,
+    long_jobs: Pool,
     /// How many more threads may read ahead.
     spare_readers: AtomicUsize,
     is_stopping: AtomicBool,
     pause: PauseRequest,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 struct Pool {
@@ -58,34 +58,43 @@ struct Pool {
 struct PoolWorker {
     tasks: Arc<WorkSender<Task>>,
     /// How many tasks it has.
-    load: Arc<AtomicUsize>,
-    end: WorkerEnd,
+    queued_tasks: Arc<AtomicUsize>,
+    join_handle: WorkerJoinHandle,
 }
 
 impl TableThreads {
     /// Starts no thread. At most `readers` threads read ahead for a batch of entries, beside the one that applies it.
-    pub(in crate::node) fn new(shared: Arc<Shared>, readers: usize, pause: PauseRequest) -> Self {
+    pub(in crate::node) fn new(shared: Arc<SharedState>, readers: usize, pause: PauseRequest) -> Self {
         let pool = |name, threads_max| Pool { name, threads_max, workers: Mutex::new(Some(Vec::new())) };
-        let [apply, reads, long] =
+        let [apply, reads, long_jobs] =
             ["raftmap-apply", "raftmap-read", "raftmap-tables"].map(|name| pool(name, usize::MAX));
-        let pages = pool("raftmap-read", (readers / 4).max(2));
+        let page_reads = pool("raftmap-read", (readers / 4).max(2));
         let (spare_readers, is_stopping) = (readers.saturating_sub(1).into(), false.into());
-        Self(Arc::new(Pools { apply, reads, pages, long, spare_readers, is_stopping, pause, shared }))
+        Self(Arc::new(Pools {
+            apply,
+            reads,
+            page_reads,
+            long_jobs,
+            spare_readers,
+            is_stopping,
+            pause,
+            shared,
+        }))
     }
 
     /// A thread for `job`, or for other work that reads the whole map. `None`: the process cannot have another, or the node stops.
-    pub(in crate::node) fn reserve(&self, job: Option<&TableJob>) -> Option<Reserved> {
+    pub(in crate::node) fn reserve(&self, job: Option<&TableJob>) -> Option<ReservedThread> {
         let pool = match job {
             Some(TableJob::Apply(_)) => &self.0.apply,
-            Some(TableJob::Read { query, .. }) if reads_page(query) => &self.0.pages,
-            Some(TableJob::Read { .. } | TableJob::Try { .. }) => &self.0.reads,
+            Some(TableJob::Read { query, .. }) if reads_page(query) => &self.0.page_reads,
+            Some(TableJob::Read { .. } | TableJob::MeasureGrowth { .. }) => &self.0.reads,
             Some(
                 TableJob::Merge { .. }
                 | TableJob::Sweep { .. }
                 | TableJob::Scrub { .. }
-                | TableJob::Discard(_),
+                | TableJob::DropTree(_),
             )
-            | None => &self.0.long,
+            | None => &self.0.long_jobs,
         };
         pool.reserve(&self.0.shared)
     }
@@ -93,9 +102,9 @@ impl TableThreads {
     /// Cancels the long jobs, and waits for all. Returns whether one has panicked.
     pub(in crate::node) fn join(&self) -> bool {
         self.0.is_stopping.store(true, Ordering::Relaxed);
-        let workers = [&self.0.apply, &self.0.reads, &self.0.pages, &self.0.long]
+        let workers = [&self.0.apply, &self.0.reads, &self.0.page_reads, &self.0.long_jobs]
             .map(|pool| lock(&pool.workers).take());
-        let ends: Vec<_> = workers.into_iter().flatten().flatten().map(|worker| worker.end).collect();
+        let ends: Vec<_> = workers.into_iter().flatten().flatten().map(|worker| worker.join_handle).collect();
         ends.into_iter().fold(false, |has_panicked, end| end.join() | has_panicked)
     }
 }
@@ -108,16 +117,22 @@ fn reads_page(query: &Query) -> bool {
     }
 }
 
-impl Runner for TableThreads {
+impl JobContext for TableThreads {
     fn is_cancelled(&self) -> bool {
         self.0.is_stopping.load(Ordering::Relaxed)
     }
 
-    fn merge_step(&self) -> impl Fn() -> bool {
-        let (pace, records) = (RefCell::new(Pace::new(&self.0.pause, Instant::now())), Cell::new(0_usize));
+    fn merge_cancel_check(&self) -> impl Fn() -> bool {
+        let (pace, records) =
+            (RefCell::new(WriteThrottle::new(&self.0.pause, Instant::now())), Cell::new(0_usize));
         move || {
-            if records.replace(records.get().wrapping_add(1)).is_multiple_of(PACED_RECORDS.0) {
-                std::thread::sleep(pace.borrow_mut().wrote(PACED_RECORDS.1, Instant::now()));
+            if records
+                .replace(records.get().wrapping_add(1))
+                .is_multiple_of(THROTTLE_STEP_RECORDS_AND_BYTES.0)
+            {
+                std::thread::sleep(
+                    pace.borrow_mut().pause_after(THROTTLE_STEP_RECORDS_AND_BYTES.1, Instant::now()),
+                );
             }
             self.is_cancelled()
         }
@@ -125,13 +140,15 @@ impl Runner for TableThreads {
 
     /// This thread reads too, and waits for no other: the reads that are left over are at worst repeated.
     fn read_ahead(&self, map: &StateMachine, keys: Vec<Vec<u8>>) {
-        let helpers = keys.len().div_ceil(KEYS_AT_ONCE).saturating_sub(1);
+        let helpers = keys.len().div_ceil(READ_AHEAD_CHUNK_KEYS).saturating_sub(1);
         if helpers == 0 {
             return;
         }
         let work = Arc::new((map.without_sessions(), keys, AtomicUsize::new(0)));
         let read = |(map, keys, next): &(StateMachine, Vec<Vec<u8>>, AtomicUsize)| {
-            while let Some(some) = keys.chunks(KEYS_AT_ONCE).nth(next.fetch_add(1, Ordering::Relaxed)) {
+            while let Some(some) =
+                keys.chunks(READ_AHEAD_CHUNK_KEYS).nth(next.fetch_add(1, Ordering::Relaxed))
+            {
                 some.iter().for_each(|key| map.warm_block_cache(key));
             }
         };
@@ -156,7 +173,7 @@ impl Runner for TableThreads {
     }
 }
 
-impl Reserved {
+impl ReservedThread {
     /// Runs `work`, and passes its result to the replica.
     pub(in crate::node) fn run(self, work: impl FnOnce() -> Option<Input> + Send + 'static) {
         self.0.send(Box::new(work));
@@ -164,29 +181,29 @@ impl Reserved {
 }
 
 impl Pool {
-    fn reserve(&self, shared: &Arc<Shared>) -> Option<Reserved> {
+    fn reserve(&self, shared: &Arc<SharedState>) -> Option<ReservedThread> {
         let mut workers = lock(&self.workers);
         let workers = workers.as_mut()?;
-        let load = |worker: &&PoolWorker| worker.load.load(Ordering::Acquire);
+        let load = |worker: &&PoolWorker| worker.queued_tasks.load(Ordering::Acquire);
         if workers.len() < self.threads_max && workers.iter().all(|worker| load(&worker) > 0) {
             workers.push(self.new_worker(shared.clone())?);
         }
-        let worker = workers.iter().min_by_key(load).filter(|worker| worker.tasks.has_thread())?;
-        worker.load.fetch_add(1, Ordering::Relaxed);
-        Some(Reserved(worker.tasks.clone()))
+        let worker = workers.iter().min_by_key(load).filter(|worker| worker.tasks.ensure_thread())?;
+        worker.queued_tasks.fetch_add(1, Ordering::Relaxed);
+        Some(ReservedThread(worker.tasks.clone()))
     }
 
-    fn new_worker(&self, shared: Arc<Shared>) -> Option<PoolWorker> {
-        let load = Arc::<AtomicUsize>::default();
-        let count = load.clone();
+    fn new_worker(&self, shared: Arc<SharedState>) -> Option<PoolWorker> {
+        let queued_tasks = Arc::<AtomicUsize>::default();
+        let count = queued_tasks.clone();
         let run = move |task: Task| {
             let panicked = |_| Some(Input::Failed(StopReason::Thread("a job on the tables".into())));
             let input = std::panic::catch_unwind(std::panic::AssertUnwindSafe(task)).unwrap_or_else(panicked);
             // First, so that the job that this result leads to finds the thread.
             count.fetch_sub(1, Ordering::Release);
-            let _stopping = input.map(|input| shared.inbox.push(Lane::Own, input));
+            let _stopping = input.map(|input| shared.inbox.push(Lane::Internal, input));
         };
-        let (tasks, end) = worker::start(self.name, Threading::OnDemand, run).ok()?;
-        Some(PoolWorker { tasks: tasks.into(), load, end })
+        let (tasks, join_handle) = worker::start(self.name, ThreadPolicy::OnDemand, run).ok()?;
+        Some(PoolWorker { tasks: tasks.into(), queued_tasks, join_handle })
     }
 }

@@ -3,70 +3,70 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::node::io::driver::Driver;
-use crate::node::io::inbox::{Lane, Refused};
-use crate::node::shared::Shared;
+use crate::node::io::driver::ReplicaDriver;
+use crate::node::io::inbox::{Lane, PushError};
+use crate::node::shared::SharedState;
 
 #[test]
 fn stopping_answers_everyone() {
-    let mut world = World::three();
-    let leader = world.leader();
-    let session = world.open(leader);
-    world.stuck = vec![0, 1, 2];
-    let write = world.ask(leader, append(session, 1, "x"));
-    world.cut = vec![0, 1, 2];
-    let read = world.ask(leader, Ask::Read(get()));
-    world.settle();
-    world.step(leader, Input::Stop);
-    assert_eq!(world.answer(leader, write), Some(Err(Refusal::Lost)));
-    assert_eq!(world.answer(leader, read), Some(Err(Refusal::Stopping)));
+    let mut cluster = TestCluster::of_three();
+    let leader = cluster.leader();
+    let session = cluster.open_session(leader);
+    cluster.stalled_disks = vec![0, 1, 2];
+    let write = cluster.send_request(leader, append_request(session, 1, "x"));
+    cluster.partitioned = vec![0, 1, 2];
+    let read = cluster.send_request(leader, RequestBody::Read(get_query()));
+    cluster.run_until_idle();
+    cluster.step(leader, Input::Stop);
+    assert_eq!(cluster.take_response(leader, write), Some(Err(Refusal::Lost)));
+    assert_eq!(cluster.take_response(leader, read), Some(Err(Refusal::Stopping)));
 }
 
 #[tokio::test]
 async fn a_fault_ends_the_task_and_answers_everyone() {
-    let mut world = World::new(1, Limits::default(), None);
-    let session = world.open(0);
-    let (replica, tray) = world.nodes.pop().expect("one node");
-    let shared = Arc::<Shared>::default();
+    let mut cluster = TestCluster::new(1, Limits::default(), None);
+    let session = cluster.open_session(0);
+    let (replica, host) = cluster.nodes.pop().expect("one node");
+    let shared = Arc::<SharedState>::default();
     let inbox = &shared.inbox;
-    let request = Request { id: 77, body: append(session, 1, "x") };
-    let ask = Input::Client { client: CLIENT, owner: OWNER, request };
-    inbox.push(Lane::Own, ask).expect("open");
-    inbox.push(Lane::Own, Input::Failed(StopReason::Storage("broken".into()))).expect("open");
-    let (ended, tray) = Driver::new(replica, tray, shared.clone()).run().await;
-    let tray = tray.expect("it has run once");
+    let request = Request { id: 77, body: append_request(session, 1, "x") };
+    let body = Input::Client { client: CLIENT, owner: OWNER, request };
+    inbox.push(Lane::Internal, body).expect("open");
+    inbox.push(Lane::Internal, Input::Failed(StopReason::Storage("broken".into()))).expect("open");
+    let (ended, host) = ReplicaDriver::new(replica, host, shared.clone()).run().await;
+    let host = host.expect("it has run once");
     let fault = ended.expect_err("it cannot go on");
     assert!(fault.to_string().contains("broken"));
-    let answer = tray.replies.iter().find(|response| response.id == 77).expect("it is answered");
-    assert_eq!(answer.body, Err(Refusal::Stopping), "it was never proposed");
-    assert_eq!(inbox.push(Lane::Own, Input::Tick), Err(Refused::Closed));
+    let result = host.replies.iter().find(|response| response.id == 77).expect("it is answered");
+    assert_eq!(result.body, Err(Refusal::Stopping), "it was never proposed");
+    assert_eq!(inbox.push(Lane::Internal, Input::Tick), Err(PushError::Closed));
 }
 
 /// The transport says that it is dead, be it for a panic: the replica's task ends with everybody answered.
 #[tokio::test]
 async fn a_dead_network_ends_the_task_too_and_is_why() {
-    let mut world = World::new(1, Limits::default(), None);
-    let session = world.open(0);
-    let (replica, tray) = world.nodes.pop().expect("one node");
-    let shared = Arc::<Shared>::default();
-    let request = Request { id: 77, body: append(session, 1, "x") };
-    shared.inbox.push(Lane::Own, Input::Client { client: CLIENT, owner: OWNER, request }).expect("open");
-    shared.stop_for(StopReason::Network("a task panicked".into()));
-    shared.stop_for(StopReason::Network("another one did, for that".into()));
-    let (ended, tray) = Driver::new(replica, tray, shared.clone()).run().await;
-    let tray = tray.expect("it has run once");
+    let mut cluster = TestCluster::new(1, Limits::default(), None);
+    let session = cluster.open_session(0);
+    let (replica, host) = cluster.nodes.pop().expect("one node");
+    let shared = Arc::<SharedState>::default();
+    let request = Request { id: 77, body: append_request(session, 1, "x") };
+    shared.inbox.push(Lane::Internal, Input::Client { client: CLIENT, owner: OWNER, request }).expect("open");
+    shared.stop_with_fault(StopReason::Network("a task panicked".into()));
+    shared.stop_with_fault(StopReason::Network("another one did, for that".into()));
+    let (ended, host) = ReplicaDriver::new(replica, host, shared.clone()).run().await;
+    let host = host.expect("it has run once");
     ended.expect("it ends as if asked to");
-    assert!(tray.replies.iter().any(|response| response.id == 77), "{:?}", tray.replies);
+    assert!(host.replies.iter().any(|response| response.id == 77), "{:?}", host.replies);
     let fault = shared.fault().expect("it has a reason");
     assert!(matches!(&fault, StopReason::Network(why) if why == "a task panicked"), "{fault}");
-    assert_eq!(shared.inbox.push(Lane::Own, Input::Tick), Err(Refused::Closed));
+    assert_eq!(shared.inbox.push(Lane::Internal, Input::Tick), Err(PushError::Closed));
 }
 
 /// An entry's answer is given where it is applied, and this client panics there.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     struct Panics;
-    impl crate::node::io::clients::ReplyTo for Panics {
+    impl crate::node::io::clients::ResponseSink for Panics {
         fn reply(&self, response: crate::wire::client::Response) {
             panic!("on order: {response:?}");
         }
@@ -78,8 +78,9 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     let node = start().await.expect("it starts");
     let deadline = std::time::Duration::from_secs(60);
     node.with_deadline(deadline).append("k", "once").await.expect("it serves");
-    let (client, request) = (node.shared.clients.add(Arc::new(Panics)), Request { id: 1, body: Ask::Open });
-    node.shared.inbox.push(Lane::Own, Input::Client { client, owner: OWNER, request }).expect("open");
+    let (client, request) =
+        (node.shared.clients.add(Arc::new(Panics)), Request { id: 1, body: RequestBody::Open });
+    node.shared.inbox.push(Lane::Internal, Input::Client { client, owner: OWNER, request }).expect("open");
     assert!(node.put("behind", "it").await.is_err());
     let fault = node.stop_reason().await;
     assert!(matches!(&fault, Some(StopReason::Thread(name)) if &**name == "the replica"), "{fault:?}");

@@ -3,38 +3,40 @@
 use super::*;
 use crate::kv::{Keys, LoadedThrough, WatchRequest, WatchResponse};
 
-pub(super) fn watch(prefix: &str, after: u64) -> Ask {
+pub(super) fn watch_request(prefix: &str, after: u64) -> RequestBody {
     let watch =
         WatchRequest { keys: Keys::prefix(prefix), after, through: LoadedThrough::All, wait_ms: 5_000 };
-    Ask::ReadAt { at_least: Index(after), query: Query::WatchRequest(watch.into()) }
+    RequestBody::ReadAt { at_least: Index(after), query: Query::WatchRequest(watch.into()) }
 }
 
 #[track_caller]
-fn followed(answer: Option<Result<Answer, Refusal>>) -> WatchResponse {
-    let Some(Ok(Answer::WatchResponse(followed))) = answer else { panic!("{answer:?}") };
-    *followed
+fn watch_response_of(response: Option<Result<ResponseBody, Refusal>>) -> WatchResponse {
+    let Some(Ok(ResponseBody::WatchResponse(watch_response))) = response else { panic!("{response:?}") };
+    *watch_response
 }
 
 /// consul#3890: woken by others' changes. cn-infra#265: keys that rest for longer than history goes back.
 #[test]
 fn a_question_is_woken_by_its_own_keys_alone_and_outlasts_history() {
-    let mut world = World::three();
-    let leader = world.leader();
-    let session = world.open(leader);
-    let (near, far) =
-        (world.ask(leader, watch("k", session.0)), world.ask(leader, watch("other", session.0)));
-    world.settle();
-    assert_eq!(world.answer(leader, near), None);
-    (1..=200).for_each(|number| _ = world.call(leader, append(session, number, "a")));
-    assert_eq!(followed(world.answer(leader, near)).changes[0].index, session.0 + 1);
-    assert_eq!(world.answer(leader, far), None);
-    world.run(500);
+    let mut cluster = TestCluster::of_three();
+    let leader = cluster.leader();
+    let session = cluster.open_session(leader);
+    let (near, far) = (
+        cluster.send_request(leader, watch_request("k", session.0)),
+        cluster.send_request(leader, watch_request("other", session.0)),
+    );
+    cluster.run_until_idle();
+    assert_eq!(cluster.take_response(leader, near), None);
+    (1..=200).for_each(|number| _ = cluster.call(leader, append_request(session, number, "a")));
+    assert_eq!(watch_response_of(cluster.take_response(leader, near)).changes[0].index, session.0 + 1);
+    assert_eq!(cluster.take_response(leader, far), None);
+    cluster.run_ticks(500);
     assert_eq!(
-        followed(world.answer(leader, far)),
+        watch_response_of(cluster.take_response(leader, far)),
         WatchResponse::without_changes(session.0..session.0 + 200)
     );
     // cilium#3011, etcd#9386: who comes too late is told so, and goes on.
-    let late = followed(Some(world.call(leader, watch("k", session.0))));
+    let late = watch_response_of(Some(cluster.call(leader, watch_request("k", session.0))));
     assert!(
         late.after > session.0
             && late.changes.iter().map(|change| change.index).eq(late.after + 1..=session.0 + 200)
@@ -44,62 +46,68 @@ fn a_question_is_woken_by_its_own_keys_alone_and_outlasts_history() {
 /// etcd#7593, etcd#8980.
 #[test]
 fn nobody_waits_at_a_member_that_is_cut_off() {
-    let mut world = World::three();
-    let follower = (world.leader() + 1) % 3;
-    let id = world.ask(follower, watch("k", 1));
-    world.cut = vec![follower];
-    world.run(100);
-    assert!(matches!(world.answer(follower, id), Some(Err(Refusal::NotLeader { .. }))));
-    assert!(matches!(world.call(follower, watch("k", 1)), Err(Refusal::NotLeader { .. })));
+    let mut cluster = TestCluster::of_three();
+    let follower = (cluster.leader() + 1) % 3;
+    let id = cluster.send_request(follower, watch_request("k", 1));
+    cluster.partitioned = vec![follower];
+    cluster.run_ticks(100);
+    assert!(matches!(cluster.take_response(follower, id), Some(Err(Refusal::NotLeader { .. }))));
+    assert!(matches!(cluster.call(follower, watch_request("k", 1)), Err(Refusal::NotLeader { .. })));
 }
 
 #[test]
 fn nobody_waits_at_a_follower_whose_disk_is_full() {
-    let mut world = World::three();
-    let (leader, follower) = (world.leader(), (world.leader() + 1) % 3);
-    let after = world.open(leader).0;
-    world.run(10);
-    world.step(follower, Input::NoSpace(true));
-    let id = world.ask(follower, watch("k", after));
-    world.settle();
-    assert!(matches!(world.answer(follower, id), Some(Err(Refusal::NotLeader { leader: Some(_) }))));
+    let mut cluster = TestCluster::of_three();
+    let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);
+    let after = cluster.open_session(leader).0;
+    cluster.run_ticks(10);
+    cluster.step(follower, Input::NoSpace(true));
+    let id = cluster.send_request(follower, watch_request("k", after));
+    cluster.run_until_idle();
+    assert!(matches!(cluster.take_response(follower, id), Some(Err(Refusal::NotLeader { leader: Some(_) }))));
 }
 
 /// etcd#16839, openobserve#13676: what waits is bounded, and goes by itself.
 #[test]
 fn questions_that_wait_are_bounded_in_bytes() {
-    let mut world = World::three();
-    let (leader, long) = (world.leader(), "x".repeat(60_000));
+    let mut cluster = TestCluster::of_three();
+    let (leader, long) = (cluster.leader(), "x".repeat(60_000));
     for _ in 0..2 {
         let is_refused = |_: &u32| {
-            let id = world.ask(leader, watch(&long, 1));
-            world.answer(leader, id) == Some(Err(Refusal::Busy))
+            let id = cluster.send_request(leader, watch_request(&long, 1));
+            cluster.take_response(leader, id) == Some(Err(Refusal::Busy))
         };
         assert_eq!((0..1_000).find(is_refused), Some(371));
-        world.run(510);
+        cluster.run_ticks(510);
     }
 }
 
 #[test]
 fn a_member_that_is_behind_a_client_points_to_the_leader() {
-    let mut world = World::three();
-    let (leader, follower) = (world.leader(), (world.leader() + 1) % 3);
-    let session = world.open(leader);
-    world.call(leader, append(session, 1, "a")).expect("written");
-    let own = |at_least| Ask::ReadAt { at_least: Index(at_least), query: get() };
-    assert!(matches!(world.call(follower, own(session.0 + 1)), Err(Refusal::NotLeader { leader: Some(_) })));
-    world.run(5);
-    assert_eq!(value(world.call(follower, own(session.0 + 1))), "a");
+    let mut cluster = TestCluster::of_three();
+    let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);
+    let session = cluster.open_session(leader);
+    cluster.call(leader, append_request(session, 1, "a")).expect("written");
+    let own = |at_least| RequestBody::ReadAt { at_least: Index(at_least), query: get_query() };
+    assert!(matches!(
+        cluster.call(follower, own(session.0 + 1)),
+        Err(Refusal::NotLeader { leader: Some(_) })
+    ));
+    cluster.run_ticks(5);
+    assert_eq!(value_of(cluster.call(follower, own(session.0 + 1))), "a");
     // etcd#16028: an index of another log keeps nobody waiting.
-    assert_eq!(value(world.call(leader, own(u64::MAX))), "a");
-    assert_eq!(followed(Some(world.call(leader, watch("k", u64::MAX)))).after, session.0 + 1);
+    assert_eq!(value_of(cluster.call(leader, own(u64::MAX))), "a");
+    assert_eq!(
+        watch_response_of(Some(cluster.call(leader, watch_request("k", u64::MAX)))).after,
+        session.0 + 1
+    );
 }
 
 #[test]
 fn a_minority_of_followers_may_wait_for_their_disks() {
     for (voters, silent) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)] {
-        let world = World::new(voters, Limits::default(), None);
-        let may = |at: &usize| world.nodes[*at].0.raft().is_spare_follower();
-        assert_eq!(((0..world.nodes.len()).filter(may).count(), may(&world.leader())), (silent, false));
+        let cluster = TestCluster::new(voters, Limits::default(), None);
+        let may = |at: &usize| cluster.nodes[*at].0.raft().is_spare_follower();
+        assert_eq!(((0..cluster.nodes.len()).filter(may).count(), may(&cluster.leader())), (silent, false));
     }
 }

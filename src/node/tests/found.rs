@@ -3,11 +3,11 @@
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::node::log::evicted::ReadJob;
+use crate::node::log::evicted::SegmentJob;
 use crate::raft::{Append, ReadError};
 
-fn read_stale(id: u64) -> Input {
-    let request = Request { id, body: Ask::Stale(Query::Len) };
+fn stale_read_input(id: u64) -> Input {
+    let request = Request { id, body: RequestBody::Stale(Query::Len) };
     Input::Client { client: CLIENT, owner: OWNER, request }
 }
 
@@ -16,119 +16,122 @@ fn read_stale(id: u64) -> Input {
 fn a_stale_read_after_a_start_waits_for_what_this_disk_has() {
     let now = Duration::ZERO;
     for (shown, end) in [(Position::new(5, 1), 5), (Position::new(3, 1), 4)] {
-        let (mut replica, mut tray, says) = restarted();
-        replica.step(now, read_stale(1), &mut tray);
-        let _wholly = replica.advance(now, &mut tray).expect("no disk");
-        assert_eq!(tray.replies, []);
+        let (mut replica, mut host, from_leader) = restarted_follower();
+        replica.step(now, stale_read_input(1), &mut host);
+        let _wholly = replica.advance(now, &mut host).expect("no disk");
+        assert_eq!(host.replies, []);
         // The leader has all of it, or has never had the end of it.
         let entries = (shown.index.0 + 1..=end).map(|index| Entry::new(Position::new(index, 2), no_op()));
         let commit = Index(end);
         replica.step(
             now,
-            says(Body::Append(Append { number: 1, prev: shown, commit, entries: entries.collect() })),
-            &mut tray,
+            from_leader(Body::Append(Append { number: 1, prev: shown, commit, entries: entries.collect() })),
+            &mut host,
         );
-        let _wholly = replica.advance(now, &mut tray).expect("no disk");
-        assert_eq!(tray.replies, [Response { id: 1, body: Ok(Answer::Len { index: commit, pairs: 0 }) }]);
+        let _wholly = replica.advance(now, &mut host).expect("no disk");
+        assert_eq!(
+            host.replies,
+            [Response { id: 1, body: Ok(ResponseBody::Len { index: commit, pairs: 0 }) }]
+        );
     }
 }
 
 #[test]
 fn a_stale_read_after_a_start_without_a_leader_is_refused_and_not_kept() {
-    let (mut replica, mut tray, _) = restarted();
+    let (mut replica, mut host, _) = restarted_follower();
     let mut now = Duration::ZERO;
-    replica.step(now, read_stale(1), &mut tray);
+    replica.step(now, stale_read_input(1), &mut host);
     while replica.soft_state().role == RoleKind::Follower {
-        assert_eq!(tray.replies, []);
+        assert_eq!(host.replies, []);
         now += TICK;
-        replica.step(now, Input::Tick, &mut tray);
-        let _wholly = replica.advance(now, &mut tray).expect("no disk");
+        replica.step(now, Input::Tick, &mut host);
+        let _wholly = replica.advance(now, &mut host).expect("no disk");
     }
-    replica.step(now, read_stale(2), &mut tray);
+    replica.step(now, stale_read_input(2), &mut host);
     let refused = |id| Response { id, body: Err(Refusal::NotLeader { leader: None }) };
-    assert_eq!(tray.replies, [refused(1), refused(2)]);
-    assert_eq!(replica.held().waiting, 0);
+    assert_eq!(host.replies, [refused(1), refused(2)]);
+    assert_eq!(replica.held_counts().pending_requests, 0);
 }
 
 /// It cannot campaign, so its role never says that nobody leads.
 #[test]
 fn a_stale_read_after_a_start_on_a_hung_disk_is_refused_too() {
-    let (mut replica, mut tray, says) = restarted();
+    let (mut replica, mut host, from_leader) = restarted_follower();
     let now = Duration::ZERO;
-    replica.step(now, says(Body::Vote { last: Position::new(5, 1), transfer: false }), &mut tray);
-    let _wholly = replica.advance(now, &mut tray).expect("no disk");
-    replica.step(now, read_stale(1), &mut tray);
+    replica.step(now, from_leader(Body::Vote { last: Position::new(5, 1), transfer: false }), &mut host);
+    let _wholly = replica.advance(now, &mut host).expect("no disk");
+    replica.step(now, stale_read_input(1), &mut host);
     for _ in 0..100 {
-        replica.step(now, Input::Tick, &mut tray);
-        let _wholly = replica.advance(now, &mut tray).expect("no disk");
+        replica.step(now, Input::Tick, &mut host);
+        let _wholly = replica.advance(now, &mut host).expect("no disk");
     }
-    replica.step(now, read_stale(2), &mut tray);
+    replica.step(now, stale_read_input(2), &mut host);
     assert_eq!(replica.soft_state().role, RoleKind::Follower);
     let refused = |id| Response { id, body: Err(Refusal::NotLeader { leader: None }) };
-    assert_eq!(tray.replies, [refused(1), refused(2)]);
+    assert_eq!(host.replies, [refused(1), refused(2)]);
 }
 
 /// Three nodes of which the first leads, the second has nothing of the first's log, and the third is cut off.
 /// The first must read the beginning of its log back, for the second.
-fn leader_of_a_sealed_log() -> World {
+fn leader_of_a_sealed_log() -> TestCluster {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let found = [(5, 4), (1, 0), (1, 0)].into_iter().zip(1..);
     let nodes = found.map(|(found, id)| {
-        (replica_that_found(found, id, &membership, Limits::default(), Some(1 << 30)), Tray::default())
+        (replica_with_log(found, id, &membership, Limits::default(), Some(1 << 30)), RecordingHost::default())
     });
-    let mut world = World { cut: vec![2], ..World::still(nodes.collect()) };
-    while world.nodes[0].0.soft_state().role != RoleKind::Leader {
-        world.run(1);
+    let mut cluster = TestCluster { partitioned: vec![2], ..TestCluster::unstarted(nodes.collect()) };
+    while cluster.nodes[0].0.soft_state().role != RoleKind::Leader {
+        cluster.run_ticks(1);
     }
-    world
+    cluster
 }
 
 /// The first node's disk answers the one read that it was asked for.
 #[track_caller]
-fn answer_read(world: &mut World, entries: Result<std::ops::RangeInclusive<u64>, ReadError>) {
-    let jobs = std::mem::take(&mut world.nodes[0].1.jobs);
-    assert!(matches!(jobs.as_slice(), [Job::ReadEvicted(ReadJob::Read(_))]), "{jobs:?}");
+fn finish_evicted_read(cluster: &mut TestCluster, entries: Result<std::ops::RangeInclusive<u64>, ReadError>) {
+    let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
+    assert!(matches!(jobs.as_slice(), [Job::ReadEvicted(SegmentJob::Read(_))]), "{jobs:?}");
     let entry = |index| Entry::new(Position::new(index, 1), no_op());
-    world.step(0, Input::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
-    world.settle();
+    cluster.step(0, Input::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
+    cluster.run_until_idle();
 }
 
 #[test]
 fn who_needs_an_old_entry_that_cannot_be_read_gets_the_snapshot() {
-    let mut world = leader_of_a_sealed_log();
-    answer_read(&mut world, Ok(2..=4)); // for the second node
-    answer_read(&mut world, Ok(1..=4)); // for the map
-    let position = world.nodes[0].0.map().applied();
+    let mut cluster = leader_of_a_sealed_log();
+    finish_evicted_read(&mut cluster, Ok(2..=4)); // for the second node
+    finish_evicted_read(&mut cluster, Ok(1..=4)); // for the map
+    let position = cluster.nodes[0].0.map().applied();
     assert_eq!(position.index, Index(6));
     let snapshot = SnapshotId { position, length: 1 << 20, digest: [0; 32] };
-    world.step(0, Input::SnapshotWritten(Ok(snapshot)));
-    world.settle();
-    world.cut.clear();
-    world.run(10);
-    answer_read(&mut world, Err(ReadError::store("a bad sector")));
-    let jobs = world.nodes[0].1.jobs.as_slice();
+    cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+    cluster.run_until_idle();
+    cluster.partitioned.clear();
+    cluster.run_ticks(10);
+    finish_evicted_read(&mut cluster, Err(ReadError::store("a bad sector")));
+    let jobs = cluster.nodes[0].1.jobs.as_slice();
     assert!(matches!(jobs, [Job::SendSnapshot { peer: Incarnation { id: NodeId(3), .. }, .. }]), "{jobs:?}");
 }
 
 #[test]
 fn an_entry_that_no_snapshot_holds_must_be_readable() {
-    let mut world = leader_of_a_sealed_log();
-    let (replica, tray) = &mut world.nodes[0];
-    replica.step(world.now, Input::EvictedRead(Err(ReadError::store("a bad sector"))), tray);
-    let fault = replica.advance(world.now, tray).expect_err("it has no other copy");
+    let mut cluster = leader_of_a_sealed_log();
+    let (replica, host) = &mut cluster.nodes[0];
+    replica.step(cluster.now, Input::EvictedRead(Err(ReadError::store("a bad sector"))), host);
+    let fault = replica.advance(cluster.now, host).expect_err("it has no other copy");
     assert!(fault.to_string().contains("a bad sector"), "{fault}");
 }
 
 /// Two of three directories were emptied, and their nodes elect each other.
 #[test]
 fn a_leader_without_what_is_committed_here_stops_this_node() {
-    let (mut replica, mut tray, says) = restarted();
+    let (mut replica, mut host, from_leader) = restarted_follower();
     let entry = |index, term| Entry::new(Position::new(index, term), no_op());
     let append = |prev, entries| Body::Append(Append { number: 1, prev, commit: Index(5), entries });
-    replica.step(Duration::ZERO, says(append(Position::new(5, 1), vec![])), &mut tray);
-    let _wholly = replica.advance(Duration::ZERO, &mut tray).expect("the same log");
-    replica.step(Duration::ZERO, says(append(Position::new(1, 1), vec![entry(2, 2)])), &mut tray);
-    let fault = replica.advance(Duration::ZERO, &mut tray).expect_err("another log").to_string();
+    replica.step(Duration::ZERO, from_leader(append(Position::new(5, 1), vec![])), &mut host);
+    let _wholly = replica.advance(Duration::ZERO, &mut host).expect("the same log");
+    replica.step(Duration::ZERO, from_leader(append(Position::new(1, 1), vec![entry(2, 2)])), &mut host);
+    let fault = replica.advance(Duration::ZERO, &mut host).expect_err("another log").to_string();
     assert!(
         fault.contains("node 2, elected by the others, has 2@2") && fault.contains("is fenced"),
         "{fault}"

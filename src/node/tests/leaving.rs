@@ -1,55 +1,56 @@
 //! An orderly stop in the midst of a membership change.
 
-use super::members::{empty, founded};
+use super::members::{bootstrapped_cluster, empty_node};
 use super::*;
 use crate::raft::membership::request::{AdminRequest, Joiner, WantedRole};
 
 /// Two voters and a third member that is about to be promoted: the leader, its follower and the joiner.
-fn growing() -> (World, [usize; 3]) {
-    let mut world = founded();
-    let leader = world.leader();
+fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
+    let mut cluster = bootstrapped_cluster();
+    let leader = cluster.leader();
     let (follower, joiner) = ((leader + 1) % 3, (leader + 2) % 3);
-    world.nodes[joiner] = empty(joiner as u64 + 1, 77);
-    world.connect(joiner);
-    world.run(1_100);
-    let join = Ask::AdminRequest(AdminRequest::Join(Joiner {
-        incarnation: world.incarnation(joiner),
+    cluster.nodes[joiner] = empty_node(joiner as u64 + 1, 77);
+    cluster.connect_to_all(joiner);
+    cluster.run_ticks(1_100);
+    let join = RequestBody::AdminRequest(AdminRequest::Join(Joiner {
+        incarnation: cluster.incarnation(joiner),
         max_protocol: Version::V2,
-        address: address(member(joiner).id).into(),
+        address: address(member_at(joiner).id).into(),
         wanted_role: WantedRole::Vote { replacing: None },
         origin: None,
     }));
     for _ in 0..1_000 {
-        let _under_way = world.call(leader, join.clone());
-        world.carry_snapshots(leader);
-        if world.nodes[leader].0.raft().is_changing_members() && world.nodes[joiner].0.raft().has_begun() {
-            return (world, [leader, follower, joiner]);
+        let _under_way = cluster.call(leader, join.clone());
+        cluster.run_snapshot_jobs(leader);
+        if cluster.nodes[leader].0.raft().is_changing_members() && cluster.nodes[joiner].0.raft().has_begun()
+        {
+            return (cluster, [leader, follower, joiner]);
         }
-        world.run(1);
+        cluster.run_ticks(1);
     }
-    panic!("{:?}", world.nodes[leader].0.raft().waits_for());
+    panic!("{:?}", cluster.nodes[leader].0.raft().waits_for());
 }
 
-impl World {
+impl TestCluster {
     fn run_until_joint(&mut self, at: usize) {
         let is_joint = |_: &u32| {
-            self.run(1);
+            self.run_ticks(1);
             self.nodes[at].0.raft().configuration().is_joint()
         };
         (0..100).find(is_joint).expect("the promotion begins");
     }
 
     /// Stops a node in order. Returns the ticks that it took.
-    fn leave(&mut self, at: usize, mut meanwhile: impl FnMut(&mut Self)) -> u32 {
-        self.step(at, Input::Leave);
+    fn shut_down_node(&mut self, at: usize, mut meanwhile: impl FnMut(&mut Self)) -> u32 {
+        self.step(at, Input::BeginShutdown);
         let mut ticks = 0;
-        while !self.nodes[at].0.may_leave() {
+        while !self.nodes[at].0.is_ready_to_stop() {
             meanwhile(self);
-            self.run(1);
+            self.run_ticks(1);
             ticks += 1;
             assert!(ticks <= 250, "the wait has a bound");
         }
-        self.cut.push(at);
+        self.partitioned.push(at);
         ticks
     }
 }
@@ -59,20 +60,20 @@ fn the_others_serve_whoever_stops_at_whichever_step() {
     for stops in 0..3 {
         for slow in 0..3 {
             for is_joint in [false, true] {
-                let (mut world, places) = growing();
+                let (mut cluster, places) = cluster_promoting_a_joiner();
                 // Before joint consensus only the leader knows what is due.
                 if !is_joint && stops != 0 {
                     continue;
                 }
-                world.stuck = vec![places[slow]];
+                cluster.stalled_disks = vec![places[slow]];
                 if is_joint {
-                    world.run_until_joint(places[stops]);
+                    cluster.run_until_joint(places[stops]);
                 }
-                world.leave(places[stops], |world| world.stuck.clear());
-                world.stuck.clear();
-                world.run(200);
-                let answer = world.call(world.leader(), Ask::Open);
-                assert!(answer.is_ok(), "{stops} stops, {slow} is slow: {answer:?}");
+                cluster.shut_down_node(places[stops], |cluster| cluster.stalled_disks.clear());
+                cluster.stalled_disks.clear();
+                cluster.run_ticks(200);
+                let response = cluster.call(cluster.leader(), RequestBody::Open);
+                assert!(response.is_ok(), "{stops} stops, {slow} is slow: {response:?}");
             }
         }
     }
@@ -80,36 +81,36 @@ fn the_others_serve_whoever_stops_at_whichever_step() {
 
 #[test]
 fn a_change_that_cannot_end_holds_up_no_stop_for_long() {
-    let (mut world, [leader, follower, _]) = growing();
-    world.stuck = vec![follower];
-    world.run_until_joint(leader);
-    assert!(world.leave(leader, |_| ()) > 0);
+    let (mut cluster, [leader, follower, _]) = cluster_promoting_a_joiner();
+    cluster.stalled_disks = vec![follower];
+    cluster.run_until_joint(leader);
+    assert!(cluster.shut_down_node(leader, |_| ()) > 0);
 }
 
 #[test]
 fn a_new_voter_is_counted_once_the_old_ones_are_not_needed() {
-    let (mut world, [leader, follower, joiner]) = growing();
-    let voters = |world: &mut World, at| {
-        let id = world.ask(at, Ask::Members);
-        world.settle();
+    let (mut cluster, [leader, follower, joiner]) = cluster_promoting_a_joiner();
+    let voters = |cluster: &mut TestCluster, at| {
+        let id = cluster.send_request(at, RequestBody::Members);
+        cluster.run_until_idle();
         for _ in 0..30 {
-            if let Some(Ok(Answer::Members(members))) = world.answer(at, id) {
+            if let Some(Ok(ResponseBody::Members(members))) = cluster.take_response(at, id) {
                 return members.voters();
             }
-            world.run(1);
+            cluster.run_ticks(1);
         }
         panic!("no answer");
     };
-    world.stuck = vec![follower];
-    world.run_until_joint(leader);
-    assert_eq!([follower, leader].map(|at| voters(&mut world, at)), [2, 2]);
-    world.stuck.clear();
-    world.settle();
-    world.stuck = vec![follower, joiner];
-    world.run(1);
-    assert!(!world.nodes[leader].0.raft().configuration().is_joint());
-    assert_eq!(voters(&mut world, leader), 2, "the end of joint consensus is not committed");
-    world.stuck.clear();
-    world.run(10);
-    assert_eq!([leader, follower, joiner].map(|at| voters(&mut world, at)), [3, 3, 3]);
+    cluster.stalled_disks = vec![follower];
+    cluster.run_until_joint(leader);
+    assert_eq!([follower, leader].map(|at| voters(&mut cluster, at)), [2, 2]);
+    cluster.stalled_disks.clear();
+    cluster.run_until_idle();
+    cluster.stalled_disks = vec![follower, joiner];
+    cluster.run_ticks(1);
+    assert!(!cluster.nodes[leader].0.raft().configuration().is_joint());
+    assert_eq!(voters(&mut cluster, leader), 2, "the end of joint consensus is not committed");
+    cluster.stalled_disks.clear();
+    cluster.run_ticks(10);
+    assert_eq!([leader, follower, joiner].map(|at| voters(&mut cluster, at)), [3, 3, 3]);
 }

@@ -3,89 +3,94 @@
 use super::*;
 
 /// A cluster whose disks hang, with one write in progress. Returns the leader, the session and that write's index.
-fn in_a_round() -> (World, usize, SessionId, Index) {
+fn cluster_with_round_in_progress() -> (TestCluster, usize, SessionId, Index) {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let replica = |id| {
-        let raft = raft_that_found((1, 0), id, &membership, Limits::default(), None);
-        let config = ReplicaConfig { waiting_max: 100, ..replica_config(&membership, None) };
-        replica_of(&Plan::empty(id).on(0).speaking(1), raft, Limits::default(), config)
+        let raft = raft_with_log((1, 0), id, &membership, Limits::default(), None);
+        let config = ReplicaConfig { pending_max: 100, ..replica_config(&membership, None) };
+        replica_from_setup(
+            &NodeSetup::empty(id).on_disk(0).with_max_protocol(1),
+            raft,
+            Limits::default(),
+            config,
+        )
     };
-    let mut world = World::of((1..=3).map(replica).collect());
-    let leader = world.leader();
-    let session = world.open(leader);
-    let before = last(&world, leader);
-    world.stuck = vec![0, 1, 2];
-    world.ask(leader, append(session, 1, "a"));
-    assert_eq!(last(&world, leader), before.next(), "a write that is alone does not wait");
-    (world, leader, session, before.next())
+    let mut cluster = TestCluster::from_replicas((1..=3).map(replica).collect());
+    let leader = cluster.leader();
+    let session = cluster.open_session(leader);
+    let before = last_index(&cluster, leader);
+    cluster.stalled_disks = vec![0, 1, 2];
+    cluster.send_request(leader, append_request(session, 1, "a"));
+    assert_eq!(last_index(&cluster, leader), before.next(), "a write that is alone does not wait");
+    (cluster, leader, session, before.next())
 }
 
-fn last(world: &World, at: usize) -> Index {
-    world.nodes[at].0.raft().status().last.index
+fn last_index(cluster: &TestCluster, at: usize) -> Index {
+    cluster.nodes[at].0.raft().status().last.index
 }
 
 #[test]
 fn writes_that_arrive_during_a_round_share_the_next_and_keep_their_own_versions() {
-    let (mut world, leader, session, first) = in_a_round();
-    let ids = [2, 3, 4].map(|sequence| world.ask(leader, append(session, sequence, "b")));
-    world.settle();
-    assert_eq!(last(&world, leader), first);
-    world.stuck.clear();
-    world.settle();
+    let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
+    let ids = [2, 3, 4].map(|sequence| cluster.send_request(leader, append_request(session, sequence, "b")));
+    cluster.run_until_idle();
+    assert_eq!(last_index(&cluster, leader), first);
+    cluster.stalled_disks.clear();
+    cluster.run_until_idle();
     for (id, after) in ids.into_iter().zip(1..) {
-        let answer = world.answer(leader, id).and_then(Result::ok);
-        assert_eq!(answer.and_then(|answer| answer.index()), Some(Index(first.0 + after)));
+        let response = cluster.take_response(leader, id).and_then(Result::ok);
+        assert_eq!(response.and_then(|response| response.index()), Some(Index(first.0 + after)));
     }
 }
 
 #[test]
 fn a_round_that_hangs_does_not_delay_the_next_for_long() {
-    let (mut world, leader, session, first) = in_a_round();
-    world.ask(leader, append(session, 2, "b"));
-    world.run(3);
-    assert_eq!(last(&world, leader), first.next());
+    let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
+    cluster.send_request(leader, append_request(session, 2, "b"));
+    cluster.run_ticks(3);
+    assert_eq!(last_index(&cluster, leader), first.next());
 }
 
 #[test]
 fn a_full_round_does_not_wait() {
-    let (mut world, leader, session, first) = in_a_round();
-    world.ask(leader, append(session, 2, "b".repeat(512 << 10).leak()));
-    assert!(last(&world, leader) > first);
+    let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
+    cluster.send_request(leader, append_request(session, 2, "b".repeat(512 << 10).leak()));
+    assert!(last_index(&cluster, leader) > first);
 }
 
 #[test]
 fn a_large_batch_does_not_wait_and_a_small_one_does() {
     for (writes, proposed) in [(15, 0), (16, 16)] {
-        let (mut world, leader, session, first) = in_a_round();
+        let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
         let commands = vec![Command::Delete { key: "k".into() }; writes];
         let batch = crate::kv::WriteBatch::from_commands(
             RequestId { session, sequence: 2, acked_below: 1 },
             &commands,
         );
-        world.ask(leader, Ask::WriteBatch(batch.expect("not empty")));
-        assert_eq!(last(&world, leader), Index(first.0 + proposed));
+        cluster.send_request(leader, RequestBody::WriteBatch(batch.expect("not empty")));
+        assert_eq!(last_index(&cluster, leader), Index(first.0 + proposed));
     }
 }
 
 #[test]
 fn rounds_overlap_while_all_are_slow() {
-    let (mut world, leader, session, _) = in_a_round();
+    let (mut cluster, leader, session, _) = cluster_with_round_in_progress();
     for sequence in 2..=20 {
-        world.now += Duration::from_millis(6);
-        world.stuck.clear();
-        world.settle();
-        world.stuck = vec![0, 1, 2];
-        world.ask(leader, append(session, sequence, "b"));
+        cluster.now += Duration::from_millis(6);
+        cluster.stalled_disks.clear();
+        cluster.run_until_idle();
+        cluster.stalled_disks = vec![0, 1, 2];
+        cluster.send_request(leader, append_request(session, sequence, "b"));
     }
-    let before = last(&world, leader);
-    world.ask(leader, append(session, 21, "b"));
-    assert_eq!(last(&world, leader), before.next());
+    let before = last_index(&cluster, leader);
+    cluster.send_request(leader, append_request(session, 21, "b"));
+    assert_eq!(last_index(&cluster, leader), before.next());
 }
 
 #[test]
 fn a_write_that_waits_for_its_round_is_refused_when_the_node_stops() {
-    let (mut world, leader, session, _) = in_a_round();
-    let id = world.ask(leader, append(session, 2, "b"));
-    world.step(leader, Input::Stop);
-    assert_eq!(world.answer(leader, id), Some(Err(Refusal::Stopping)));
+    let (mut cluster, leader, session, _) = cluster_with_round_in_progress();
+    let id = cluster.send_request(leader, append_request(session, 2, "b"));
+    cluster.step(leader, Input::Stop);
+    assert_eq!(cluster.take_response(leader, id), Some(Err(Refusal::Stopping)));
 }

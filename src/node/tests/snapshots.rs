@@ -5,46 +5,46 @@ use std::sync::Arc;
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::node::replica::Arrived;
+use crate::node::replica::ReceivedSnapshot;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, Status};
 
 #[test]
 fn a_log_near_its_bound_is_snapshotted_and_at_it_writes_wait() {
-    let mut world = World::new(1, Limits::default(), Some(1_000));
-    let session = world.open(0);
+    let mut cluster = TestCluster::new(1, Limits::default(), Some(1_000));
+    let session = cluster.open_session(0);
     let mut sequence = 0;
     let refused = loop {
         sequence += 1;
-        if let Err(refusal) = world.call(0, append(session, sequence, "0123456789")) {
+        if let Err(refusal) = cluster.call(0, append_request(session, sequence, "0123456789")) {
             break refusal;
         }
         assert!(sequence < 100, "the bound holds");
     };
     assert_eq!(refused, Refusal::Busy);
-    let status = world.nodes[0].0.status();
+    let status = cluster.nodes[0].0.status();
     assert!((1_900..2_300).contains(&status.raft_state_bytes), "{status:?}");
-    let jobs = std::mem::take(&mut world.nodes[0].1.jobs);
+    let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
     let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
-    world.step(0, Input::SnapshotWritten(Ok(snapshot)));
-    world.settle();
-    let status = world.nodes[0].0.status();
+    cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+    cluster.run_until_idle();
+    let status = cluster.nodes[0].0.status();
     assert_eq!(status.snapshot, snapshot.position.index);
     assert!(status.raft_state_bytes < 1_900, "the log below the snapshot is gone: {status:?}");
-    world.call(0, append(session, sequence, "0123456789")).expect("there is room again");
+    cluster.call(0, append_request(session, sequence, "0123456789")).expect("there is room again");
 }
 
 #[test]
 fn a_snapshot_pauses_for_writes_only_while_the_log_is_below_its_bound() {
-    let mut world = World::new(1, Limits::default(), Some(1_000));
-    let (session, mut paused_at) = (world.open(0), Vec::new());
+    let mut cluster = TestCluster::new(1, Limits::default(), Some(1_000));
+    let (session, mut paused_at) = (cluster.open_session(0), Vec::new());
     for sequence in 1.. {
-        if world.call(0, append(session, sequence, "0123456789")).is_err() {
+        if cluster.call(0, append_request(session, sequence, "0123456789")).is_err() {
             break;
         }
-        if std::mem::take(&mut world.nodes[0].1.pauses) > 0 {
-            paused_at.push(world.nodes[0].0.raft().raft_state_bytes());
+        if std::mem::take(&mut cluster.nodes[0].1.pauses) > 0 {
+            paused_at.push(cluster.nodes[0].0.raft().raft_state_bytes());
         }
     }
     assert!(
@@ -56,15 +56,15 @@ fn a_snapshot_pauses_for_writes_only_while_the_log_is_below_its_bound() {
 #[test]
 fn members_begin_their_first_large_snapshots_a_third_of_a_cycle_apart() {
     const VALUE_BYTES: usize = 32 << 10;
-    let mut world = World::new(3, Limits::default(), Some(128 * VALUE_BYTES as u64));
-    let leader = world.leader();
-    let (session, mut begun) = (world.open(leader), [None; 3]);
+    let mut cluster = TestCluster::new(3, Limits::default(), Some(128 * VALUE_BYTES as u64));
+    let leader = cluster.leader();
+    let (session, mut begun) = (cluster.open_session(leader), [None; 3]);
     for sequence in 1..100 {
         let command = Command::Put { key: "k".into(), value: vec![0; VALUE_BYTES].into() };
         let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
-        world.call(leader, Ask::Write(write)).expect("there is room");
-        for ((_, tray), begun) in world.nodes.iter().zip(&mut begun) {
-            *begun = begun.or(tray.jobs.first().map(|_| sequence));
+        cluster.call(leader, RequestBody::Write(write)).expect("there is room");
+        for ((_, host), begun) in cluster.nodes.iter().zip(&mut begun) {
+            *begun = begun.or(host.jobs.first().map(|_| sequence));
         }
     }
     assert_eq!(begun, [Some(96), Some(64), Some(32)]);
@@ -77,22 +77,27 @@ fn a_large_map_is_written_the_less_often_the_larger_it_is() {
     const MAP: u64 = 20 * BOUND;
     let (limits, membership) = (Limits::default(), Membership { voters: [NodeId(1)].into() });
     let snapshots_in_ten_maps_of_log = |log_growth, free_bytes| {
-        let raft = raft_that_found((1, 0), 1, &membership, limits, Some(BOUND));
+        let raft = raft_with_log((1, 0), 1, &membership, limits, Some(BOUND));
         let config = ReplicaConfig { log_growth, ..replica_config(&membership, Some(BOUND)) };
-        let mut world = World::of(vec![replica_of(&Plan::empty(1).on(0).speaking(1), raft, limits, config)]);
-        world.free_bytes = free_bytes;
-        let (session, mut logged, mut snapshots) = (world.open(0), 0, 0);
+        let mut cluster = TestCluster::from_replicas(vec![replica_from_setup(
+            &NodeSetup::empty(1).on_disk(0).with_max_protocol(1),
+            raft,
+            limits,
+            config,
+        )]);
+        cluster.free_bytes = free_bytes;
+        let (session, mut logged, mut snapshots) = (cluster.open_session(0), 0, 0);
         for sequence in 1.. {
-            let before = world.nodes[0].0.raft().raft_state_bytes();
+            let before = cluster.nodes[0].0.raft().raft_state_bytes();
             let command = Command::Put { key: "k".into(), value: "0123456789".into() };
             let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
-            world.call(0, Ask::Write(write)).expect("there is room");
-            logged += world.nodes[0].0.raft().raft_state_bytes() - before;
-            for job in std::mem::take(&mut world.nodes[0].1.jobs) {
+            cluster.call(0, RequestBody::Write(write)).expect("there is room");
+            logged += cluster.nodes[0].0.raft().raft_state_bytes() - before;
+            for job in std::mem::take(&mut cluster.nodes[0].1.jobs) {
                 let Job::WriteSnapshot { image, .. } = job else { continue };
                 let snapshot = SnapshotId { position: image.applied(), length: MAP, digest: [0; 32] };
-                world.step(0, Input::SnapshotWritten(Ok(snapshot)));
-                world.settle();
+                cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+                cluster.run_until_idle();
                 snapshots += 1;
             }
             if logged >= 10 * MAP {
@@ -117,115 +122,118 @@ fn a_large_map_is_written_the_less_often_the_larger_it_is() {
 
 #[test]
 fn a_log_that_grows_by_other_frames_than_entries_is_snapshotted_too() {
-    let mut world = World::new(1, Limits::default(), Some(1 << 20));
-    world.open(0);
-    let grown = Durable { log_bytes: 1 << 20, ..Durable::default() };
-    world.step(0, Input::Durable(grown));
-    assert!(matches!(world.nodes[0].1.jobs.as_slice(), [Job::WriteSnapshot { .. }]));
+    let mut cluster = TestCluster::new(1, Limits::default(), Some(1 << 20));
+    cluster.open_session(0);
+    let grown = SyncReport { log_bytes: 1 << 20, ..SyncReport::default() };
+    cluster.step(0, Input::Durable(grown));
+    assert!(matches!(cluster.nodes[0].1.jobs.as_slice(), [Job::WriteSnapshot { .. }]));
 }
 
 /// What is committed by the others' disks is applied before this one has it; the next moment in which it has
 /// everything may never come.
 #[test]
 fn a_snapshot_is_taken_at_once_and_written_when_this_disk_has_what_is_in_it() {
-    let mut world = World::new(3, Limits::default(), Some(4_000));
-    let leader = world.leader();
-    let session = world.open(leader);
-    world.stuck = vec![leader];
+    let mut cluster = TestCluster::new(3, Limits::default(), Some(4_000));
+    let leader = cluster.leader();
+    let session = cluster.open_session(leader);
+    cluster.stalled_disks = vec![leader];
     let mut sequence = 1;
-    while world.nodes[leader].0.raft().raft_state_bytes() < 3_000 {
-        world.call(leader, append(session, sequence, "0123456789")).expect("the others have it");
+    while cluster.nodes[leader].0.raft().raft_state_bytes() < 3_000 {
+        cluster.call(leader, append_request(session, sequence, "0123456789")).expect("the others have it");
         sequence += 1;
     }
-    let taken = world.nodes[leader].0.map().applied().index;
-    assert!(world.nodes[leader].1.jobs.is_empty(), "its disk is behind");
-    world.stuck.clear();
-    while world.nodes[leader].1.jobs.is_empty() {
-        world.call(leader, append(session, sequence, "more")).expect("all have it");
+    let taken = cluster.nodes[leader].0.map().applied().index;
+    assert!(cluster.nodes[leader].1.jobs.is_empty(), "its disk is behind");
+    cluster.stalled_disks.clear();
+    while cluster.nodes[leader].1.jobs.is_empty() {
+        cluster.call(leader, append_request(session, sequence, "more")).expect("all have it");
         sequence += 1;
     }
-    let [Job::WriteSnapshot { image, .. }] = world.nodes[leader].1.jobs.as_slice() else { panic!("one job") };
+    let [Job::WriteSnapshot { image, .. }] = cluster.nodes[leader].1.jobs.as_slice() else {
+        panic!("one job")
+    };
     assert!(image.applied().index <= taken, "{} was taken when the disk had caught up", image.applied());
 }
 
 /// Where there is always more to apply, the moment in which all of it is done never comes.
 #[test]
 fn a_snapshot_begins_while_there_is_still_more_to_apply() {
-    let mut world = World::new(3, Limits::default(), Some(200_000));
-    let leader = world.leader();
+    let mut cluster = TestCluster::new(3, Limits::default(), Some(200_000));
+    let leader = cluster.leader();
     let follower = (leader + 1) % 3;
-    let Status { term, last, committed, .. } = world.nodes[follower].0.raft().status();
+    let Status { term, last, committed, .. } = cluster.nodes[follower].0.raft().status();
     let entry = |index| Entry::new(Position { index: Index(index), term }, no_op());
-    let says = |body| Input::Peer { from: member(leader), message: Message { term, body } };
+    let from_leader = |body| Input::Peer { from: member_at(leader), message: Message { term, body } };
     for (number, first) in (1..).zip([last.index.0 + 1, last.index.0 + 3_001]) {
         let prev = Position { index: Index(first - 1), term };
         let entries = (first..first + 3_000).map(entry).collect();
-        world.step(follower, says(Body::Append(Append { number, prev, commit: committed, entries })));
+        cluster
+            .step(follower, from_leader(Body::Append(Append { number, prev, commit: committed, entries })));
     }
-    world.settle();
-    let (now, (replica, tray)) = (world.now, &mut world.nodes[follower]);
-    replica.step(now, says(Body::Heartbeat { commit: Index(last.index.0 + 6_000), round: 0 }), tray);
-    assert_eq!(replica.advance(now, tray).expect("no disk"), Advanced::Partly);
-    assert!(matches!(tray.jobs.as_slice(), [Job::WriteSnapshot { .. }]), "{:?}", tray.jobs);
-    while replica.advance(now, tray).expect("no disk") == Advanced::Partly {}
+    cluster.run_until_idle();
+    let (now, (replica, host)) = (cluster.now, &mut cluster.nodes[follower]);
+    replica.step(now, from_leader(Body::Heartbeat { commit: Index(last.index.0 + 6_000), round: 0 }), host);
+    assert_eq!(replica.advance(now, host).expect("no disk"), AdvanceOutcome::MoreWork);
+    assert!(matches!(host.jobs.as_slice(), [Job::WriteSnapshot { .. }]), "{:?}", host.jobs);
+    while replica.advance(now, host).expect("no disk") == AdvanceOutcome::MoreWork {}
     assert_eq!(replica.map().applied().index.0, last.index.0 + 6_000);
 }
 
 #[test]
 fn no_second_snapshot_begins_before_the_first_one_has_dropped_its_log() {
-    let mut world = World::new(1, Limits::default(), Some(1_000));
-    let session = world.open(0);
+    let mut cluster = TestCluster::new(1, Limits::default(), Some(1_000));
+    let session = cluster.open_session(0);
     let mut sequence = 1;
-    while world.call(0, append(session, sequence, "0123456789")).is_ok() {
+    while cluster.call(0, append_request(session, sequence, "0123456789")).is_ok() {
         sequence += 1;
     }
-    let jobs = std::mem::take(&mut world.nodes[0].1.jobs);
+    let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
     let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
-    world.step(0, Input::SnapshotWritten(Ok(snapshot)));
-    assert!(world.nodes[0].1.jobs.is_empty(), "its mark is not durable yet");
+    cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+    assert!(cluster.nodes[0].1.jobs.is_empty(), "its mark is not durable yet");
 }
 
 #[test]
 fn no_newer_snapshot_is_taken_while_one_is_on_its_way_and_the_log_has_room() {
-    let mut world = World::new(3, Limits::default(), Some(8_000));
-    let leader = world.leader();
+    let mut cluster = TestCluster::new(3, Limits::default(), Some(8_000));
+    let leader = cluster.leader();
     let away = (leader + 1) % 3;
-    let session = world.open(leader);
-    world.cut = vec![away];
+    let session = cluster.open_session(leader);
+    cluster.partitioned = vec![away];
     let mut sequence = 0;
-    let mut write_up_to = |world: &mut World, bytes: u64| {
-        while world.nodes[leader].0.raft().raft_state_bytes() < bytes {
+    let mut write_up_to = |cluster: &mut TestCluster, bytes: u64| {
+        while cluster.nodes[leader].0.raft().raft_state_bytes() < bytes {
             sequence += 1;
-            world.call(leader, append(session, sequence, "0123456789")).expect("a majority has it");
-            world.run(1);
+            cluster.call(leader, append_request(session, sequence, "0123456789")).expect("a majority has it");
+            cluster.run_ticks(1);
         }
     };
-    let publish = |world: &mut World, at: usize| {
-        let jobs = std::mem::take(&mut world.nodes[at].1.jobs);
+    let publish = |cluster: &mut TestCluster, at: usize| {
+        let jobs = std::mem::take(&mut cluster.nodes[at].1.jobs);
         let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
         let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
-        world.step(at, Input::SnapshotWritten(Ok(snapshot)));
-        world.settle();
+        cluster.step(at, Input::SnapshotWritten(Ok(snapshot)));
+        cluster.run_until_idle();
     };
-    write_up_to(&mut world, 6_000);
-    publish(&mut world, leader);
-    publish(&mut world, 3 - leader - away);
-    world.cut.clear();
-    world.run(10);
-    let jobs = std::mem::take(&mut world.nodes[leader].1.jobs);
+    write_up_to(&mut cluster, 6_000);
+    publish(&mut cluster, leader);
+    publish(&mut cluster, 3 - leader - away);
+    cluster.partitioned.clear();
+    cluster.run_ticks(10);
+    let jobs = std::mem::take(&mut cluster.nodes[leader].1.jobs);
     assert!(matches!(jobs.as_slice(), [Job::SendSnapshot { .. }]), "{jobs:?}");
-    world.cut = vec![away];
-    write_up_to(&mut world, 11_000);
-    assert!(world.nodes[leader].1.jobs.is_empty(), "the follower will go on behind the one that is sent");
-    write_up_to(&mut world, 12_000);
-    publish(&mut world, leader);
+    cluster.partitioned = vec![away];
+    write_up_to(&mut cluster, 11_000);
+    assert!(cluster.nodes[leader].1.jobs.is_empty(), "the follower will go on behind the one that is sent");
+    write_up_to(&mut cluster, 12_000);
+    publish(&mut cluster, leader);
 }
 
 /// Whoever is further behind than some rounds of the log's bound gets a snapshot.
 #[test]
 fn what_is_kept_for_those_behind_is_bounded_by_the_logs_bound() {
-    let tail = |bound| crate::node::start::sizes::Sizes::new(bound, 1_000).tail_bytes;
+    let tail = |bound| crate::node::start::sizes::NodeSizes::new(bound, 1_000).tail_bytes;
     assert_eq!(
         [Some(1_000), Some(1 << 30), Some(u64::MAX), None].map(tail),
         [64_000, 8 << 20, 8 << 20, 8 << 20]
@@ -233,10 +241,10 @@ fn what_is_kept_for_those_behind_is_bounded_by_the_logs_bound() {
 }
 
 /// A leader's snapshot of everything up to `index`, which is of its own term, read into a map.
-fn arrived(from: usize, term: Term, index: u64, limits: Limits) -> Input {
+fn received_snapshot_input(from: usize, term: Term, index: u64, limits: Limits) -> Input {
     let mut map = StateMachine::new(limits);
     (1..=index).for_each(|at| map.skip_entry(Position::new(at, term.0)));
-    Input::SnapshotArrived(Box::new(Arrived {
+    Input::SnapshotArrived(Box::new(ReceivedSnapshot {
         streamed_bytes: None,
         from: NodeId(from as u64 + 1),
         term,
@@ -248,29 +256,30 @@ fn arrived(from: usize, term: Term, index: u64, limits: Limits) -> Input {
 
 #[test]
 fn of_two_snapshots_that_arrive_together_the_newer_counts() {
-    let mut world = World::three();
-    let leader = world.leader();
+    let mut cluster = TestCluster::of_three();
+    let leader = cluster.leader();
     let follower = (leader + 1) % 3;
-    let term = world.nodes[leader].0.soft_state().term;
-    let now = world.now;
-    let (replica, tray) = &mut world.nodes[follower];
-    replica.step(now, arrived(leader, term, 120, Limits::default()), tray);
-    replica.step(now, arrived(leader, term, 100, Limits::default()), tray);
-    assert_eq!(replica.advance(now, tray).expect("the older one is let go"), Advanced::Wholly);
+    let term = cluster.nodes[leader].0.soft_state().term;
+    let now = cluster.now;
+    let (replica, host) = &mut cluster.nodes[follower];
+    replica.step(now, received_snapshot_input(leader, term, 120, Limits::default()), host);
+    replica.step(now, received_snapshot_input(leader, term, 100, Limits::default()), host);
+    assert_eq!(replica.advance(now, host).expect("the older one is let go"), AdvanceOutcome::Done);
     assert_eq!(replica.map().applied().index, Index(120));
     // Letting go of a large map takes long: that is for another thread.
-    assert!(matches!(tray.jobs.as_slice(), [Job::Discard { .. }, Job::Discard { .. }]), "{:?}", tray.jobs);
+    assert!(matches!(host.jobs.as_slice(), [Job::DropMap { .. }, Job::DropMap { .. }]), "{:?}", host.jobs);
 }
 
 /// What it holds is committed: no election takes that back, and a large one would have to be sent anew.
 #[test]
 fn a_snapshot_that_was_under_way_during_an_election_counts() {
-    let (mut replica, mut tray, says) = restarted();
-    for input in
-        [says(Body::Heartbeat { commit: Index(0), round: 0 }), arrived(2, Term(1), 120, Limits::default())]
-    {
-        replica.step(Duration::ZERO, input, &mut tray);
-        let _wholly = replica.advance(Duration::ZERO, &mut tray).expect("no disk");
+    let (mut replica, mut host, from_leader) = restarted_follower();
+    for input in [
+        from_leader(Body::Heartbeat { commit: Index(0), round: 0 }),
+        received_snapshot_input(2, Term(1), 120, Limits::default()),
+    ] {
+        replica.step(Duration::ZERO, input, &mut host);
+        let _wholly = replica.advance(Duration::ZERO, &mut host).expect("no disk");
     }
     assert_eq!((replica.soft_state().term, replica.map().applied().index), (Term(2), Index(120)));
 }
@@ -278,74 +287,78 @@ fn a_snapshot_that_was_under_way_during_an_election_counts() {
 /// Terms never decrease along one log, so such a snapshot is of another history.
 #[test]
 fn a_snapshot_beyond_the_commit_index_and_of_an_earlier_term_stops_the_node() {
-    let mut world = World::three();
-    let before = world.leader();
-    let term = world.nodes[before].0.soft_state().term;
-    world.cut = vec![before];
-    world.run(200);
-    let after = (0..3).find(|at| *at != before && world.nodes[*at].0.soft_state().role == RoleKind::Leader);
+    let mut cluster = TestCluster::of_three();
+    let before = cluster.leader();
+    let term = cluster.nodes[before].0.soft_state().term;
+    cluster.partitioned = vec![before];
+    cluster.run_ticks(200);
+    let after = (0..3).find(|at| *at != before && cluster.nodes[*at].0.soft_state().role == RoleKind::Leader);
     let follower = 3 - before - after.expect("another leader");
-    let now = world.now;
-    let (replica, tray) = &mut world.nodes[follower];
-    replica.step(now, arrived(before, term, 120, Limits::default()), tray);
-    let fault = replica.advance(now, tray).expect_err("two histories");
+    let now = cluster.now;
+    let (replica, host) = &mut cluster.nodes[follower];
+    replica.step(now, received_snapshot_input(before, term, 120, Limits::default()), host);
+    let fault = replica.advance(now, host).expect_err("two histories");
     assert!(fault.to_string().contains("which is committed"), "{fault}");
     assert!(replica.map().applied().index < Index(120));
 }
 
 #[test]
 fn a_snapshot_that_arrives_while_nobody_leads_waits_for_the_next_leader() {
-    let (mut replica, mut tray, says) = restarted();
+    let (mut replica, mut host, from_leader) = restarted_follower();
     let mut hear = |input| {
-        replica.step(Duration::ZERO, input, &mut tray);
-        let _wholly = replica.advance(Duration::ZERO, &mut tray).expect("no disk");
-        (replica.map().applied().index, replica.held().arrived)
+        replica.step(Duration::ZERO, input, &mut host);
+        let _wholly = replica.advance(Duration::ZERO, &mut host).expect("no disk");
+        (replica.map().applied().index, replica.held_counts().received_snapshots)
     };
-    hear(says(Body::Vote { last: Position::new(200, 1), transfer: false }));
-    assert_eq!(hear(arrived(2, Term(1), 120, Limits::default())), (Index(0), 1));
-    assert_eq!(hear(arrived(2, Term(1), 110, Limits::default())), (Index(0), 1), "one at a time");
-    assert_eq!(hear(says(Body::Heartbeat { commit: Index(0), round: 0 })), (Index(120), 0));
+    hear(from_leader(Body::Vote { last: Position::new(200, 1), transfer: false }));
+    assert_eq!(hear(received_snapshot_input(2, Term(1), 120, Limits::default())), (Index(0), 1));
+    assert_eq!(
+        hear(received_snapshot_input(2, Term(1), 110, Limits::default())),
+        (Index(0), 1),
+        "one at a time"
+    );
+    assert_eq!(hear(from_leader(Body::Heartbeat { commit: Index(0), round: 0 })), (Index(120), 0));
 }
 
 #[test]
 fn a_snapshot_with_other_limits_is_not_taken() {
-    let mut world = World::three();
-    let leader = world.leader();
+    let mut cluster = TestCluster::of_three();
+    let leader = cluster.leader();
     let follower = (leader + 1) % 3;
-    let term = world.nodes[leader].0.soft_state().term;
+    let term = cluster.nodes[leader].0.soft_state().term;
     let limits = Limits { key_bytes: 1, ..Limits::default() };
-    world.step(follower, arrived(leader, term, 120, limits));
-    assert!(world.nodes[follower].0.map().applied().index < Index(120));
+    cluster.step(follower, received_snapshot_input(leader, term, 120, limits));
+    assert!(cluster.nodes[follower].0.map().applied().index < Index(120));
 }
 
 /// Where nothing commits without the follower that waits, no later snapshot could ever be taken.
 #[test]
 fn a_spoiled_snapshot_is_written_again_though_nothing_was_applied_since() {
-    let mut world = World::new(3, Limits::default(), Some(8_000));
-    let leader = world.leader();
-    let session = world.open(leader);
-    world.cut = vec![(leader + 1) % 3];
+    let mut cluster = TestCluster::new(3, Limits::default(), Some(8_000));
+    let leader = cluster.leader();
+    let session = cluster.open_session(leader);
+    cluster.partitioned = vec![(leader + 1) % 3];
     let mut sequence = 0;
-    while world.nodes[leader].1.jobs.is_empty() {
+    while cluster.nodes[leader].1.jobs.is_empty() {
         sequence += 1;
-        world.call(leader, append(session, sequence, "0123456789")).expect("a majority has it");
-        world.run(1);
+        cluster.call(leader, append_request(session, sequence, "0123456789")).expect("a majority has it");
+        cluster.run_ticks(1);
     }
     let mut written = Vec::new();
     for _ in 0..3 {
-        let jobs = std::mem::take(&mut world.nodes[leader].1.jobs);
+        let jobs = std::mem::take(&mut cluster.nodes[leader].1.jobs);
         let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
         let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
         written.push(snapshot);
-        world.step(leader, Input::SnapshotWritten(Ok(snapshot)));
-        world.settle();
-        world.cut.clear();
-        world.run(10);
-        let jobs = std::mem::take(&mut world.nodes[leader].1.jobs);
+        cluster.step(leader, Input::SnapshotWritten(Ok(snapshot)));
+        cluster.run_until_idle();
+        cluster.partitioned.clear();
+        cluster.run_ticks(10);
+        let jobs = std::mem::take(&mut cluster.nodes[leader].1.jobs);
         let [Job::SendSnapshot { peer, .. }] = jobs[..] else { panic!("{jobs:?}") };
-        world.step(leader, Input::SnapshotSpoiled(snapshot));
-        world.step(leader, Input::SnapshotSent { peer, result: Err(()) });
-        world.run(100);
+        cluster.step(leader, Input::SnapshotDamaged(snapshot));
+        cluster.step(leader, Input::SnapshotSent { peer, result: Err(()) });
+        cluster.run_ticks(100);
     }
     assert_eq!(written[1], written[2]);
 }

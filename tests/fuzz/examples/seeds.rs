@@ -14,10 +14,11 @@ use raftmap::raft::Version;
 use raftmap::raft::entry::{LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::{Append, AppendOutcome, Body, Message, entry};
 use raftmap::wire::client::{
-    Answer, Ask, ClientHello, Query, Refusal, Response, ServerHello, encode_request, encode_response,
+    ClientHello, Query, Refusal, RequestBody, Response, ResponseBody, ServerHello, encode_request,
+    encode_response,
 };
 use raftmap::wire::hello::Hello;
-use raftmap::wire::peer::{self, Announcement, ENTRIES_MAX};
+use raftmap::wire::peer::{self, ENTRIES_MAX, SnapshotAnnouncement};
 use raftmap_net::frame::header;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
@@ -166,7 +167,7 @@ fn messages() {
     }
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let snapshot = SnapshotId { position: Position::new(8, 2), length: 1000, digest: [9; 32] };
-    let announcement = Announcement { term: Term(3), snapshot, membership: membership.clone() };
+    let announcement = SnapshotAnnouncement { term: Term(3), snapshot, membership: membership.clone() };
     save("message", "announcement", &[&[1], &announcement.encode().unwrap()]);
     let hello = Hello {
         protocol_min: Version::V1,
@@ -178,10 +179,10 @@ fn messages() {
         boot: 300,
         group: 0,
         bootstrap: [3; 32],
-        terms: "nodes 1 2 3".into(),
+        settings_text: "nodes 1 2 3".into(),
     };
     save("message", "hello", &[&[2], &hello.encode().unwrap()]);
-    save("message", "client_hello", &[&[3], &ClientHello::OURS.encode().unwrap()]);
+    save("message", "client_hello", &[&[3], &ClientHello::CURRENT.encode().unwrap()]);
     save("message", "server_hello", &[&[4], &ServerHello { protocol: 1, node: NodeId(7) }.encode().unwrap()]);
     save("message", "limits", &[&[7], &Limits::default().encode().unwrap()]);
     let limits = Bytes::from(Limits::default().encode().unwrap());
@@ -204,7 +205,7 @@ fn longest_messages() {
     }
     for count in [PAGE_PAIRS as usize, PAGE_PAIRS as usize + 1] {
         let pairs = vec![Pair { key: Bytes::new(), value: Bytes::new(), version: 1 }; count];
-        let body = Ok(Answer::Page { index: Index(1), page: Page { pairs, more: false } });
+        let body = Ok(ResponseBody::Page { index: Index(1), page: Page { pairs, more: false } });
         save(
             "message",
             &format!("pairs_{count}"),
@@ -225,7 +226,7 @@ fn longest_messages() {
     let announced = |count: u64| {
         let snapshot = SnapshotId { position: Position::new(1, 1), length: 1, digest: [9; 32] };
         let membership = Membership { voters: (0..count).map(NodeId).collect() };
-        Announcement { term: Term(1), snapshot, membership }.encode()
+        SnapshotAnnouncement { term: Term(1), snapshot, membership }.encode()
     };
     let count = (1..).find(|count| announced(*count).is_err()).unwrap();
     let longest = announced(count - 1).unwrap();
@@ -242,14 +243,17 @@ fn answers() {
     let scan =
         Scan { keys: Keys::Range { start: key.clone(), end: Some(value.clone()) }, after: None, limit: 9 };
     let asks = [
-        ("open", Ask::Open),
+        ("open", RequestBody::Open),
         (
             "write",
-            Ask::Write(Write { id: RequestId { session, sequence, acked_below }, command: command.clone() }),
+            RequestBody::Write(Write {
+                id: RequestId { session, sequence, acked_below },
+                command: command.clone(),
+            }),
         ),
         (
             "batch",
-            Ask::WriteBatch(
+            RequestBody::WriteBatch(
                 raftmap::kv::WriteBatch::from_commands(
                     RequestId { session, sequence, acked_below },
                     &[command.clone(), Command::Delete { key: key.clone() }],
@@ -257,9 +261,9 @@ fn answers() {
                 .unwrap(),
             ),
         ),
-        ("get", Ask::Read(Query::Get { key: key.clone() })),
-        ("scan", Ask::Stale(Query::Scan(scan))),
-        ("status", Ask::Status),
+        ("get", RequestBody::Read(Query::Get { key: key.clone() })),
+        ("scan", RequestBody::Stale(Query::Scan(scan))),
+        ("status", RequestBody::Status),
     ];
     for (name, body) in asks {
         let request = raftmap::wire::client::Request { id: 5, body };
@@ -270,11 +274,11 @@ fn answers() {
     let index = Index(70_000);
     let leader: SocketAddr = "127.0.0.1:7001".parse().unwrap();
     let answers = [
-        ("written", Ok(Answer::Written { index, reply: Reply::Append { version: 9, length: 300 } })),
-        ("batch", Ok(Answer::WrittenBatch(vec![(index, Reply::Put { version: 9 }); 2]))),
-        ("got", Ok(Answer::Got { index, found: Some(Versioned { value, version: 9 }) })),
-        ("page", Ok(Answer::Page { index, page: Page { pairs, more: true } })),
-        ("digest", Ok(Answer::Digest { applied: index, digest: [7; 32] })),
+        ("written", Ok(ResponseBody::Written { index, reply: Reply::Append { version: 9, length: 300 } })),
+        ("batch", Ok(ResponseBody::WrittenBatch(vec![(index, Reply::Put { version: 9 }); 2]))),
+        ("got", Ok(ResponseBody::Got { index, found: Some(Versioned { value, version: 9 }) })),
+        ("page", Ok(ResponseBody::Page { index, page: Page { pairs, more: true } })),
+        ("digest", Ok(ResponseBody::Digest { applied: index, digest: [7; 32] })),
         ("not_leader", Err(Refusal::NotLeader { leader: Some((NodeId(2), leader)) })),
         ("too_large", Err(Refusal::TooLarge { what: "key of 9 bytes".into() })),
     ];
@@ -302,7 +306,7 @@ fn read_snapshots() {
         ("page_back", SnapshotRead::PageBack(scan)),
     ];
     for (name, read) in requests {
-        let body = Ask::Read(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
+        let body = RequestBody::Read(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
         let bytes = encode_request(&raftmap::wire::client::Request { id: 5, body }).unwrap();
         save("message", &format!("ask_snapshot_{name}"), &[&[5], &bytes]);
     }
@@ -312,7 +316,8 @@ fn read_snapshots() {
     ];
     for (name, response) in responses {
         let bytes =
-            encode_response(&Response { id: 5, body: Ok(Answer::Snapshot { index, response }) }).unwrap();
+            encode_response(&Response { id: 5, body: Ok(ResponseBody::Snapshot { index, response }) })
+                .unwrap();
         save("message", &format!("answer_snapshot_{name}"), &[&[6], &bytes]);
     }
 }

@@ -7,7 +7,7 @@ use raftmap::kv::{
     Command, Condition, Keys, LimitError, Page, Pair, Reply, RequestId, Scan, SessionId, Transact,
     Transaction, Versioned, Write,
 };
-use raftmap::wire::client::{Answer, Ask, NodeStatus, Query, Refusal, Request, Response};
+use raftmap::wire::client::{NodeStatus, Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use raftmap_storage::types::{Index, NodeId, Term};
 
 use crate::input::Input;
@@ -16,11 +16,11 @@ pub(crate) fn request(input: &mut Input<'_>) -> Request {
     Request { id: input.number(), body: ask(input) }
 }
 
-fn ask(input: &mut Input<'_>) -> Ask {
+fn ask(input: &mut Input<'_>) -> RequestBody {
     match input.below(9) {
-        0 => Ask::Open,
-        1 => Ask::Close { session: SessionId(input.number()) },
-        2 | 3 => Ask::Write(Write {
+        0 => RequestBody::Open,
+        1 => RequestBody::Close { session: SessionId(input.number()) },
+        2 | 3 => RequestBody::Write(Write {
             id: RequestId {
                 session: SessionId(input.number()),
                 sequence: input.number(),
@@ -28,11 +28,11 @@ fn ask(input: &mut Input<'_>) -> Ask {
             },
             command: command(input),
         }),
-        4 => Ask::Read(query(input)),
-        5 => Ask::Stale(query(input)),
-        6 => Ask::Status,
-        7 => Ask::Digest,
-        _ => Ask::Transact(Transact {
+        4 => RequestBody::Read(query(input)),
+        5 => RequestBody::Stale(query(input)),
+        6 => RequestBody::Status,
+        7 => RequestBody::Digest,
+        _ => RequestBody::Transact(Transact {
             id: RequestId {
                 session: SessionId(input.number()),
                 sequence: input.number(),
@@ -103,15 +103,15 @@ pub(crate) fn response(input: &mut Input<'_>) -> Response {
     Response { id, body: if input.coin() { Ok(answer(input)) } else { Err(refusal(input)) } }
 }
 
-fn answer(input: &mut Input<'_>) -> Answer {
+fn answer(input: &mut Input<'_>) -> ResponseBody {
     let index = Index(input.number());
     match input.below(8) {
-        0 => Answer::Opened { session: SessionId(index.0) },
-        1 => Answer::Closed,
-        2 => Answer::Written { index, reply: reply(input) },
+        0 => ResponseBody::Opened { session: SessionId(index.0) },
+        1 => ResponseBody::Closed,
+        2 => ResponseBody::Written { index, reply: reply(input) },
         3 => {
             let found = input.coin().then(|| Versioned { value: octets(input), version: input.number() });
-            Answer::Got { index, found }
+            ResponseBody::Got { index, found }
         }
         4 => {
             let pair = |input: &mut Input<'_>| Pair {
@@ -120,11 +120,11 @@ fn answer(input: &mut Input<'_>) -> Answer {
                 version: input.number(),
             };
             let pairs = (0..input.below(5)).map(|_| pair(input)).collect();
-            Answer::Page { index, page: Page { pairs, more: input.coin() } }
+            ResponseBody::Page { index, page: Page { pairs, more: input.coin() } }
         }
-        5 => Answer::Len { index, pairs: input.number() },
-        6 => Answer::Status(Box::new(status(input))),
-        _ => Answer::Digest { applied: index, digest: [input.byte(); 32] },
+        5 => ResponseBody::Len { index, pairs: input.number() },
+        6 => ResponseBody::Status(Box::new(status(input))),
+        _ => ResponseBody::Digest { applied: index, digest: [input.byte(); 32] },
     }
 }
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
-use raftmap::node::membership::{Admission, Found, Membership, Own, Settings};
+use raftmap::node::membership::{Admission, LocalNode, Membership, MembershipSettings, RecoveredMembership};
 use raftmap::raft::Version;
 use raftmap::raft::entry::Bootstrap;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
 use raftmap::raft::membership::request::WantedRole;
 use raftmap::raft::{Raft, Restored};
-use raftmap::wire::handshake::{Handshake, Process};
+use raftmap::wire::handshake::{Handshake, ProcessInfo};
 use raftmap::wire::hello::Hello;
 use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
 use raftmap_net::identity::read_certificate;
@@ -177,7 +177,7 @@ fn hellos(mut input: Input<'_>) {
         boot: input.number(),
         group: input.number(),
         bootstrap: [input.byte(); 32],
-        terms: String::from_utf8_lossy(input.take(20)).into_owned(),
+        settings_text: String::from_utf8_lossy(input.take(20)).into_owned(),
     };
     let mut theirs = ours.clone();
     let authenticated = NodeId(input.number());
@@ -201,25 +201,29 @@ fn hellos(mut input: Input<'_>) {
     let bytes = theirs.encode().unwrap();
     assert_eq!(Hello::decode(&bytes).as_ref(), Ok(&theirs));
     let admission = admission(&ours, authenticated);
-    let ours = admission.hello(authenticated);
-    let only_joins = |hello: &Hello| !hello.has_begun() && hello.protocol_min > Version::V1;
+    let ours = admission.hello_for(authenticated);
+    let only_joins = |hello: &Hello| !hello.has_log() && hello.protocol_min > Version::V1;
     let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
     // Logs that name their origins are told apart by those; the others by the entry that they began with.
-    let same_log = match (ours.origin(), theirs.origin()) {
+    let same_log = match (ours.origin_bits(), theirs.origin_bits()) {
         (Some(ours), Some(theirs)) => ours == theirs,
         (None, None) => differs & 2 == 0 || only_joins(&ours) || only_joins(&theirs),
         _ => true,
     };
     let welcome = theirs.node == authenticated && differs & 5 == 0 && same_log && speak;
     let handshake = Handshake { hello: theirs.clone(), extension: None };
-    let refused =
-        admission.judge(&admission.contact(authenticated, ([127, 0, 0, 1], 1).into(), None, handshake));
+    let refused = admission.check_new_connection(&admission.new_contact(
+        authenticated,
+        ([127, 0, 0, 1], 1).into(),
+        None,
+        handshake,
+    ));
     assert_eq!(refused.is_ok(), welcome, "{refused:?}: {ours:?} meets {theirs:?}");
 }
 
 /// The admission of a node with this hello. Its log is empty, or has the hello's origin and `peer` among its voters.
 fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
-    let configuration = hello.origin().map(|mark| {
+    let configuration = hello.origin_bits().map(|mark| {
         let mut origin = [0; 32];
         origin[..4].copy_from_slice(&(mark as u32).to_be_bytes());
         (
@@ -233,10 +237,10 @@ fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
     });
     let restored = Restored { configurations: configuration.into_iter().collect(), ..Restored::default() };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
-    let process = Process { id: 1, address: "a:1".parse().unwrap() };
-    let settings = Settings {
+    let process = ProcessInfo { id: 1, address: "a:1".parse().unwrap() };
+    let settings = MembershipSettings {
         listen: None,
-        own: Own { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
+        local: LocalNode { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
         dir: String::new(),
         wanted_role: WantedRole::Copy,
         bootstrap: Bootstrap {
@@ -246,9 +250,14 @@ fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
         },
         wait_unit_ticks: 1,
         startup_wait_ticks: 100,
-        drawn_id: ClusterUuid::from_bytes([1; 16]),
+        random_cluster_id: ClusterUuid::from_bytes([1; 16]),
     };
-    Membership::new(settings, Found::default(), &mut raft, &StateMachine::new(Limits::default()))
-        .admission()
-        .clone()
+    Membership::new(
+        settings,
+        RecoveredMembership::default(),
+        &mut raft,
+        &StateMachine::new(Limits::default()),
+    )
+    .admission()
+    .clone()
 }

@@ -11,13 +11,13 @@ use raftmap::raft::membership::configuration::MEMBERS_MAX;
 use raftmap::raft::{Append, Body, Message};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{
-    Answer, Ask, ClientHello, ServerHello, Welcome, decode_request, decode_response, encode_request,
-    encode_response,
+    ClientHello, RequestBody, ResponseBody, ServerHello, Welcome, decode_request, decode_response,
+    encode_request, encode_response,
 };
-use raftmap::wire::handshake::{Handshake, Note};
+use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::Hello;
 use raftmap::wire::pack;
-use raftmap::wire::peer::{self, Announcement, ENTRIES_MAX};
+use raftmap::wire::peer::{self, ENTRIES_MAX, SnapshotAnnouncement};
 use raftmap_storage::types::{DiskId, Membership, NodeId, Position, SnapshotId, Term};
 
 use crate::input::Input;
@@ -35,7 +35,7 @@ pub(crate) fn message(data: &[u8]) {
     match kind {
         192.. => check_generated_peer_message(bytes),
         128.. => check_generated_messages(Input::new(bytes)),
-        10 => check(bytes, 2, Note::decode, Note::encode, |_| ()),
+        10 => check(bytes, 2, PeerNote::decode, PeerNote::encode, |_| ()),
         11 => state_file(bytes),
         12 => packed(bytes),
         _ => read(kind % 10, bytes),
@@ -44,8 +44,8 @@ pub(crate) fn message(data: &[u8]) {
 
 /// What follows the start of a pack: its messages are all of its bytes, unless the last one is an error.
 fn packed(content: &[u8]) {
-    let frame = [pack::START, content].concat();
-    let messages: Vec<_> = pack::messages(&frame).expect("it has the prefix of a pack").collect();
+    let frame = [pack::PACK_PREFIX, content].concat();
+    let messages: Vec<_> = pack::split_messages(&frame).expect("it has the prefix of a pack").collect();
     let length: usize = messages.iter().flatten().map(|message| 2 + message.len()).sum();
     assert_eq!(length == content.len(), messages.last().is_none_or(Result::is_ok));
     for message in messages.into_iter().flatten() {
@@ -57,9 +57,11 @@ fn packed(content: &[u8]) {
 fn read(kind: u8, bytes: &[u8]) {
     match kind {
         0 => check_peer_message(bytes),
-        1 => check(bytes, 2, Announcement::decode, Announcement::encode, announcement_limits),
+        1 => check(bytes, 2, SnapshotAnnouncement::decode, SnapshotAnnouncement::encode, announcement_limits),
         2 => {
-            check(bytes, 2, Hello::decode, Hello::encode, |hello| assert!(hello.terms.len() < bytes.len()));
+            check(bytes, 2, Hello::decode, Hello::encode, |hello| {
+                assert!(hello.settings_text.len() < bytes.len())
+            });
             check(bytes, 2, Handshake::decode, Handshake::encode, |handshake| {
                 // Released versions read exactly those without an extension.
                 assert_eq!(Hello::decode(bytes).is_ok(), handshake.extension.is_none());
@@ -72,14 +74,14 @@ fn read(kind: u8, bytes: &[u8]) {
                 bytes,
                 2,
                 Welcome::decode,
-                |welcome| welcome.encode(&ClientHello::OURS),
+                |welcome| welcome.encode(&ClientHello::CURRENT),
                 |_| (),
             );
             if let Some(notice) = Welcome::decode_notice(bytes) {
                 assert!(decode_response(bytes).is_err(), "a notice is no response");
                 assert_eq!(
                     Welcome::decode_notice(
-                        &notice.encode_notice(&ClientHello::OURS).expect("it is within the size limit")
+                        &notice.encode_notice(&ClientHello::CURRENT).expect("it is within the size limit")
                     ),
                     Some(notice)
                 );
@@ -88,14 +90,17 @@ fn read(kind: u8, bytes: &[u8]) {
         5 => check_non_canonical(bytes, TRANSACTION, decode_request, encode_request, |request| {
             let factor = if matches!(
                 request.body,
-                Ask::Transact(_) | Ask::Read(_) | Ask::Stale(_) | Ask::ReadAt { .. }
+                RequestBody::Transact(_)
+                    | RequestBody::Read(_)
+                    | RequestBody::Stale(_)
+                    | RequestBody::ReadAt { .. }
             ) {
                 50
             } else {
                 1
             };
             assert!(request.approximate_len() <= factor * bytes.len() + 64);
-            if let Ask::WriteBatch(batch) = &request.body {
+            if let RequestBody::WriteBatch(batch) = &request.body {
                 // Serde and the decoder without copies agree on each write.
                 let commands =
                     batch.requests(Owner::default()).map(|request| Proposal { at: LogTime(0), request });
@@ -111,7 +116,7 @@ fn read(kind: u8, bytes: &[u8]) {
         }),
         // An absent value of 1 byte takes 56 in memory, and twice as much again while the list grows.
         6 => check_non_canonical(bytes, 170, decode_response, encode_response, |response| {
-            if let Ok(Answer::Page { page, .. }) = &response.body {
+            if let Ok(ResponseBody::Page { page, .. }) = &response.body {
                 assert!(page.pairs.len() <= PAGE_PAIRS as usize, "{} pairs", page.pairs.len());
             }
         }),
@@ -196,7 +201,7 @@ fn check_peer_message(bytes: &[u8]) {
     });
 }
 
-fn announcement_limits(announcement: &Announcement) {
+fn announcement_limits(announcement: &SnapshotAnnouncement) {
     let voters = announcement.membership.voters.len();
     assert!(voters <= ANNOUNCED_MAX, "{voters} voters");
 }
@@ -262,8 +267,8 @@ fn check_generated_message(input: &mut Input<'_>) {
             let position = messages::position(input);
             let snapshot = SnapshotId { position, length, digest: [input.byte(); 32] };
             let voters = (0..input.below(200)).map(|_| NodeId(input.number())).collect();
-            let announcement = Announcement { term, snapshot, membership: Membership { voters } };
-            assert_round_trip(&announcement, Announcement::encode, Announcement::decode);
+            let announcement = SnapshotAnnouncement { term, snapshot, membership: Membership { voters } };
+            assert_round_trip(&announcement, SnapshotAnnouncement::encode, SnapshotAnnouncement::decode);
         }
     }
 }

@@ -10,7 +10,7 @@ use raftmap::raft::entry::{Kind, kind};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{Append, AppendOutcome, Body, Incarnation, Outbound, RoleKind, SoftState};
 use raftmap::storage::types::{Batch, Index, NodeId, SnapshotId, Term, frame_len};
-use raftmap::wire::client::{Answer, Response};
+use raftmap::wire::client::{Response, ResponseBody};
 
 use crate::atlas::DiskDamage;
 use crate::entries::{self, WrittenEntries};
@@ -176,7 +176,8 @@ impl InvariantChecker {
         by: &[&Arc<Configuration>],
         response: &Response,
     ) -> CheckResult {
-        let Ok(Answer::Written { index, .. } | Answer::Transacted { index, .. }) = &response.body else {
+        let Ok(ResponseBody::Written { index, .. } | ResponseBody::Transacted { index, .. }) = &response.body
+        else {
             return Ok(());
         };
         self.reads.record_acknowledged_write(*index);
@@ -385,11 +386,11 @@ fn term_count_since_snapshot(node: &SimNode) -> u64 {
 /// The requests that wait at a node are bounded.
 fn check_waiting_requests_bound(node: &SimNode) -> CheckResult {
     let Some(process) = &node.process else { return Ok(()) };
-    let held = process.replica.held();
+    let held = process.replica.held_counts();
     // That many writes, and as many reads. With tables, the readers hold some more.
     let readers = if node.table_rng.is_some() { node.sizes.tables.readers } else { 0 };
-    let most = 2 * node.sizes.waiting + readers;
-    if held.waiting <= most {
+    let most = 2 * node.sizes.pending_requests + readers;
+    if held.pending_requests <= most {
         return Ok(());
     }
     Err(format!("{} holds {held:?}, at most {most} may wait", node.id()))

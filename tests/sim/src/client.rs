@@ -9,7 +9,8 @@ use raftmap::clerk::machine::{
 };
 use raftmap::kv::{Command, Owner, Reply};
 use raftmap::wire::client::{
-    Answer, Ask, NodeCluster, Query, Request, Response, ServerTiming, decode_request, encode_request,
+    Query, ReportedClusterId, Request, RequestBody, Response, ResponseBody, ServerTiming, decode_request,
+    encode_request,
 };
 use raftmap::wire::pack;
 
@@ -243,7 +244,7 @@ impl World {
         let admission = self.admission(node);
         let era = admission.and_then(|admission| admission.era());
         let cluster = admission.and_then(|admission| admission.cluster_id()).into();
-        let cluster = if self.is_server_before_0_3(node) { NodeCluster::Untold } else { cluster };
+        let cluster = if self.is_server_before_0_3(node) { ReportedClusterId::NotReported } else { cluster };
         ServerInfo { era, cluster, is_since_0_4: self.is_since_0_4(node) }
     }
 
@@ -271,8 +272,11 @@ impl World {
         let Some(number) = self.clients[client].connections.get(&server).copied() else { return };
         let Some(connection) = self.connections.open.get(&number) else { return };
         let takes_packs = !self.is_server_before_0_3(connection.node);
-        assert!(takes_packs || !request.body.is_since_0_3(), "a released server cannot read {request:?}");
-        if matches!(&request.body, Ask::WriteBatch(batch) if batch.transaction_count() > 0) {
+        assert!(
+            takes_packs || !request.body.needs_release_0_3(),
+            "a released server cannot read {request:?}"
+        );
+        if matches!(&request.body, RequestBody::WriteBatch(batch) if batch.transaction_count() > 0) {
             assert!(self.is_since_0_4(connection.node), "a server of 0.3.0 cannot read {request:?}");
             self.trace.sometimes("a write batch held a transaction");
         }
@@ -292,8 +296,9 @@ impl World {
         {
             self.send_pack(client, number);
         }
-        let open = self.clients[client].open_packs.entry(number).or_insert_with(|| pack::START.to_vec());
-        let is_first = open.len() == pack::START.len();
+        let open =
+            self.clients[client].open_packs.entry(number).or_insert_with(|| pack::PACK_PREFIX.to_vec());
+        let is_first = open.len() == pack::PACK_PREFIX.len();
         open.extend(message);
         if is_first {
             self.schedule_after(wait, Event::Pack { client, connection: number });
@@ -324,9 +329,9 @@ impl World {
     pub fn decode_client_request(&mut self, bytes: &[u8]) -> Request {
         let mut request = decode_request(bytes).expect("it was encoded");
         if self.setup.planted_bug == Some(PlantedBug::StaleReads)
-            && let Ask::Read(query) = request.body
+            && let RequestBody::Read(query) = request.body
         {
-            request.body = Ask::Stale(query);
+            request.body = RequestBody::Stale(query);
         }
         request
     }
@@ -374,7 +379,7 @@ impl World {
     }
 
     fn on_call_finished(&mut self, client_index: usize, call: CallId, ending: CallOutcome) {
-        if matches!(ending, CallOutcome::Done(Answer::Members(_))) {
+        if matches!(ending, CallOutcome::Done(ResponseBody::Members(_))) {
             self.trace.sometimes("a clerk was told who the members are");
         }
         if let CallOutcome::Done(answer) = &ending {
@@ -448,25 +453,25 @@ impl World {
         client.machine.resume_unknown_call(self.now, call, self.now + self.setup.load.deadline);
     }
 
-    fn outcome_of_answer(&mut self, number: usize, answer: Answer) -> RecordedOutcome {
+    fn outcome_of_answer(&mut self, number: usize, answer: ResponseBody) -> RecordedOutcome {
         let key = &self.history[number].key;
         match answer {
-            Answer::Written { index, reply: Reply::Mismatch { current } } => {
+            ResponseBody::Written { index, reply: Reply::Mismatch { current } } => {
                 self.versions.insert(key.clone(), current);
                 RecordedOutcome::Mismatch { index: index.0, current }
             }
-            Answer::Written { index, reply: Reply::OutsideLimits(_) } => {
+            ResponseBody::Written { index, reply: Reply::OutsideLimits(_) } => {
                 panic!("the calls of this world are within its limits, entry {index} is not")
             }
-            Answer::Written { index, reply: Reply::Delete { existed } } => {
+            ResponseBody::Written { index, reply: Reply::Delete { existed } } => {
                 self.versions.insert(key.clone(), index.0);
                 RecordedOutcome::Removed { index: index.0, existed }
             }
-            Answer::Written { index, reply: _ } => {
+            ResponseBody::Written { index, reply: _ } => {
                 self.versions.insert(key.clone(), index.0);
                 RecordedOutcome::Written { index: index.0 }
             }
-            Answer::Got { index, found } => {
+            ResponseBody::Got { index, found } => {
                 let found = found.map(|found| {
                     (found.version, String::from_utf8(found.value.to_vec()).expect("clients write text"))
                 });

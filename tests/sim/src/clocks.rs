@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::io::ticker::LATE_MAX;
+use raftmap::node::io::ticker::CATCH_UP_TICKS_MAX;
 use raftmap::storage::types::Batch;
 
 use crate::replica_thread::TICK;
@@ -58,7 +58,7 @@ impl World {
         let ahead = self.fault_rng.duration_between(Duration::from_millis(100), Duration::from_secs(3_600));
         // Some ticks are made up for at once (`node::driver`), and a timer counts them.
         let shortest = self.nodes[node_index]
-            .to_true_duration(self.setup.timing.election_min.saturating_sub(TICK * LATE_MAX));
+            .to_true_duration(self.setup.timing.election_min.saturating_sub(TICK * CATCH_UP_TICKS_MAX));
         let node = &mut self.nodes[node_index];
         node.clock_offset += ahead;
         node.clock_jump =

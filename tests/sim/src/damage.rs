@@ -308,7 +308,8 @@ impl World {
         if other != at {
             let copy = node.disk.kill();
             let config = &self.nodes[other].config;
-            let opened = open::open_sized(&copy, &config.clone().into(), CLUSTER, &node.sizes).map(|_| ());
+            let opened =
+                open::open_with_sizes(&copy, &config.clone().into(), CLUSTER, &node.sizes).map(|_| ());
             let message = opened.map_err(|error| error.to_string());
             assert!(refuses(&message, "belongs to node"), "a foreign copy: {message:?}");
             self.trace.sometimes("a copy was started as another node");

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use raftmap::kv::Image;
-use raftmap::node::log::evicted::ReadJob;
-use raftmap::node::replica::{Durable, Input, Job};
+use raftmap::node::log::evicted::SegmentJob;
+use raftmap::node::replica::{Input, Job, SyncReport};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::Recovered;
 use raftmap::storage::model::Cut;
 use raftmap::storage::snapshot::SnapshotError;
 use raftmap::storage::types::frame_len;
-use raftmap::wire::client::{Answer, Refusal, Response};
+use raftmap::wire::client::{Refusal, Response, ResponseBody};
 
 use crate::atlas::DiskDamage;
 use crate::damage::is_segment;
@@ -126,7 +126,7 @@ impl World {
 
     fn check_durability_report(&mut self, node_index: usize, input: &Input) {
         match input {
-            Input::Durable(Durable { through, sealed, .. }) => {
+            Input::Durable(SyncReport { through, sealed, .. }) => {
                 if sealed.is_some() {
                     self.trace.sometimes("a segment was sealed");
                 }
@@ -268,7 +268,7 @@ impl World {
 
     pub fn run_evicted_read(&mut self, node_index: usize) {
         let Some(process) = &mut self.nodes[node_index].process else { return };
-        let input = process.read_jobs.pop_front().and_then(ReadJob::run);
+        let input = process.read_jobs.pop_front().and_then(SegmentJob::run);
         if !process.read_jobs.is_empty() {
             self.schedule_evicted_read(node_index);
         }
@@ -305,9 +305,9 @@ impl World {
             Job::WriteSnapshot { image, configuration } => {
                 self.write_snapshot(node_index, image, &configuration)
             }
-            Job::Discard { map } => drop(map),
+            Job::DropMap { map } => drop(map),
             Job::ReadEvicted(_) | Job::Tables(_) => unreachable!("it has a thread of its own"),
-            Job::HoldImage { .. } | Job::GivePart { .. } => unreachable!("no client here takes backups"),
+            Job::HoldImage { .. } | Job::SendImagePart { .. } => unreachable!("no client here takes backups"),
             Job::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
                 self.send_snapshot(
                     node_index,
@@ -320,7 +320,8 @@ impl World {
             Job::Digest { client, id, image } => {
                 let digest = self.nodes[node_index]
                     .ok_unless_damaged(self.nodes[node_index].without_disk_faults(|| image.digest()));
-                let answer = digest.map(|digest| Answer::Digest { applied: image.applied().index, digest });
+                let answer =
+                    digest.map(|digest| ResponseBody::Digest { applied: image.applied().index, digest });
                 self.send_client_response(
                     node_index,
                     client,
@@ -334,7 +335,7 @@ impl World {
         let (fault, node) = (self.draw_job_fault(true), &self.nodes[node_index]);
         let (id, Some(process)) = (node.id(), &node.process) else { return };
         let (index, has_tables) = (image.applied().index, image.has_tables());
-        process.arrivals.drop_obsolete(index);
+        process.arrivals.drop_obsolete_transfer(index);
         // An image whose table was written at an earlier try has let go of its pairs.
         let has_pairs = !has_tables || image.frozen().is_some();
         let digest =

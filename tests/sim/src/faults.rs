@@ -275,7 +275,7 @@ impl World {
         let at = self.leader().unwrap_or_else(|| self.fault_rng.index_below(self.nodes.len()));
         if self.nodes[at].process.is_some() {
             self.trace.sometimes("a node was asked to stop");
-            self.push_input(at, Input::Leave);
+            self.push_input(at, Input::BeginShutdown);
         }
     }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use raftmap::clerk::machine::{CallId, CallOutcome};
 use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey};
-use raftmap::wire::client::{Answer, Ask, Query};
-use raftmap::wire::turn::{Cover, Ticket, TurnRequest};
+use raftmap::wire::client::{Query, RequestBody, ResponseBody};
+use raftmap::wire::turn::{TurnId, TurnKeys, TurnRequest};
 use raftmap::{Condition, Transacted, Transaction, Turn, Versioned};
 
 use crate::recipes::Recipe;
@@ -28,8 +28,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
 enum IncrementStep {
     #[default]
     Read,
-    TakeTurn(Ticket),
-    Commit(Option<Versioned>, Option<Ticket>),
+    TakeTurn(TurnId),
+    Commit(Option<Versioned>, Option<TurnId>),
 }
 
 #[derive(Debug, Default)]
@@ -98,11 +98,11 @@ impl World {
             }
             IncrementStep::TakeTurn(ticket) => {
                 let (cover, length_ms) =
-                    (Cover { keys, ranges: Vec::new() }, task.turn_length.as_millis() as u32);
+                    (TurnKeys { keys, ranges: Vec::new() }, task.turn_length.as_millis() as u32);
                 machine.start_request(
                     now,
                     deadline,
-                    Ask::Turn(TurnRequest::Take { ticket, cover, length_ms }.into()),
+                    RequestBody::Turn(TurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into()),
                 )
             }
             IncrementStep::Commit(found, ticket) => {
@@ -135,7 +135,7 @@ impl World {
         let task = client.recipes.hot_key.tasks.entry(number).or_default();
         let mut pause = Duration::ZERO;
         task.next = match (std::mem::take(&mut task.next), ending) {
-            (next, CallOutcome::Done(Answer::Selected { index, selected: Selected::Ttls(found) })) => {
+            (next, CallOutcome::Done(ResponseBody::Selected { index, selected: Selected::Ttls(found) })) => {
                 let found = found[0].clone().map(|found| found.found);
                 assert_eq!(found.as_ref(), model.value_at(HOT_KEY.as_bytes(), index.0));
                 match (next, client.rng.below(24)) {
@@ -153,8 +153,8 @@ impl World {
                     _ => IncrementStep::Commit(found, None),
                 }
             }
-            (next, CallOutcome::Done(Answer::Queued)) => next,
-            (_, CallOutcome::Done(Answer::Transacted { index, result })) => {
+            (next, CallOutcome::Done(ResponseBody::Queued)) => next,
+            (_, CallOutcome::Done(ResponseBody::Transacted { index, result })) => {
                 assert_eq!(
                     model.applied_entry(index.0).outcome,
                     Some(Outcome::Transacted { at: *index, result: *result })
@@ -167,7 +167,7 @@ impl World {
                         "client {client_index} starves on a hot key: {task:?}"
                     );
                     task.turn_length = Turn::length_after_conflict(task.turn_length, now - task.started_at);
-                    IncrementStep::TakeTurn(Ticket(client.rng.below(u64::MAX)))
+                    IncrementStep::TakeTurn(TurnId(client.rng.below(u64::MAX)))
                 } else {
                     pause = client.rng.duration_between(Duration::ZERO, Duration::from_millis(20));
                     IncrementStep::Read

@@ -1,9 +1,9 @@
 //! A node's own questions to the leader, as its clerk carries them: to a member that it knows of, and on where that points.
 
-use raftmap::node::membership::{LeaderAnswer, Question};
+use raftmap::node::membership::{LeaderRequest, LeaderResponse};
 use raftmap::node::replica::Input;
 use raftmap::raft::membership::request::{AdminError, AdminRequest};
-use raftmap::wire::client::{Answer, Ask, Refusal, Response};
+use raftmap::wire::client::{Refusal, RequestBody, Response, ResponseBody};
 
 use crate::members::AdminRequester;
 use crate::net::LinkEnd;
@@ -14,12 +14,12 @@ use crate::world::World;
 const REDIRECTS_MAX: u32 = 2;
 
 impl World {
-    pub fn send_request_to_leader(&mut self, node_index: usize, question: Question) {
+    pub fn send_request_to_leader(&mut self, node_index: usize, question: LeaderRequest) {
         let (Some(admission), node) = (self.admission(node_index), &self.nodes[node_index]) else { return };
         let logged =
             admission.addresses_to_dial().into_values().flatten().filter_map(|address| address.socket());
         let reported = node.config.peers.values().chain(&node.join).chain(&node.repaired_by).copied();
-        let known = logged.chain(reported).chain(question.connected.iter().copied()).map(node_index_of);
+        let known = logged.chain(reported).chain(question.peer_sockets.iter().copied()).map(node_index_of);
         let mut known: Vec<usize> =
             known.chain([node_index]).filter(|to| self.can_send_request(node_index, *to)).collect();
         // A clerk stays with the leader that it has found.
@@ -52,17 +52,18 @@ impl World {
             && !self.links.is_cut(LinkEnd::Node(node_index), LinkEnd::Node(to))
     }
 
-    fn forward_leader_request(&mut self, node_index: usize, to: usize, question: Question, hops: u32) {
+    fn forward_leader_request(&mut self, node_index: usize, to: usize, question: LeaderRequest, hops: u32) {
         let serves = |to: usize| {
             let replica = self.nodes[to].process.as_ref().map(|process| &process.replica);
             self.is_leader(to)
-                && replica.is_some_and(|replica| replica.membership().not_serving(replica.raft()).is_none())
+                && replica
+                    .is_some_and(|replica| replica.membership().not_serving_reason(replica.raft()).is_none())
         };
         let body = match &question.joiner {
-            Some(joiner) => Ask::AdminRequest(AdminRequest::Join(joiner.clone())),
-            None if serves(to) => Ask::Members,
+            Some(joiner) => RequestBody::AdminRequest(AdminRequest::Join(joiner.clone())),
+            None if serves(to) => RequestBody::Members,
             // The read with which a client finds the leader.
-            None => Ask::Read(raftmap::wire::client::Query::Len),
+            None => RequestBody::Read(raftmap::wire::client::Query::Len),
         };
         if let Some(joiner) = question.joiner.as_ref().filter(|_| to != node_index) {
             self.probe_joiner(to, node_index, joiner.address.clone());
@@ -83,27 +84,27 @@ impl World {
     pub fn on_leader_response(
         &mut self,
         node_index: usize,
-        question: Question,
+        question: LeaderRequest,
         hops: u32,
         response: &Response,
     ) {
         let answer = match &response.body {
-            Ok(Answer::Members(members)) if members.leader == Some(members.node) => {
-                LeaderAnswer::Members(members.clone())
+            Ok(ResponseBody::Members(members)) if members.leader == Some(members.node) => {
+                LeaderResponse::Members(members.clone())
             }
-            Err(Refusal::AdminRequest(error)) => LeaderAnswer::NotGranted(error.clone()),
+            Err(Refusal::AdminRequest(error)) => LeaderResponse::Refused(error.clone()),
             Err(Refusal::NotLeader { leader: Some((_, address)) })
                 if hops > 0 && self.can_send_request(node_index, node_index_of(*address)) =>
             {
                 return self.forward_leader_request(node_index, node_index_of(*address), question, hops - 1);
             }
-            Ok(Answer::Granted | Answer::Members(_) | Answer::Len { .. })
+            Ok(ResponseBody::Granted | ResponseBody::Members(_) | ResponseBody::Len { .. })
             | Err(Refusal::NotLeader { .. } | Refusal::Busy) => return,
             other => panic!("an answer to another question: {other:?}"),
         };
         let incarnation = self.nodes[node_index].incarnation();
         let is_out = match &answer {
-            LeaderAnswer::NotGranted(AdminError::Retired { .. }) => {
+            LeaderResponse::Refused(AdminError::Retired { .. }) => {
                 let gone = self
                     .checker
                     .committed_configuration()
@@ -112,17 +113,17 @@ impl World {
                 self.trace.sometimes("a member that was replaced or removed was told so");
                 true
             }
-            LeaderAnswer::NotGranted(AdminError::Closed { .. }) => {
+            LeaderResponse::Refused(AdminError::Closed { .. }) => {
                 self.trace.sometimes("a member that was removed by hand was not let in again");
                 true
             }
-            LeaderAnswer::NotGranted(AdminError::Taken { .. }) => {
+            LeaderResponse::Refused(AdminError::Taken { .. }) => {
                 self.trace.sometimes("a second machine under an id was told so");
                 false
             }
-            LeaderAnswer::NotGranted(_) | LeaderAnswer::Members(_) => false,
+            LeaderResponse::Refused(_) | LeaderResponse::Members(_) => false,
         };
         self.nodes[node_index].process.iter_mut().for_each(|process| process.is_dismissed |= is_out);
-        self.push_input(node_index, Input::Answered(answer));
+        self.push_input(node_index, Input::LeaderResponded(answer));
     }
 }

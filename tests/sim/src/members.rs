@@ -6,15 +6,15 @@
 
 use std::time::Duration;
 
-use raftmap::node::io::serve::submit;
-use raftmap::node::membership::Question;
+use raftmap::node::io::serve::submit_request;
+use raftmap::node::membership::LeaderRequest;
 use raftmap::node::replica::{ClientId, automatic_quota};
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::{Address, Configuration, Role};
 use raftmap::raft::membership::request::{AdminError, AdminRequest, WantedRole};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, NodeId};
-use raftmap::wire::client::{Answer, Ask, Refusal, Request, Response};
+use raftmap::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 use crate::atlas::DiskDamage;
 use crate::client::SESSION_OWNER;
@@ -53,7 +53,7 @@ enum MembershipFault {
 #[derive(Clone, Debug)]
 pub enum AdminRequester {
     /// A process of this node, whose request may follow a limited number of redirects.
-    Node { node_index: usize, process_number: u64, question: Question, redirects_left: u32 },
+    Node { node_index: usize, process_number: u64, question: LeaderRequest, redirects_left: u32 },
     /// A command of the operator.
     Operator(OperatorCommand),
     /// An administrator, with the number of the request.
@@ -449,19 +449,19 @@ impl World {
         self.submit_admin_request(
             AdminRequester::Administrator(number),
             to,
-            Ask::AdminRequest(admin_request),
+            RequestBody::AdminRequest(admin_request),
         );
         self.schedule_after(ADMIN_RETRY_INTERVAL, Event::AdminRequest(number));
     }
 
-    pub fn submit_admin_request(&mut self, by: AdminRequester, to: usize, body: Ask) {
+    pub fn submit_admin_request(&mut self, by: AdminRequester, to: usize, body: RequestBody) {
         let Some(process) = self.nodes[to].process.as_ref().filter(|process| process.paused.is_none()) else {
             return;
         };
         self.admin_requests.count += 1;
         let id = self.admin_requests.count;
         let request = Request { id, body };
-        if submit(
+        if submit_request(
             &process.inbox,
             ClientId(ADMIN_CLIENT_ID_BASE + id),
             SESSION_OWNER,
@@ -498,7 +498,7 @@ impl World {
 
     fn on_admin_response(&mut self, number: u64, response: &Response) {
         match &response.body {
-            Ok(Answer::Granted) => {
+            Ok(ResponseBody::Granted) => {
                 match self.admin_requests.pending.remove(&number) {
                     Some((AdminRequest::Revoke(key), _)) => self.admin_requests.revoked.push(key),
                     Some((AdminRequest::Allow(id), _)) => self.start_allowed_member(id),

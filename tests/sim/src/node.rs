@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use raftmap::clerk::machine::LentMap;
 use raftmap::node::host::{Effects, MembershipEffects, Observation};
-use raftmap::node::io::inbox::{Bounds, Inbox};
+use raftmap::node::io::inbox::{Inbox, InboxLimits};
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::io::ticker::Ticker;
-use raftmap::node::log::evicted::ReadJob;
-use raftmap::node::membership::files::{NotStored, StateFile};
-use raftmap::node::membership::{Admission, Question};
+use raftmap::node::log::evicted::SegmentJob;
+use raftmap::node::membership::files::{StateFile, StateFileError};
+use raftmap::node::membership::{Admission, LeaderRequest};
 use raftmap::node::monitor::ClusterView;
-use raftmap::node::replica::{Anchor, ClientId, Job, Replica};
-use raftmap::node::snapshot::receive::Arrivals;
-use raftmap::node::start::open::{self, Opened};
-use raftmap::node::start::sizes::Sizes;
+use raftmap::node::replica::{ClientId, ClockAnchor, Job, Replica};
+use raftmap::node::snapshot::receive::SnapshotReceiver;
+use raftmap::node::start::open::{self, OpenedNode};
+use raftmap::node::start::sizes::NodeSizes;
 use raftmap::node::stop::StopReason;
 use raftmap::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use raftmap::raft::membership::request::WantedRole;
@@ -28,7 +28,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, ClusterId, DiskId, Index, NodeId, Term};
 use raftmap::storage::{Identity, Recovered};
 use raftmap::wire::client::Response;
-use raftmap::wire::handshake::Note;
+use raftmap::wire::handshake::PeerNote;
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig, NodeOptions, StartError};
 
 use crate::atlas::DiskDamage;
@@ -49,7 +49,7 @@ pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// See the module's description.
 pub struct SimNode {
     pub config: NodeConfig,
-    pub sizes: Sizes,
+    pub sizes: NodeSizes,
     pub disk: ModelFs,
     /// The id of its disk; `None` before its first start.
     pub disk_id: Option<DiskId>,
@@ -58,7 +58,7 @@ pub struct SimNode {
     /// The number of starts so far, which also identifies the running process.
     pub process_number: u64,
     /// The bounds of its replica's inbox.
-    pub inbox_bounds: Bounds,
+    pub inbox_bounds: InboxLimits,
     /// Draws a new log bound for each start, at most that of `config`.
     pub log_bound_rng: Option<SimRng>,
     /// Draws the bounds of its tables for its first start, and again for some later ones.
@@ -165,9 +165,9 @@ pub struct SimProcess {
     pub is_wake_scheduled: bool,
     pub jobs: VecDeque<Job>,
     /// For the thread that reads older entries.
-    pub read_jobs: VecDeque<ReadJob>,
+    pub read_jobs: VecDeque<SegmentJob>,
     pub table_jobs: TableJobs,
-    pub arrivals: Arrivals<ModelFs>,
+    pub arrivals: SnapshotReceiver<ModelFs>,
     /// The events that arrived while the process was paused.
     pub paused: Option<Vec<crate::world::Event>>,
     /// When the newest round began that each member has answered, and in which term.
@@ -236,10 +236,10 @@ pub enum Effect {
     Reply(ClientId, Response),
     Start(Job),
     SoftStateChanged(SoftState),
-    Note(NodeId, Note),
+    Note(NodeId, PeerNote),
     Disconnect(NodeId),
     Reconnect,
-    AskLeader(Question),
+    AskLeader(LeaderRequest),
     Probe(Address),
     DeleteQuarantine,
     Reclaim(raftmap::storage::Reclaim),
@@ -267,16 +267,16 @@ impl Effects for EffectBuffer {
         self.others.push(Effect::Send(outbound));
     }
 
-    fn submit(&mut self, number: BatchNumber, batch: Batch) {
+    fn submit_batch(&mut self, number: BatchNumber, batch: Batch) {
         self.batches.push((number, batch));
     }
 
-    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
         self.inline_sync_batch = Some(number);
-        self.submit(number, batch);
+        self.submit_batch(number, batch);
     }
 
-    fn reclaim(&mut self, step: raftmap::storage::Reclaim) {
+    fn reclaim_log_space(&mut self, step: raftmap::storage::Reclaim) {
         self.others.push(Effect::Reclaim(step));
     }
 
@@ -284,35 +284,35 @@ impl Effects for EffectBuffer {
         self.others.push(Effect::Reply(client, response));
     }
 
-    fn lend(&mut self, lent: Option<LentMap>) {
+    fn lend_map(&mut self, lent: Option<LentMap>) {
         self.others.push(Effect::LendLinearizable(
             lent.as_ref().and_then(crate::lent_maps::linearizable_read_index),
         ));
         self.lent = lent;
     }
 
-    fn start(&mut self, job: Job) {
+    fn start_job(&mut self, job: Job) {
         self.others.push(Effect::Start(job));
     }
 
-    fn changed(&mut self, state: SoftState) {
+    fn publish_soft_state(&mut self, state: SoftState) {
         self.others.push(Effect::SoftStateChanged(state));
     }
 
-    fn forgot(&mut self, why: &str) {
+    fn record_stale_directory(&mut self, why: &str) {
         self.others.push(Effect::StaleDirectory(why.into()));
     }
 
     fn pause_snapshot(&mut self) {}
-    fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
-    fn view(&mut self, _view: ClusterView) {}
-    fn store_anchor(&mut self, _anchor: Anchor) -> Result<bool, StopReason> {
+    fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
+    fn publish_view(&mut self, _view: ClusterView) {}
+    fn store_clock_anchor(&mut self, _anchor: ClockAnchor) -> Result<bool, StopReason> {
         Ok(true)
     }
 }
 
 impl MembershipEffects for EffectBuffer {
-    fn note(&mut self, to: NodeId, note: Note) {
+    fn send_note(&mut self, to: NodeId, note: PeerNote) {
         self.others.push(Effect::Note(to, note));
     }
 
@@ -320,19 +320,19 @@ impl MembershipEffects for EffectBuffer {
         self.others.push(Effect::Disconnect(peer));
     }
 
-    fn reconnect(&mut self) {
+    fn reconnect_peers(&mut self) {
         self.others.push(Effect::Reconnect);
     }
 
-    fn ask_leader(&mut self, question: Question) {
+    fn send_to_leader(&mut self, question: LeaderRequest) {
         self.others.push(Effect::AskLeader(question));
     }
 
-    fn probe(&mut self, address: Address) {
+    fn probe_address(&mut self, address: Address) {
         self.others.push(Effect::Probe(address));
     }
 
-    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
+    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
         self.files.as_ref().map_or(Ok(()), |files| files.store(&file))
     }
 
@@ -340,7 +340,7 @@ impl MembershipEffects for EffectBuffer {
         self.others.push(Effect::DeleteQuarantine);
     }
 
-    fn admission(&mut self, _admission: &Arc<Admission>) {}
+    fn publish_admission(&mut self, _admission: &Arc<Admission>) {}
 }
 
 impl Observation for EffectBuffer {
@@ -348,13 +348,13 @@ impl Observation for EffectBuffer {
         self.files.as_ref()?.free_bytes()
     }
 
-    fn memory(&self) -> Option<u64> {
+    fn usable_memory(&self) -> Option<u64> {
         self.memory
     }
 }
 
 impl SimNode {
-    pub fn new(config: NodeConfig, sizes: Sizes, disk: ModelFs, clock: u64, sync: Duration) -> Self {
+    pub fn new(config: NodeConfig, sizes: NodeSizes, disk: ModelFs, clock: u64, sync: Duration) -> Self {
         Self {
             config,
             sizes,
@@ -363,7 +363,7 @@ impl SimNode {
             shadow: ShadowLog::default(),
             process: None,
             process_number: 0,
-            inbox_bounds: Bounds::default(),
+            inbox_bounds: InboxLimits::default(),
             log_bound_rng: None,
             table_rng: None,
             scrub_period: None,
@@ -496,8 +496,8 @@ impl SimNode {
     }
 
     /// Opens the directory on `disk`, as a starting process does.
-    pub fn open_on_disk(&self, disk: &ModelFs) -> Result<Opened<ModelFs>, StartError> {
-        open::open_sized(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
+    pub fn open_on_disk(&self, disk: &ModelFs) -> Result<OpenedNode<ModelFs>, StartError> {
+        open::open_with_sizes(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
     }
 
     /// Opens the directory as a starting process does.
@@ -513,7 +513,7 @@ impl SimNode {
             self.sizes.tables = crate::tables::draw_table_sizes(rng);
             self.scrub_period = Some(Duration::from_millis(rng.pick(&[500, 2_000, 8_000])));
         }
-        let opened = open::open_sized(&self.disk, &self.options(config), CLUSTER, &self.sizes);
+        let opened = open::open_with_sizes(&self.disk, &self.options(config), CLUSTER, &self.sizes);
         let opened = opened.map_err(|error| error_chain(&error))?;
         self.process_number += 1;
         self.repaired_by.clear();
@@ -536,7 +536,7 @@ impl SimNode {
             is_wake_scheduled: false,
             jobs: VecDeque::new(),
             read_jobs: VecDeque::new(),
-            arrivals: Arrivals::new(self.disk.clone(), self.config.dir.clone(), CLUSTER)
+            arrivals: SnapshotReceiver::new(self.disk.clone(), self.config.dir.clone(), CLUSTER)
                 .with_tables(opened.tables.clone(), opened.table_sizes.map_bytes),
             table_jobs: TableJobs::new(opened.tables),
             paused: None,

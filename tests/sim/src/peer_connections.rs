@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::node::io::inbox::Lane;
-use raftmap::node::membership::{Admission, Awaits, Contact, PeerEvent};
+use raftmap::node::membership::{Admission, PeerEvent, PeerHandshake, RestoreWait};
 use raftmap::node::replica::Input;
 use raftmap::raft::membership::configuration::Address;
 use raftmap::storage::types::NodeId;
-use raftmap::wire::handshake::{Handshake, Note};
+use raftmap::wire::handshake::{Handshake, PeerNote};
 
 use crate::damage::DirectorySwap;
 use crate::net::LinkEnd;
@@ -54,10 +54,10 @@ struct PeerLink {
     number: u64,
     peer_index: usize,
     peer_process_number: u64,
-    contact: Contact,
+    contact: PeerHandshake,
     last_heard: Duration,
     /// Notes on their way from the other end, in order.
-    notes: VecDeque<Note>,
+    notes: VecDeque<PeerNote>,
 }
 
 /// A dial that is under way.
@@ -158,8 +158,14 @@ impl World {
 
     /// Reports the address of `other` as answered to a restored node that waits for its addresses.
     fn report_address_answered(&mut self, node_index: usize, other: usize) {
-        if self.admission(node_index).is_some_and(|admission| admission.awaits() != Awaits::Nothing) {
-            self.push_input(node_index, Input::Link(PeerEvent::Answered(node_address(other).into())));
+        if self
+            .admission(node_index)
+            .is_some_and(|admission| admission.restore_wait() != RestoreWait::Nothing)
+        {
+            self.push_input(
+                node_index,
+                Input::Connection(PeerEvent::SeedAnswered(node_address(other).into())),
+            );
         }
     }
 
@@ -174,7 +180,7 @@ impl World {
         let (admission, PeerConnections { links, next_dial }) =
             (process.replica.membership().admission(), &process.peer_connections);
         let configuration = process.replica.raft().configuration();
-        if !admission.seeks_peers()
+        if !admission.dials_all_seed_addresses()
             && configuration.named().all(|(id, _)| *id == own || links.contains_key(id))
             && !links.is_empty()
         {
@@ -194,12 +200,12 @@ impl World {
                         .collect(),
                 }
             });
-        let wanted_role = links.is_empty() || admission.seeks_peers();
+        let wanted_role = links.is_empty() || admission.dials_all_seed_addresses();
         let joined =
-            admission.addresses_to_seek().iter().filter_map(|address| address.socket()).map(node_index_of);
+            admission.seed_addresses().iter().filter_map(|address| address.socket()).map(node_index_of);
         let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.peer_index != *to));
         let sought = sought.map(|to| Dial { target: DialTarget::JoinAddress(to), remaining_nodes: vec![to] });
-        let is_patient = admission.awaits() == Awaits::Nothing;
+        let is_patient = admission.restore_wait() == RestoreWait::Nothing;
         let first = |target| {
             if matches!(target, DialTarget::JoinAddress(_)) && is_patient {
                 process.started_at + REDIAL_DELAY
@@ -291,7 +297,10 @@ impl World {
                 notes: VecDeque::new(),
             };
             self.peer_connections_mut(at).links.insert(contact.id, link);
-            self.push_input(at, Input::Link(PeerEvent::Connected(Contact { dialled: None, ..contact })));
+            self.push_input(
+                at,
+                Input::Connection(PeerEvent::Connected(PeerHandshake { dialled_address: None, ..contact })),
+            );
         }
         self.trace.record_event(self.now, from, "meets", to as u64, self.nodes[from].process_number);
         true
@@ -304,19 +313,19 @@ impl World {
         of: usize,
         dialled: Option<Address>,
         is_extended: bool,
-    ) -> Contact {
+    ) -> PeerHandshake {
         let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[node_index].id());
         let bytes = if is_extended && dialled.is_none() {
-            speaker.calling_handshake(id, node_address(node_index)).encode()
+            speaker.outbound_handshake_for(id, node_address(node_index)).encode()
         } else if is_extended {
-            speaker.handshake(id, node_address(node_index)).encode()
+            speaker.handshake_for(id, node_address(node_index)).encode()
         } else {
-            speaker.hello(id).encode()
+            speaker.hello_for(id).encode()
         };
         let bytes = bytes.expect("a handshake has bytes");
         self.trace.hash_bytes(&bytes);
         let reported = Handshake::decode(&bytes).expect("the simulated network corrupts nothing");
-        self.admission(node_index).expect("it runs").contact(
+        self.admission(node_index).expect("it runs").new_contact(
             self.nodes[of].id(),
             node_address(of),
             dialled,
@@ -324,28 +333,28 @@ impl World {
         )
     }
 
-    fn judge_handshake(&mut self, node_index: usize, other: usize, contact: &Contact) -> bool {
+    fn judge_handshake(&mut self, node_index: usize, other: usize, contact: &PeerHandshake) -> bool {
         self.update_fencing_expectation(node_index, other, contact);
         let admission = self.admission(node_index).expect("it runs");
-        if let Err(refusal) = admission.judge(contact) {
+        if let Err(refusal) = admission.check_new_connection(contact) {
             let peer = &mut self.nodes[other];
             peer.has_bootstrapped_again |=
-                peer.was_emptied && refusal.words.contains(SECOND_BOOTSTRAP_MESSAGE);
+                peer.was_emptied && refusal.message.contains(SECOND_BOOTSTRAP_MESSAGE);
             self.trace.record_event(self.now, node_index, "refuses", other as u64, 0);
-            self.push_input(node_index, Input::Link(PeerEvent::Refused(contact.clone(), refusal)));
+            self.push_input(node_index, Input::Connection(PeerEvent::Refused(contact.clone(), refusal)));
             return false;
         }
         if let Some(process) = self.nodes[node_index]
             .process
             .as_ref()
-            .filter(|_| contact.dialled.is_some() && admission.checks_every_address())
+            .filter(|_| contact.dialled_address.is_some() && admission.checks_every_address())
         {
             // The next input or tick wakes the replica.
-            let dialled = Input::Link(PeerEvent::Dialled(contact.clone()));
-            process.inbox.push(Lane::Own, dialled).expect("it has no bound");
+            let dialled = Input::Connection(PeerEvent::Dialled(contact.clone()));
+            process.inbox.push(Lane::Internal, dialled).expect("it has no bound");
         }
         self.peer_link(node_index, contact.id)
-            .is_none_or(|standing| admission.displaces(&standing.contact, contact).is_ok())
+            .is_none_or(|standing| admission.replaces_connection(&standing.contact, contact).is_ok())
     }
 
     /// Closes a connection. The other side notices if the link is open.
@@ -384,16 +393,16 @@ impl World {
         {
             *next = self.now + pause;
         }
-        self.push_input(node_index, Input::Link(PeerEvent::Disconnected(id)));
+        self.push_input(node_index, Input::Connection(PeerEvent::Disconnected(id)));
     }
 
     /// A note sets out. Notes arrive in order, or their connection ends.
-    pub fn send_note(&mut self, from: usize, id: NodeId, note: &Note) {
+    pub fn send_note(&mut self, from: usize, id: NodeId, note: &PeerNote) {
         let (Some(to), own) = (self.connected_node(from, id), self.nodes[from].id()) else { return };
         let bytes = note.encode().expect("a note has bytes");
         self.trace.hash_bytes(&bytes);
         let link = self.peer_connections_mut(to).links.get_mut(&own).expect("both ends stand");
-        link.notes.push_back(Note::decode(&bytes).expect("the simulated network corrupts nothing"));
+        link.notes.push_back(PeerNote::decode(&bytes).expect("the simulated network corrupts nothing"));
         let number = link.number;
         let time = self
             .links
@@ -412,6 +421,6 @@ impl World {
             return self.schedule_after(CONNECTION_POLL_INTERVAL, Event::Note { to, from, number });
         }
         let note = self.peer_connections_mut(to).links.get_mut(&from).and_then(|link| link.notes.pop_front());
-        note.into_iter().for_each(|note| self.push_input(to, Input::Link(PeerEvent::Note(from, note))));
+        note.into_iter().for_each(|note| self.push_input(to, Input::Connection(PeerEvent::Note(from, note))));
     }
 }

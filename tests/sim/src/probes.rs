@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::Address;
 use raftmap::node::io::inbox::Lane;
-use raftmap::node::membership::Responder;
+use raftmap::node::membership::ProbeResult;
 use raftmap::node::replica::Input;
 
 use crate::net::LinkEnd;
@@ -64,11 +64,14 @@ impl World {
     fn report_probe(&self, node_index: usize, address: Address, there: Option<usize>) {
         let responder = match there.and_then(|there| self.admission(there)) {
             Some(found) => {
-                Responder::Node { incarnation: found.incarnation(), cluster_id: found.cluster_id() }
+                ProbeResult::Node { incarnation: found.incarnation(), cluster_id: found.cluster_id() }
             }
-            None => Responder::Nobody("no answer".into()),
+            None => ProbeResult::Unreachable("no answer".into()),
         };
         let Some(process) = &self.nodes[node_index].process else { return };
-        process.inbox.push(Lane::Own, Input::Probed(address, responder)).expect("it has no bound");
+        process
+            .inbox
+            .push(Lane::Internal, Input::ProbeFinished(address, responder))
+            .expect("it has no bound");
     }
 }

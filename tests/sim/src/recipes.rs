@@ -9,7 +9,7 @@ use raftmap::clerk::lease::queue::{LeasedKey, QueueState, WaitQueue, lease_valid
 use raftmap::clerk::machine::{CallId, CallOutcome};
 use raftmap::clerk::watch::cursor::{Cursor, MirrorState};
 use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey, WatchRequest};
-use raftmap::wire::client::{Answer, Query};
+use raftmap::wire::client::{Query, ResponseBody};
 use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
 use crate::hot_key::{HotKeyTasks, TASKS_PER_CLIENT};
@@ -333,12 +333,12 @@ impl World {
         assert!(index >= due, "{open:?} is answered from {index}, and {due} was committed in time");
     }
 
-    fn check_recipe_response(&mut self, client_index: usize, open: RecipeCall, answer: Answer) {
+    fn check_recipe_response(&mut self, client_index: usize, open: RecipeCall, answer: ResponseBody) {
         let (sure, permits) = (self.lease_valid_until(open.sent_at), self.lock_permits());
         let (Some(model), client) = (&self.model, &mut self.clients[client_index]) else { return };
         let own = &mut client.recipes;
         match (answer, open.request) {
-            (Answer::WatchResponse(followed), RecipeRequest::Read(Query::WatchRequest(asked), _))
+            (ResponseBody::WatchResponse(followed), RecipeRequest::Read(Query::WatchRequest(asked), _))
                 if open.recipe == Recipe::Mirror =>
             {
                 own.mirror.apply_response(&asked, *followed);
@@ -346,22 +346,25 @@ impl World {
                     own.check_mirror(model);
                 }
             }
-            (Answer::WatchResponse(followed), _) => {
+            (ResponseBody::WatchResponse(followed), _) => {
                 let (before, until) = (own.cursor.clone(), followed.index);
                 check_watch_events(model, &before, until, own.cursor.apply_response(*followed));
             }
-            (Answer::Selected { index, selected: Selected::Values(found) }, _) => {
+            (ResponseBody::Selected { index, selected: Selected::Values(found) }, _) => {
                 assert_eq!(found, ACCOUNTS.map(|key| model.value_at(key.as_bytes(), index.0).cloned()));
                 own.plan_bank_transfer(&found, &mut client.rng);
             }
-            (Answer::Snapshot { index, response }, RecipeRequest::Read(Query::Snapshot(request), _)) => {
+            (
+                ResponseBody::Snapshot { index, response },
+                RecipeRequest::Read(Query::Snapshot(request), _),
+            ) => {
                 let reached = own.reader.check_response(model, &request, index, response);
                 reached.into_iter().for_each(|mark| self.trace.sometimes(mark));
             }
-            (Answer::Got { index, found }, _) => {
+            (ResponseBody::Got { index, found }, _) => {
                 assert_eq!(found.as_ref(), model.value_at(b"reg-0", index.0))
             }
-            (Answer::Page { page, .. }, _) => {
+            (ResponseBody::Page { page, .. }, _) => {
                 own.candidacy = own.candidacy.take().and_then(|standing| {
                     match standing.place.queue_state(&page, permits) {
                         QueueState::Gone => None,
@@ -369,7 +372,7 @@ impl World {
                     }
                 });
             }
-            (Answer::Transacted { index, result }, RecipeRequest::Commit(asked)) => {
+            (ResponseBody::Transacted { index, result }, RecipeRequest::Commit(asked)) => {
                 assert_eq!(
                     model.applied_entry(index.0).outcome,
                     Some(Outcome::Transacted { at: index, result })

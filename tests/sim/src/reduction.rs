@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use raftmap::node::io::inbox::Bounds;
+use raftmap::node::io::inbox::InboxLimits;
 
 use crate::setup::{Setup, WAKE_DELAY_MAX};
 
@@ -59,7 +59,7 @@ impl Reduction {
         setup.load.is_open_loop &= !without("open");
         setup.varies_log_bound &= !without("bounds");
         if without("inbox") {
-            setup.inbox = Bounds::default();
+            setup.inbox = InboxLimits::default();
         }
         if without("drift") {
             setup.clock_rates.fill(1_000);

@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 use raftmap::QuotaSource;
 use raftmap::node::io::inbox::Lane;
-use raftmap::node::io::serve::submit;
+use raftmap::node::io::serve::submit_request;
 use raftmap::node::io::state_files::StateFiles;
-use raftmap::node::replica::{Advanced, ClientId, Durable, Input, automatic_quota};
+use raftmap::node::replica::{AdvanceOutcome, ClientId, Input, SyncReport, automatic_quota};
 use raftmap::raft::{BatchNumber, Body, Incarnation, Message, Outbound, Regression, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId};
-use raftmap::wire::client::{Answer, Ask, Response, encode_response};
+use raftmap::wire::client::{RequestBody, Response, ResponseBody, encode_response};
 use raftmap::wire::pack;
 use raftmap::wire::peer;
 
@@ -78,7 +78,10 @@ impl World {
     /// Something that the node itself, or a test, puts into the inbox.
     pub fn push_input(&mut self, node_index: usize, input: Input) {
         let Some(process) = &self.nodes[node_index].process else { return };
-        process.inbox.push(Lane::Own, input).expect("this lane has no bound, and the process is running");
+        process
+            .inbox
+            .push(Lane::Internal, input)
+            .expect("this lane has no bound, and the process is running");
         self.schedule_wake_for_input(node_index);
     }
 
@@ -114,15 +117,15 @@ impl World {
             node.disk.keep_trace();
         }
         let awaited_repair = process.replica.awaits_repair();
-        let ticks = process.ticker.step(
+        let ticks = process.ticker.deliver_inputs_and_ticks(
             clock,
             process.inbox.drain().unwrap_or_default(),
             &mut process.replica,
             &mut buffer,
         );
         let advanced = process.replica.advance(clock, &mut buffer);
-        if self.setup.coalesces_ticks && matches!(advanced, Ok(Advanced::Wholly)) {
-            process.ticker.doze(&process.replica);
+        if self.setup.coalesces_ticks && matches!(advanced, Ok(AdvanceOutcome::Done)) {
+            process.ticker.defer_idle_ticks(&process.replica);
         }
         if buffer.inline_sync_batch.take().is_some()
             && self.setup.coalesces_ticks
@@ -154,11 +157,11 @@ impl World {
         }
         self.check_node_may_lend_map(node_index, advanced.is_err());
         match advanced {
-            Ok(Advanced::Wholly) => {}
-            Ok(Advanced::Partly) => self.schedule_wake_for_input(node_index),
+            Ok(AdvanceOutcome::Done) => {}
+            Ok(AdvanceOutcome::MoreWork) => self.schedule_wake_for_input(node_index),
             Err(fault) => return self.on_node_stopped_itself(node_index, &fault.to_string()),
         }
-        if self.nodes[node_index].process.as_ref().is_some_and(|process| process.replica.may_leave()) {
+        if self.nodes[node_index].process.as_ref().is_some_and(|process| process.replica.is_ready_to_stop()) {
             return self.shut_down_and_restart(node_index);
         }
         self.update_directory_fault(node_index, ticks);
@@ -283,7 +286,7 @@ impl World {
                     .iter_mut()
                     .for_each(|process| process.lent_linearizable_index = index),
                 Effect::StaleDirectory(why) if self.has_operator() => {
-                    self.with_state_files(node_index, |files| files.note_rollback(&why))
+                    self.with_state_files(node_index, |files| files.record_rollback(&why))
                 }
                 Effect::StaleDirectory(why) => self.on_stale_directory_detected(node_index, &why),
                 Effect::Note(to, note) => self.send_note(node_index, to, &note),
@@ -330,7 +333,7 @@ impl World {
         };
         process.writer.submit(number, batch);
         if early {
-            let durable = Durable { through: Some(number), ..Durable::default() };
+            let durable = SyncReport { through: Some(number), ..SyncReport::default() };
             self.push_input(node_index, Input::Durable(durable));
         }
     }
@@ -465,7 +468,7 @@ impl World {
             *newest = (*newest).max((message.term, *began));
         }
         let Some(process) = &self.nodes[to].process else { return };
-        let lane = Lane::of(&message, bytes.len());
+        let lane = Lane::for_message(&message, bytes.len());
         match process.inbox.push(lane, Input::Peer { from: sender, message }) {
             Ok(()) => self.schedule_wake_for_input(to),
             Err(_) if matches!(lane, Lane::Peer(_)) => {
@@ -476,7 +479,7 @@ impl World {
     }
 
     pub fn deliver_client_frame(&mut self, connection: u64, node_index: usize, frame: &Bytes) {
-        let Some(messages) = pack::messages(frame) else {
+        let Some(messages) = pack::split_messages(frame) else {
             return self.deliver_client_request(connection, node_index, frame);
         };
         for (place, message) in messages.enumerate() {
@@ -489,16 +492,16 @@ impl World {
 
     fn deliver_client_request(&mut self, connection: u64, node_index: usize, bytes: &[u8]) {
         let request = self.decode_client_request(bytes);
-        let ids = request.ids();
-        request.ids().for_each(|id| self.unanswered.record_request(connection, id));
-        if request.count() > 1 {
+        let ids = request.response_ids();
+        request.response_ids().for_each(|id| self.unanswered.record_request(connection, id));
+        if request.single_request_count() > 1 {
             self.trace.sometimes("a write batch held several writes");
         }
-        if matches!(request.body, Ask::Read(_) | Ask::Stale(_)) {
+        if matches!(request.body, RequestBody::Read(_) | RequestBody::Stale(_)) {
             self.checker.reads.record_read_request(self.now, connection, request.id);
         }
         let (Some(process), client) = (&self.nodes[node_index].process, ClientId(connection)) else { return };
-        match submit(&process.inbox, client, SESSION_OWNER, request, bytes.len()) {
+        match submit_request(&process.inbox, client, SESSION_OWNER, request, bytes.len()) {
             Ok(()) => self.schedule_wake_for_input(node_index),
             Err(refusal) => {
                 self.trace.sometimes("an inbox had no room for a request");
@@ -514,7 +517,7 @@ impl World {
             return;
         }
         let response = self.check_response_addresses(node_index, response);
-        for single in response.clone().singles() {
+        for single in response.clone().into_singles() {
             if self.setup.checks_invariants {
                 let checked = self.check_client_response(node_index, client, &single);
                 self.expect_check(checked);
@@ -526,7 +529,10 @@ impl World {
         if let Some(tap) = self.observer.as_mut().filter(|_| client == SCRIPT_CLIENT) {
             return tap.record_response(response);
         }
-        response.clone().singles().for_each(|single| self.unanswered.record_response(client.0, single.id));
+        response
+            .clone()
+            .into_singles()
+            .for_each(|single| self.unanswered.record_response(client.0, single.id));
         let Some(found) = self.connections.open.get(&client.0).copied() else { return };
         match encode_response(&response) {
             Ok(bytes) => self.trace.hash_bytes(&bytes),
@@ -558,7 +564,7 @@ impl World {
         let Some(process) = &node.process else { return Ok(()) };
         let by: Vec<_> = process.configurations.iter().collect();
         self.checker.check_write_response(&self.nodes, &by, response)?;
-        let Ok(Answer::Got { index, .. }) = &response.body else { return Ok(()) };
+        let Ok(ResponseBody::Got { index, .. }) = &response.body else { return Ok(()) };
         let term = process.replica.soft_state().term;
         let (confirmed, by) = (&process.confirmed, &process.configurations);
         let answering = ReadEvidence {

@@ -61,8 +61,14 @@ impl World {
             let (replica, dir) =
                 (&self.nodes[whole].process.as_ref().expect("all run").replica, Path::new("/left"));
             disk.create_dir_all(dir).expect("the disk is well");
-            let backup =
-                save::write(disk, dir, CLUSTER, &replica.map().image(), replica.raft().configuration(), None);
+            let backup = save::write_snapshot(
+                disk,
+                dir,
+                CLUSTER,
+                &replica.map().image(),
+                replica.raft().configuration(),
+                None,
+            );
             return vec![dir.join(file_name(backup.expect("the disk is well").position))];
         }
         let copy = |at: usize| {

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmap::node::io::inbox::Bounds;
-use raftmap::node::start::sizes::Sizes;
+use raftmap::node::io::inbox::InboxLimits;
+use raftmap::node::start::sizes::NodeSizes;
 use raftmap::storage::Options;
 use raftmap::{Limits, NodeConfig, Timing};
 
@@ -60,9 +60,9 @@ pub struct Setup {
     /// `Some` if maps outgrow memory. Each member then draws its own bounds for its tables.
     pub tables: Option<TableFaultRates>,
     pub limits: Limits,
-    pub sizes: Sizes,
+    pub sizes: NodeSizes,
     /// The bounds of a replica's inbox.
-    pub inbox: Bounds,
+    pub inbox: InboxLimits,
     pub load: Load,
     pub faults: EnabledFaults,
     pub net: NetworkConditions,
@@ -314,7 +314,7 @@ impl Setup {
         };
         self.sizes.first_segment_bytes = grows.then_some(8_192);
         if compacts {
-            self.sizes.shrunk_bytes = 0;
+            self.sizes.shrink_threshold_bytes = 0;
         }
         self
     }
@@ -352,8 +352,12 @@ impl Setup {
         let clocks = (0..nodes).map(|_| rng.between(1_000 - drift, 1_000 + drift)).collect();
         let syncs = (0..nodes).map(|_| rng.duration_between(millis(1) / 10, millis(10))).collect();
         let mut sizes = draw_sizes(&mut rng, max_raft_state, &limits, segment_bytes);
-        sizes.round_writes =
-            SimRng::new(seed, "rounds").pick(&[1, 3, sizes.round_writes, sizes.round_writes]);
+        sizes.writes_before_batching = SimRng::new(seed, "rounds").pick(&[
+            1,
+            3,
+            sizes.writes_before_batching,
+            sizes.writes_before_batching,
+        ]);
         let mut load = Load::draw(&mut rng);
         load.is_open_loop = SimRng::new(seed, "open loop").below(8) == 0;
         if load.is_open_loop {
@@ -494,9 +498,14 @@ impl Setup {
 
 /// Half of the worlds have production's sizes, but for its large segments; the others such that every limit
 /// is met.
-fn draw_sizes(rng: &mut SimRng, max_raft_state: Option<u64>, limits: &Limits, segment_bytes: u64) -> Sizes {
+fn draw_sizes(
+    rng: &mut SimRng,
+    max_raft_state: Option<u64>,
+    limits: &Limits,
+    segment_bytes: u64,
+) -> NodeSizes {
     let payload_max = limits.proposal_bytes() as u32 + 1;
-    let usual = Sizes::new(max_raft_state, payload_max);
+    let usual = NodeSizes::new(max_raft_state, payload_max);
     let log = Options {
         segment_bytes,
         payload_max,
@@ -504,9 +513,9 @@ fn draw_sizes(rng: &mut SimRng, max_raft_state: Option<u64>, limits: &Limits, se
         batch_bytes: rng.pick(&[4_096, 65_536, 4 << 20]),
     };
     if rng.below(2) == 0 {
-        return Sizes { log, ..usual };
+        return NodeSizes { log, ..usual };
     }
-    Sizes {
+    NodeSizes {
         log,
         tail_bytes: rng.pick(&[0, 1_000, 100_000]),
         append_bytes: rng.pick(&[200, 2_000, 100_000]),
@@ -514,17 +523,17 @@ fn draw_sizes(rng: &mut SimRng, max_raft_state: Option<u64>, limits: &Limits, se
         inflight_appends: rng.between(1, 16) as usize,
         inflight_bytes: rng.pick(&[20_000, 200_000]),
         uncommitted_bytes: rng.pick(&[20_000, 200_000]),
-        waiting: rng.between(1, 64) as usize,
+        pending_requests: rng.between(1, 64) as usize,
         ..usual
     }
 }
 
 /// One world in six has inboxes that are sometimes full. The largest input still fits an empty inbox.
-fn draw_inbox_bounds(rng: &mut SimRng, limits: &Limits) -> Bounds {
+fn draw_inbox_bounds(rng: &mut SimRng, limits: &Limits) -> InboxLimits {
     if rng.below(6) > 0 {
-        return Bounds::default();
+        return InboxLimits::default();
     }
-    Bounds {
+    InboxLimits {
         peer_bytes: rng.pick(&[1, 2_000, 50_000]),
         urgent_bytes: rng.pick(&[300, 300, 4_000]),
         clients: rng.between(1, 8) as usize,

@@ -140,7 +140,7 @@ impl World {
     /// The scrub has found all damage, and it is repaired.
     pub fn check_tables_repaired(&self, node: &SimNode) -> Result<(), String> {
         match node.process.as_ref().and_then(|process| process.replica.damage()) {
-            Some(damage) => Err(format!("node {} is not repaired: {}", node.id(), damage.what)),
+            Some(damage) => Err(format!("node {} is not repaired: {}", node.id(), damage.description)),
             None if self.has_damaged_table(node) => {
                 Err(format!("node {} has not found its damage", node.id()))
             }

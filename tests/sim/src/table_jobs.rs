@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use raftmap::kv::{Image, StateMachine};
 use raftmap::node::replica::{Input, Job};
-use raftmap::node::snapshot::save::{self, Target};
-use raftmap::node::tables::jobs::{Runner, TableEvent, TableJob};
+use raftmap::node::snapshot::save::{self, SnapshotTarget};
+use raftmap::node::tables::jobs::{JobContext, TableEvent, TableJob};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap::storage::table::TableDir;
@@ -40,7 +40,7 @@ struct SimRunner {
     reads_ahead: bool,
 }
 
-impl Runner for SimRunner {
+impl JobContext for SimRunner {
     fn is_cancelled(&self) -> bool {
         false
     }
@@ -95,9 +95,9 @@ impl TableJobs {
 
     /// Writes a snapshot, and returns what the replica is to learn.
     pub fn write_snapshot(&self, node: &SimNode, image: Image, configuration: &Configuration) -> Vec<Input> {
-        let target = Target { fs: &node.disk, dir: node.dir(), cluster: CLUSTER, guard: None };
+        let target = SnapshotTarget { fs: &node.disk, dir: node.dir(), cluster: CLUSTER, guard: None };
         let mut inputs = Vec::new();
-        save::write_own(target, &self.dir, (image, configuration), drop, |input| inputs.push(input));
+        save::run_snapshot_job(target, &self.dir, (image, configuration), drop, |input| inputs.push(input));
         inputs
     }
 }

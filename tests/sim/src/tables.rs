@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
-use raftmap::node::snapshot::tables::{map_on, needs_tables};
+use raftmap::node::snapshot::tables::{needs_tables, read_map_on_tables};
 use raftmap::node::tables::sizes::TableSizes;
 use raftmap::storage::model::{Cut, ModelFs};
 use raftmap::storage::snapshot::Reader;
@@ -83,13 +83,13 @@ pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizes {
     TableSizes {
         map_bytes: rng.pick(&[0, 300, 300, 3_000]),
         tree_bytes: rng.pick(&[300, 1_500, 10_000]),
-        lookups: rng.pick(&[4, 16_384]),
+        lookups_max: rng.pick(&[4, 16_384]),
         log_bytes: rng.pick(&[2_000, 20_000, 1 << 20]),
         cache_bytes: rng.pick(&[0, 4_000, 20_000, 1 << 20]),
         ttl_bytes: rng.pick(&[500, 1 << 20, 1 << 20]),
         held_tree_bytes: rng.pick(&[1_000, 1 << 20]),
         block_bytes: rng.pick(&[64, 64, 64, 512]),
-        tables: rng.pick(&[2, 4, 8, 96]),
+        tables_max: rng.pick(&[2, 4, 8, 96]),
         slack_bytes: rng.pick(&[0, 200, 5_000]),
         trailing_bytes: rng.pick(&[0, 0, 4_000, 1 << 20]),
         readers: rng.pick(&[1, 2, 4]),
@@ -97,7 +97,7 @@ pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizes {
         amplifying_writes: 16,
         scrub_bytes: rng.pick(&[700, 1 << 20]),
         follows_memory: false,
-        merges: true,
+        merges_enabled: true,
     }
 }
 
@@ -156,7 +156,7 @@ impl SimNode {
             return Err(format!("node {id} keeps {listed:?}, and needs {needed:?}"));
         }
         // A map may shrink by an eighth before that starts a snapshot, whose tables may have half as much again.
-        let (tables, TableSizes { slack_bytes, tables: most, .. }) = (map.tables(), self.sizes.tables);
+        let (tables, TableSizes { slack_bytes, tables_max: most, .. }) = (map.tables(), self.sizes.tables);
         let (live, bytes) = (map.live_record_bytes(), tables.iter().map(Table::record_bytes).sum::<u64>());
         if bytes > (live * 8 / 7 + slack_bytes + 1) * 3 / 2 + slack_bytes || tables.len() > most {
             return Err(format!("node {id} has {bytes} bytes of records for {live}, in {tables:?}"));
@@ -189,7 +189,8 @@ impl World {
         let (id, index) = (node.id(), snapshot.position.index);
         let tables = TableDir::new(disk, node.dir(), disk_id, BlockCache::new(0)).open_cover(index.0);
         let Some(tables) = node.ok_unless_damaged(tables.map_err(TableError::from)) else { return };
-        let map = map_on(&reader, tables).unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));
+        let map = read_map_on_tables(&reader, tables)
+            .unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));
         let Some(digest) = node.ok_unless_damaged(map.digest()) else { return };
         let checked = self.checker.check_map_digest(id, index, digest);
         self.expect_check(checked);

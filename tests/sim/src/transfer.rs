@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::node::replica::Input;
-use raftmap::node::snapshot::load::LoadError;
-use raftmap::node::snapshot::receive::{Arriving, Refused};
-use raftmap::node::snapshot::stream::{Outgoing, SendError};
-use raftmap::node::snapshot::tables::whole;
-use raftmap::node::tables::jobs::input_for;
+use raftmap::node::snapshot::load::SnapshotLoadError;
+use raftmap::node::snapshot::receive::{IncomingSnapshot, ReceiveError};
+use raftmap::node::snapshot::stream::{OutgoingStream, StreamSendError};
+use raftmap::node::snapshot::tables::snapshot_with_all_pairs;
+use raftmap::node::tables::jobs::input_for_read_error;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::table::Table;
 use raftmap::storage::types::{Membership, SnapshotId, Term};
-use raftmap::wire::peer::{Announcement, Offer};
+use raftmap::wire::peer::{SnapshotAnnouncement, TransferOffer};
 
 use crate::net::LinkEnd;
 use crate::world::{Event, World};
@@ -32,7 +32,7 @@ pub struct SimTransfer {
     /// Of the leader that sends it.
     term: Term,
     /// The receiving process, once it has begun to receive.
-    receiving: Option<(u64, Arriving<ModelFs>)>,
+    receiving: Option<(u64, IncomingSnapshot<ModelFs>)>,
     snapshot: SnapshotId,
     announcement: Bytes,
     body: TransferBody,
@@ -44,7 +44,7 @@ pub struct SimTransfer {
 
 enum TransferBody {
     File(Bytes),
-    Stream(Arc<Outgoing>),
+    Stream(Arc<OutgoingStream>),
 }
 
 impl SimTransfer {
@@ -60,14 +60,14 @@ impl World {
         from: usize,
         peer: Incarnation,
         term: Term,
-        (snapshot, tables, stream): (SnapshotId, Vec<Table>, Option<Arc<Outgoing>>),
+        (snapshot, tables, stream): (SnapshotId, Vec<Table>, Option<Arc<OutgoingStream>>),
         membership: Membership,
     ) {
         let Some((sent, body, length)) = self.open_body(from, snapshot, tables, stream) else {
             return self.push_input(from, Input::SnapshotSent { peer, result: Err(()) });
         };
         let changes_after =
-            if let TransferBody::Stream(stream) = &body { Some(stream.after()) } else { None };
+            if let TransferBody::Stream(stream) = &body { Some(stream.base_index()) } else { None };
         let node = &self.nodes[from];
         self.transfers_begun += 1;
         let number = self.transfers_begun;
@@ -79,8 +79,11 @@ impl World {
         let Some(to) = self.node_reached_as(from, peer.id).filter(is_it) else {
             return self.push_input(from, Input::SnapshotSent { peer, result: Err(()) });
         };
-        let announcement =
-            Offer { announcement: Announcement { term, snapshot: sent, membership }, changes_after }.encode();
+        let announcement = TransferOffer {
+            announcement: SnapshotAnnouncement { term, snapshot: sent, membership },
+            changes_after,
+        }
+        .encode();
         let announcement = self.expect_check(announcement.map_err(|error| error.to_string()));
         let transfer = SimTransfer {
             from,
@@ -106,7 +109,7 @@ impl World {
         from: usize,
         snapshot: SnapshotId,
         tables: Vec<Table>,
-        stream: Option<Arc<Outgoing>>,
+        stream: Option<Arc<OutgoingStream>>,
     ) -> Option<(SnapshotId, TransferBody, usize)> {
         if let Some((stream, length)) = stream.clone().and_then(|it| it.length().map(|length| (it, length))) {
             return Some((snapshot, TransferBody::Stream(stream), length as usize));
@@ -115,10 +118,10 @@ impl World {
         let Ok(own) = Reader::open(&node.disk, node.dir(), &snapshot) else {
             // A purge may have come first; the leader tries again with its newest one.
             self.trace.sometimes("a snapshot to be sent was gone");
-            self.push_input(from, Input::SnapshotSpoiled(snapshot));
+            self.push_input(from, Input::SnapshotDamaged(snapshot));
             return None;
         };
-        let Some(stream) = stream.filter(|_| Outgoing::can_begin_with(&own)) else {
+        let Some(stream) = stream.filter(|_| OutgoingStream::can_begin_with(&own)) else {
             let whole = self.self_contained_snapshot(from, own, tables)?;
             return Some((*whole.id(), TransferBody::File(whole.raw()), whole.id().length as usize));
         };
@@ -127,9 +130,9 @@ impl World {
         Some((snapshot, TransferBody::Stream(stream), length as usize))
     }
 
-    fn on_snapshot_send_error(&mut self, node_index: usize, error: SendError) {
+    fn on_snapshot_send_error(&mut self, node_index: usize, error: StreamSendError) {
         match error {
-            SendError::Load(LoadError::File(error)) => match input_for(&error) {
+            StreamSendError::Load(SnapshotLoadError::File(error)) => match input_for_read_error(&error) {
                 Some(input) => self.push_input(node_index, input),
                 None => self.trace.sometimes("a snapshot for a member could not be written"),
             },
@@ -148,7 +151,7 @@ impl World {
         if self.setup.tables.is_none() {
             return Some(own);
         }
-        match whole((&node.disk, node.dir()), own, tables, || false) {
+        match snapshot_with_all_pairs((&node.disk, node.dir()), own, tables, || false) {
             Ok(whole) => {
                 let whole = whole.expect("nothing cancels it");
                 if self.setup.checks_invariants {
@@ -232,14 +235,14 @@ impl World {
         if let Some(tap) = &mut self.observer {
             tap.count_snapshot_chunk(piece.len());
         }
-        arriving.chunk(piece).map_err(|refused| self.on_snapshot_refused(transfer.to, refused))?;
+        arriving.write_chunk(piece).map_err(|refused| self.on_snapshot_refused(transfer.to, refused))?;
         if end < transfer.length {
             transfer.receiving = Some((receiving, arriving));
             return Ok(false);
         }
         let arrived = arriving.finish().map_err(|refused| self.on_snapshot_refused(transfer.to, refused))?;
         match &transfer.body {
-            TransferBody::Stream(stream) if stream.after() > 0 => {
+            TransferBody::Stream(stream) if stream.base_index() > 0 => {
                 self.trace.sometimes("the changes since a member's tables arrived")
             }
             TransferBody::Stream(_) => self.trace.sometimes("a whole map arrived as a stream"),
@@ -249,7 +252,10 @@ impl World {
         Ok(true)
     }
 
-    fn accept_snapshot_offer(&mut self, transfer: &SimTransfer) -> Result<(u64, Arriving<ModelFs>), ()> {
+    fn accept_snapshot_offer(
+        &mut self,
+        transfer: &SimTransfer,
+    ) -> Result<(u64, IncomingSnapshot<ModelFs>), ()> {
         let node = &self.nodes[transfer.to];
         let process = node.process.as_ref().filter(|process| process.paused.is_none()).ok_or(())?;
         // An offer travels on a connection, which no later disk of that machine has.
@@ -270,7 +276,7 @@ impl World {
         Ok((number, arriving))
     }
 
-    fn on_snapshot_refused(&mut self, node_index: usize, refused: Refused) {
+    fn on_snapshot_refused(&mut self, node_index: usize, refused: ReceiveError) {
         self.trace.sometimes("a snapshot could not be received");
         refused.fault.into_iter().for_each(|fault| self.push_input(node_index, Input::Failed(fault)));
     }

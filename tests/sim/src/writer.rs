@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raftmap::node::log::writer::{LogWriter, Order, Step, Turn};
+use raftmap::node::log::writer::{LogWriter, WriterCommand, WriterOutput, WriterStep};
 use raftmap::node::replica::Input;
 use raftmap::raft::BatchNumber;
 use raftmap::storage::model::ModelFs;
@@ -14,7 +14,7 @@ use raftmap::storage::{Chore, Reclaim, StoreError, Wal};
 /// See the module's description.
 pub struct SimLogWriter {
     log: LogWriter<ModelFs>,
-    orders: VecDeque<Order<ModelFs>>,
+    orders: VecDeque<WriterCommand<ModelFs>>,
     /// A sync was begun and has not ended.
     syncing: Option<SyncKind>,
     /// The maintenance in progress, which a crash may leave half done.
@@ -47,11 +47,11 @@ impl SimLogWriter {
     }
 
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
-        self.orders.push_back(Order::Write(number, batch));
+        self.orders.push_back(WriterCommand::Write(number, batch));
     }
 
     pub fn reclaim(&mut self, step: Reclaim) {
-        self.orders.push_back(Order::Reclaim(step));
+        self.orders.push_back(WriterCommand::Reclaim(step));
     }
 
     /// Whether the thread would be woken.
@@ -61,11 +61,11 @@ impl SimLogWriter {
 
     /// A chore has failed, and the thread does not know it yet: it waits for a sync that was begun before.
     pub fn has_unseen_failure(&self) -> bool {
-        self.orders.iter().any(|order| matches!(order, Order::ChoreDone(Err(_))))
+        self.orders.iter().any(|order| matches!(order, WriterCommand::ChoreDone(Err(_))))
     }
 
     pub fn can_sync_inline(&self) -> bool {
-        !self.is_syncing() && !self.has_orders() && self.log.is_quick()
+        !self.is_syncing() && !self.has_orders() && self.log.can_sync_inline()
     }
 
     pub fn is_syncing(&self) -> bool {
@@ -78,17 +78,17 @@ impl SimLogWriter {
             return Ok(WriterStep::default());
         }
         while let Some(order) = self.orders.pop_front() {
-            self.log.take(order, clock)?;
+            self.log.handle_command(order, clock)?;
         }
-        let Turn { tell, chore, step } = self.log.turn(clock);
+        let WriterOutput { report: tell, chore, step } = self.log.poll(clock);
         let mut done =
             WriterStep { input: tell, started_maintenance: chore.is_some(), ..WriterStep::default() };
         self.chore = chore.or(self.chore.take());
         match step {
-            Step::Sync => self.syncing = Some(SyncKind::Batches),
-            Step::SyncWitness => self.syncing = Some(SyncKind::Witness),
-            Step::Wait(until) => done.wait_until = until,
-            Step::End => unreachable!("simulated processes are killed, not stopped"),
+            WriterStep::Sync => self.syncing = Some(SyncKind::Batches),
+            WriterStep::SyncWitness => self.syncing = Some(SyncKind::Witness),
+            WriterStep::Wait(until) => done.wait_until = until,
+            WriterStep::End => unreachable!("simulated processes are killed, not stopped"),
         }
         done.started_sync = self.is_syncing();
         Ok(done)
@@ -97,7 +97,7 @@ impl SimLogWriter {
     /// The sync that was begun ends.
     pub fn complete_sync(&mut self, clock: Duration) -> Result<Option<Input>, StoreError> {
         match self.syncing.take() {
-            Some(SyncKind::Batches) => self.log.sync().map(|synced| self.log.synced(synced, clock)),
+            Some(SyncKind::Batches) => self.log.sync().map(|synced| self.log.on_synced(synced, clock)),
             Some(SyncKind::Witness) => self.log.sync_witness().map(|()| None),
             None => Ok(None),
         }
@@ -106,7 +106,7 @@ impl SimLogWriter {
     /// The chore that was handed out is done.
     pub fn run_maintenance(&mut self) {
         if let Some(chore) = self.chore.take() {
-            self.orders.push_back(Order::ChoreDone(chore.run()));
+            self.orders.push_back(WriterCommand::ChoreDone(chore.run()));
         }
     }
 }

@@ -3,28 +3,28 @@
 use std::time::Duration;
 
 use super::{ConnectFailure, ConnectFailureKind, LinkState, Server, ServerId, Servers};
-use crate::wire::client::NodeCluster;
+use crate::wire::client::ReportedClusterId;
 
 /// How long a failed connection attempt counts as evidence that a server is down. Longer than the longest handshake.
 const FAILURE_REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 impl Servers {
     /// What the server reported about its cluster.
-    pub fn cluster(&self, server: ServerId) -> NodeCluster {
-        self.list.get(server.0).map_or(NodeCluster::Untold, |server| server.cluster)
+    pub fn cluster(&self, server: ServerId) -> ReportedClusterId {
+        self.list.get(server.0).map_or(ReportedClusterId::NotReported, |server| server.cluster)
     }
 
     /// Records what the server reports about its cluster.
-    pub fn set_cluster(&mut self, server: ServerId, cluster: NodeCluster) {
+    pub fn set_cluster(&mut self, server: ServerId, cluster: ReportedClusterId) {
         if let Some(found) = self.list.get_mut(server.0) {
-            (found.cluster, found.is_since_0_3) = (cluster, cluster != NodeCluster::Untold);
+            (found.cluster, found.is_since_0_3) = (cluster, cluster != ReportedClusterId::NotReported);
         }
     }
 
     /// Treats a server that is too old to report its cluster like one that has none.
     pub fn treat_as_without_cluster_id(&mut self, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0).filter(|found| !found.is_since_0_3) {
-            found.cluster = NodeCluster::NoId;
+            found.cluster = ReportedClusterId::NoId;
         }
     }
 

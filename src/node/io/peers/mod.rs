@@ -15,24 +15,24 @@ use raftmap_storage::types::NodeId;
 
 pub use self::output::PeerOutput;
 use super::inbox::{Inbox, Lane};
-use crate::node::membership::{Admission, Awaits, Contact, PeerEvent};
+use crate::node::membership::{Admission, PeerEvent, PeerHandshake, RestoreWait};
 use crate::node::replica::Input;
-use crate::node::shared::{Connected, Shared, lock};
-use crate::node::snapshot::receive::{Arrivals, Arriving, Refused};
+use crate::node::shared::{ConnectedPeer, SharedState, lock};
+use crate::node::snapshot::receive::{IncomingSnapshot, ReceiveError, SnapshotReceiver};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::ANY_DISK;
-use crate::wire::handshake::{Handshake, Note};
+use crate::wire::handshake::{Handshake, PeerNote};
 use crate::wire::peer::{self};
 use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT};
 
 /// Handles handshakes, messages and snapshots from members.
 pub struct PeerInput<F: Fs> {
     /// The node's shared state, with the inbox.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     /// The admission with which the node has started.
-    pub first: Arc<Admission>,
+    pub initial_admission: Arc<Admission>,
     /// The receiver of snapshots.
-    pub arrivals: Arrivals<F>,
+    pub snapshot_receiver: SnapshotReceiver<F>,
     /// The directory's lock.
     pub guard: DirGuard<F>,
 }
@@ -40,19 +40,19 @@ pub struct PeerInput<F: Fs> {
 impl<F: Fs> PeerHandler for PeerInput<F> {
     // A handshake is far below its size limit. An empty one would be refused, and logged, by the peer.
     fn hello(&self, peer: u64) -> Bytes {
-        self.admission().hello(NodeId(peer)).encode().unwrap_or_default()
+        self.admission().hello_for(NodeId(peer)).encode().unwrap_or_default()
     }
 
     fn extended_hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
-        self.admission().handshake(NodeId(peer), socket).encode().unwrap_or_default()
+        self.admission().handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
     fn seeks_peers(&self) -> bool {
-        self.admission().seeks_peers()
+        self.admission().dials_all_seed_addresses()
     }
 
     fn calling_hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
-        self.admission().calling_handshake(NodeId(peer), socket).encode().unwrap_or_default()
+        self.admission().outbound_handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
     fn checks_every_address(&self) -> bool {
@@ -60,14 +60,18 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
     }
 
     fn answered(&self, address: &str) {
-        if let Some(address) = address.parse().ok().filter(|_| self.admission().awaits() != Awaits::Nothing) {
-            self.report(PeerEvent::Answered(address));
+        if let Some(address) =
+            address.parse().ok().filter(|_| self.admission().restore_wait() != RestoreWait::Nothing)
+        {
+            self.report_event(PeerEvent::SeedAnswered(address));
         }
     }
 
     fn answered_with_own_id(&self, address: &str) {
-        if let Some(address) = address.parse().ok().filter(|_| self.admission().awaits() != Awaits::Nothing) {
-            self.report(PeerEvent::AnsweredWithOwnId(address));
+        if let Some(address) =
+            address.parse().ok().filter(|_| self.admission().restore_wait() != RestoreWait::Nothing)
+        {
+            self.report_event(PeerEvent::SeedAnsweredWithOwnId(address));
         }
     }
 
@@ -80,33 +84,33 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         self.check_peer(peer, &Rival::new(nowhere, Bytes::copy_from_slice(hello)), None)
     }
 
-    fn check_peer(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<(), String> {
-        let contact = self.contact(peer, who, dialled)?;
+    fn check_peer(&self, peer: u64, connection: &Rival, dialled: Option<&str>) -> Result<(), String> {
+        let contact = self.decode_contact(peer, connection, dialled)?;
         let admission = self.admission();
-        if let Err(refusal) = admission.judge(&contact) {
-            let words = refusal.words.clone();
-            self.report(PeerEvent::Refused(contact, refusal));
-            return Err(words);
+        if let Err(refusal) = admission.check_new_connection(&contact) {
+            let message = refusal.message.clone();
+            self.report_event(PeerEvent::Refused(contact, refusal));
+            return Err(message);
         }
-        if contact.dialled.is_some() && admission.checks_every_address() {
-            self.report(PeerEvent::Dialled(contact));
+        if contact.dialled_address.is_some() && admission.checks_every_address() {
+            self.report_event(PeerEvent::Dialled(contact));
         }
         Ok(())
     }
 
-    fn is_another(&self, peer: u64, standing: &Rival, newer: &Rival) -> Result<bool, String> {
-        let contact = |who| self.contact(peer, who, None);
-        self.admission().displaces(&contact(standing)?, &contact(newer)?)
+    fn is_another(&self, peer: u64, own_role: &Rival, newer: &Rival) -> Result<bool, String> {
+        let contact = |connection| self.decode_contact(peer, connection, None);
+        self.admission().replaces_connection(&contact(own_role)?, &contact(newer)?)
     }
 
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
         // The hello was already decoded successfully when it was checked.
-        let Ok(contact) = self.contact(peer, &Rival::new(address, hello), None) else { return };
+        let Ok(contact) = self.decode_contact(peer, &Rival::new(address, hello), None) else { return };
         let theirs = contact.hello();
         tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
-        lock(&self.shared.members)
-            .insert(contact.id, Connected { disk: theirs.disk, max_protocol: theirs.protocol_max });
-        self.report(PeerEvent::Connected(contact));
+        lock(&self.shared.connected_peers)
+            .insert(contact.id, ConnectedPeer { disk: theirs.disk, max_protocol: theirs.protocol_max });
+        self.report_event(PeerEvent::Connected(contact));
     }
 
     fn event(&self, event: Event) -> Result<(), String> {
@@ -114,16 +118,16 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
             Event::Connected { .. } => {}
             Event::Disconnected { peer } => {
                 tracing::debug!(peer, "disconnected");
-                lock(&self.shared.members).remove(&NodeId(peer));
-                self.report(PeerEvent::Disconnected(NodeId(peer)));
+                lock(&self.shared.connected_peers).remove(&NodeId(peer));
+                self.report_event(PeerEvent::Disconnected(NodeId(peer)));
             }
             // The inbox has its own bounds, so the frame's flow-control credit is returned at once.
             Event::Frame { peer, kind: KIND_RAFT | KIND_GREETING, payload, .. } => {
-                return self.message(peer, &payload);
+                return self.enqueue_message(peer, &payload);
             }
             Event::Frame { peer, kind: KIND_NOTE, payload, .. } => {
-                let note = Note::decode(&payload).map_err(|error| error.to_string())?;
-                let input = Input::Link(PeerEvent::Note(NodeId(peer), note));
+                let note = PeerNote::decode(&payload).map_err(|error| error.to_string())?;
+                let input = Input::Connection(PeerEvent::Note(NodeId(peer), note));
                 // The error closes the connection. The next handshake repeats everything that notes have said.
                 self.shared
                     .inbox
@@ -141,7 +145,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         let from = NodeId(offer.peer);
         let is_old = self
             .shared
-            .connected(from)
+            .connected_peer(from)
             .is_some_and(|connected| connected.max_protocol.has_static_membership());
         let is_empty = self.admission().era().is_none();
         if is_old && is_empty {
@@ -149,16 +153,17 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
                 "an empty data directory cannot become a voter until all members support protocol 2".into()
             );
         }
-        let arriving = self.arrivals.accept(from, &offer.announcement, offer.length);
-        let arriving = arriving.map_err(|refused| report(&self.shared.inbox, refused))?;
-        let offset = arriving.offset();
-        let writer = IncomingSnapshot { arriving, shared: self.shared.clone(), _guard: self.guard.clone() };
+        let transfer = self.snapshot_receiver.accept(from, &offer.announcement, offer.length);
+        let transfer = transfer.map_err(|refused| report_receive_error(&self.shared.inbox, refused))?;
+        let offset = transfer.offset();
+        let writer = SnapshotSink { transfer, shared: self.shared.clone(), _guard: self.guard.clone() };
         Ok(SnapshotAccept { offset, writer: Box::new(writer) })
     }
 
     fn rivals(&self, peer: u64, [one, other]: [Rival; 2]) {
-        let disk =
-            |rival: &Rival| Handshake::decode(&rival.hello).map(|said| said.hello.disk).unwrap_or_default();
+        let disk = |rival: &Rival| {
+            Handshake::decode(&rival.hello).map(|handshake| handshake.hello.disk).unwrap_or_default()
+        };
         tracing::error!(
             peer,
             one = %one.addr,
@@ -172,28 +177,33 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
 
 impl<F: Fs> PeerInput<F> {
     fn admission(&self) -> Arc<Admission> {
-        self.shared.admission().unwrap_or_else(|| self.first.clone())
+        self.shared.admission().unwrap_or_else(|| self.initial_admission.clone())
     }
 
-    fn contact(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<Contact, String> {
-        let handshake = Handshake::decode(&who.hello).map_err(|error| error.to_string())?;
-        Ok(self.admission().contact(
+    fn decode_contact(
+        &self,
+        peer: u64,
+        connection: &Rival,
+        dialled: Option<&str>,
+    ) -> Result<PeerHandshake, String> {
+        let handshake = Handshake::decode(&connection.hello).map_err(|error| error.to_string())?;
+        Ok(self.admission().new_contact(
             NodeId(peer),
-            who.addr,
+            connection.addr,
             dialled.and_then(|address| address.parse().ok()),
             handshake,
         ))
     }
 
-    fn report(&self, event: PeerEvent) {
-        let _stopping = self.shared.inbox.push(Lane::Own, Input::Link(event));
+    fn report_event(&self, event: PeerEvent) {
+        let _stopping = self.shared.inbox.push(Lane::Internal, Input::Connection(event));
     }
 
-    fn message(&self, peer: u64, payload: &Bytes) -> Result<(), String> {
+    fn enqueue_message(&self, peer: u64, payload: &Bytes) -> Result<(), String> {
         let message = peer::decode(payload).map_err(|error| error.to_string())?;
-        let lane = Lane::of(&message, payload.len());
+        let lane = Lane::for_message(&message, payload.len());
         let id = NodeId(peer);
-        let disk = self.shared.connected(id).map_or(ANY_DISK, |connected| connected.disk);
+        let disk = self.shared.connected_peer(id).map_or(ANY_DISK, |connected| connected.disk);
         let from = Incarnation { id, disk };
         if self.shared.inbox.push(lane, Input::Peer { from, message }).is_err() {
             tracing::debug!(peer, "the inbox is full: a message was dropped");
@@ -202,34 +212,34 @@ impl<F: Fs> PeerInput<F> {
     }
 }
 
-struct IncomingSnapshot<F: Fs> {
-    arriving: Arriving<F>,
-    shared: Arc<Shared>,
+struct SnapshotSink<F: Fs> {
+    transfer: IncomingSnapshot<F>,
+    shared: Arc<SharedState>,
     /// Keeps the data directory locked during the transfer.
     _guard: DirGuard<F>,
 }
 
-impl<F: Fs> SnapshotWriter for IncomingSnapshot<F> {
+impl<F: Fs> SnapshotWriter for SnapshotSink<F> {
     fn chunk(&mut self, bytes: Bytes) -> Result<(), String> {
-        self.arriving.chunk(&bytes).map_err(|refused| report(&self.shared.inbox, refused))
+        self.transfer.write_chunk(&bytes).map_err(|refused| report_receive_error(&self.shared.inbox, refused))
     }
 
     fn expects_pauses(&self) -> bool {
-        self.arriving.is_stream()
+        self.transfer.is_stream()
     }
 
     fn finish(self: Box<Self>) -> Result<(), String> {
-        let Self { arriving, shared, _guard } = *self;
-        let arrived = arriving.finish().map_err(|refused| report(&shared.inbox, refused))?;
+        let Self { transfer, shared, _guard } = *self;
+        let arrived = transfer.finish().map_err(|refused| report_receive_error(&shared.inbox, refused))?;
         let input = Input::SnapshotArrived(Box::new(arrived));
-        shared.inbox.push(Lane::Own, input).map_err(|_| "the node is stopping".into())
+        shared.inbox.push(Lane::Internal, input).map_err(|_| "the node is stopping".into())
     }
 }
 
 /// Reports a disk failure to the replica. Returns the message for the sender.
-fn report(inbox: &Inbox, refused: Refused) -> String {
+fn report_receive_error(inbox: &Inbox, refused: ReceiveError) -> String {
     if let Some(fault) = refused.fault {
-        let _stopping = inbox.push(Lane::Own, Input::Failed(fault));
+        let _stopping = inbox.push(Lane::Internal, Input::Failed(fault));
     }
-    refused.why
+    refused.message
 }

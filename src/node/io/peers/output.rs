@@ -6,7 +6,7 @@ use raftmap_net::{Class, Peers};
 use raftmap_storage::types::NodeId;
 
 use crate::raft::{Body, Message, Outbound};
-use crate::wire::handshake::Note;
+use crate::wire::handshake::PeerNote;
 use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT, peer};
 
 /// Sends to members.
@@ -21,7 +21,12 @@ impl PeerOutput {
     pub fn send(&self, outbound: &Outbound) {
         match peer::encode_parts(&outbound.message) {
             Ok(Some(parts)) => {
-                self.peers.send(outbound.to.0, class(&outbound.message), kind(&outbound.message), &parts);
+                self.peers.send(
+                    outbound.to.0,
+                    traffic_class(&outbound.message),
+                    frame_kind(&outbound.message),
+                    &parts,
+                );
             }
             Ok(None) => {}
             Err(error) => tracing::warn!(to = %outbound.to, %error, "a message could not be sent"),
@@ -30,7 +35,7 @@ impl PeerOutput {
 
     /// Sends a note. If the send queue is full, closes the connection: the next handshake repeats everything that notes have
     /// said.
-    pub fn note(&self, to: NodeId, note: &Note) {
+    pub fn send_note(&self, to: NodeId, note: &PeerNote) {
         if !note.encode().is_ok_and(|bytes| self.peers.send(to.0, Class::Urgent, KIND_NOTE, &[bytes])) {
             self.peers.disconnect(to.0, "a note could not be sent");
         }
@@ -38,7 +43,7 @@ impl PeerOutput {
 }
 
 /// Entries and their acknowledgements are bulk traffic. The messages that maintain leadership must never queue after them.
-fn class(message: &Message) -> Class {
+fn traffic_class(message: &Message) -> Class {
     match message.body {
         Body::Append(_) | Body::AppendReply(_) => Class::Log,
         Body::PreVote { .. }
@@ -55,7 +60,7 @@ fn class(message: &Message) -> Class {
 }
 
 /// Messages that version 0.1.0 does not know use a frame kind that it ignores.
-fn kind(message: &Message) -> u8 {
+fn frame_kind(message: &Message) -> u8 {
     match message.body {
         Body::Call { .. } | Body::Greeting(_) => KIND_GREETING,
         Body::Append(_)

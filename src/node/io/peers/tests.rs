@@ -11,12 +11,12 @@ use super::*;
 use crate::kv::{
     Command, KEY_BYTES_MAX, Limits, Page, Pair, RequestId, SessionId, StateMachine, VALUE_BYTES_MAX, Write,
 };
-use crate::node::membership::tests::Plan;
+use crate::node::membership::tests::NodeSetup;
 use crate::node::stop::StopReason;
 use crate::raft::Append;
 use crate::raft::{Body, Message};
-use crate::wire::client::{Answer, Ask, Request, Response, encode_request, encode_response};
-use crate::wire::peer::Announcement;
+use crate::wire::client::{Request, RequestBody, Response, ResponseBody, encode_request, encode_response};
+use crate::wire::peer::SnapshotAnnouncement;
 use raftmap_storage::snapshot::Reader;
 use raftmap_storage::types::DiskId;
 use std::path::Path;
@@ -24,7 +24,7 @@ use std::path::Path;
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 
 /// A snapshot file of node 2, and what node 1 hears about it.
-fn offered() -> (SnapshotOffer, Bytes) {
+fn offered_snapshot() -> (SnapshotOffer, Bytes) {
     let (fs, dir) = (ModelFs::new(2), Path::new("/theirs"));
     fs.create_dir_all(dir).unwrap();
     let mut map = StateMachine::new(Limits::default());
@@ -34,7 +34,7 @@ fn offered() -> (SnapshotOffer, Bytes) {
     let mut writer = Writer::create(fs.clone(), dir, header).unwrap();
     map.image().chunks().map(Result::unwrap).for_each(|chunk| writer.write(&chunk).unwrap());
     let snapshot = writer.publish().unwrap();
-    let announcement = Announcement { term: Term(2), snapshot, membership }.encode().unwrap();
+    let announcement = SnapshotAnnouncement { term: Term(2), snapshot, membership }.encode().unwrap();
     let body = Reader::open(&fs, dir, &snapshot).unwrap().raw();
     (SnapshotOffer { peer: 2, announcement, length: snapshot.length }, body)
 }
@@ -44,12 +44,12 @@ fn peer_input(fs: &ModelFs) -> PeerInput<ModelFs> {
     let identity = raftmap_storage::Identity { cluster: CLUSTER, node: NodeId(1) };
     let options = raftmap_storage::Options::new(Some(1_000), 512);
     let (wal, _) = raftmap_storage::open(fs.clone(), &dir, identity, options).unwrap();
-    let first = Plan::level_1(1).admission();
-    let arrivals = Arrivals::new(fs.clone(), dir, CLUSTER);
-    PeerInput { shared: Arc::default(), first, arrivals, guard: wal.guard() }
+    let initial_admission = NodeSetup::at_version_1(1).admission();
+    let snapshot_receiver = SnapshotReceiver::new(fs.clone(), dir, CLUSTER);
+    PeerInput { shared: Arc::default(), initial_admission, snapshot_receiver, guard: wal.guard() }
 }
 
-fn receive(input: &PeerInput<ModelFs>, offer: &SnapshotOffer, body: &Bytes) -> Result<(), String> {
+fn receive_snapshot(input: &PeerInput<ModelFs>, offer: &SnapshotOffer, body: &Bytes) -> Result<(), String> {
     let accept = input.snapshot(offer.clone())?;
     let mut writer = accept.writer;
     writer.chunk(body.slice(usize::try_from(accept.offset).unwrap()..))?;
@@ -63,8 +63,10 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
     let address = ([127, 0, 0, 1], 7002).into();
     let mut incarnations = Vec::new();
     for disk in [DiskId([3; 16]), DiskId([4; 16])] {
-        let handshake =
-            Plan::level_1(2).on(disk.0[0]).admission().handshake(NodeId(1), ([127, 0, 0, 1], 7001).into());
+        let handshake = NodeSetup::at_version_1(2)
+            .on_disk(disk.0[0])
+            .admission()
+            .handshake_for(NodeId(1), ([127, 0, 0, 1], 7001).into());
         input.connected(2, address, handshake.encode().unwrap());
         let message = Message { term: Term(1), body: Body::Heartbeat { commit: Index(1), round: 1 } };
         let payload = peer::encode(&message).unwrap().unwrap();
@@ -72,11 +74,16 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
         let frame = Event::Frame { peer: 2, class: Class::Urgent, kind: KIND_RAFT, payload, credit };
         input.event(frame).unwrap();
         input.event(Event::Disconnected { peer: 2 }).unwrap();
-        let contact = Contact { id: NodeId(2), socket: address, dialled: None, handshake: handshake.into() };
+        let contact = PeerHandshake {
+            id: NodeId(2),
+            socket: address,
+            dialled_address: None,
+            handshake: handshake.into(),
+        };
         let expected = [
-            Input::Link(PeerEvent::Connected(contact)),
+            Input::Connection(PeerEvent::Connected(contact)),
             Input::Peer { from: Incarnation { id: NodeId(2), disk }, message },
-            Input::Link(PeerEvent::Disconnected(NodeId(2))),
+            Input::Connection(PeerEvent::Disconnected(NodeId(2))),
         ];
         incarnations.extend(expected.map(|input| format!("{input:?}")));
     }
@@ -87,11 +94,12 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
 /// It would be sent the same one again and again until the upgrade is over.
 #[tokio::test]
 async fn an_empty_disk_takes_no_snapshot_from_a_member_of_protocol_1() {
-    let (offer, _) = offered();
+    let (offer, _) = offered_snapshot();
     let input = peer_input(&ModelFs::new(9));
-    input.shared.set_admission(&Plan::empty(1).admission());
+    input.shared.set_admission(&NodeSetup::empty(1).admission());
     for (protocol_max, taken) in [(1, false), (2, true)] {
-        let hello = Plan::level_1(2).speaking(protocol_max).admission().hello(NodeId(1));
+        let hello =
+            NodeSetup::at_version_1(2).with_max_protocol(protocol_max).admission().hello_for(NodeId(1));
         input.connected(2, ([127, 0, 0, 1], 7002).into(), hello.encode().unwrap());
         assert_eq!(input.snapshot(offer.clone()).is_ok(), taken, "protocol {protocol_max}");
     }
@@ -101,20 +109,20 @@ async fn an_empty_disk_takes_no_snapshot_from_a_member_of_protocol_1() {
 #[test]
 fn the_replica_hears_of_a_handshake_that_the_network_refuses() {
     let input = peer_input(&ModelFs::new(10));
-    let hello = Plan::level_1(2).admission().hello(NodeId(1)).encode().unwrap();
+    let hello = NodeSetup::at_version_1(2).admission().hello_for(NodeId(1)).encode().unwrap();
     assert_eq!(input.check_hello(2, &hello), Ok(()));
     assert!(input.check_hello(2, &hello[1..]).is_err());
     assert!(input.check_hello(3, &hello).is_err());
     let inputs = Vec::from(input.shared.inbox.drain().unwrap());
     assert!(
-        matches!(inputs[..], [Input::Link(PeerEvent::Refused(Contact { id: NodeId(3), .. }, _))]),
+        matches!(inputs[..], [Input::Connection(PeerEvent::Refused(PeerHandshake { id: NodeId(3), .. }, _))]),
         "{inputs:?}"
     );
 }
 
 #[test]
 fn a_transfer_that_ran_out_of_space_begins_anew() {
-    let (offer, body) = offered();
+    let (offer, body) = offered_snapshot();
     let fs = ModelFs::new(3);
     let input = peer_input(&fs);
     let mut writer = input.snapshot(offer.clone()).unwrap().writer;
@@ -122,7 +130,7 @@ fn a_transfer_that_ran_out_of_space_begins_anew() {
     assert!(writer.chunk(body.clone()).is_err());
     drop(writer);
     fs.set_quota(None);
-    receive(&input, &offer, &body).unwrap();
+    receive_snapshot(&input, &offer, &body).unwrap();
     let inputs = input.shared.inbox.drain().unwrap();
     assert!(
         matches!(inputs.front(), Some(Input::SnapshotArrived(arrived)) if arrived.map.applied().index.0 == 5)
@@ -132,7 +140,7 @@ fn a_transfer_that_ran_out_of_space_begins_anew() {
 /// Found out at the end, it would be tried again and again, and fill the disk each time.
 #[test]
 fn a_snapshot_larger_than_the_room_for_it_is_refused_before_it_comes() {
-    let (offer, _) = offered();
+    let (offer, _) = offered_snapshot();
     let fs = ModelFs::new(3);
     let input = peer_input(&fs);
     for (room, taken) in [(offer.length - 1, false), (offer.length, true)] {
@@ -144,7 +152,7 @@ fn a_snapshot_larger_than_the_room_for_it_is_refused_before_it_comes() {
 /// Where the log has no room, a part that cannot become whole is in its way.
 #[test]
 fn what_came_of_a_snapshot_does_not_stay_on_a_full_disk() {
-    let (offer, body) = offered();
+    let (offer, body) = offered_snapshot();
     let fs = ModelFs::new(3);
     let input = peer_input(&fs);
     let (before, half) = (fs.used(), body.slice(..body.len() / 2));
@@ -164,7 +172,7 @@ fn what_came_of_a_snapshot_does_not_stay_on_a_full_disk() {
 
 #[test]
 fn a_transfer_that_broke_off_goes_on_where_it_stopped() {
-    let (offer, body) = offered();
+    let (offer, body) = offered_snapshot();
     let temporary =
         |fs: &ModelFs| fs.files().iter().filter(|path| path.to_string_lossy().contains("tmp-")).count();
     for at in 0..=body.len() {
@@ -176,14 +184,14 @@ fn a_transfer_that_broke_off_goes_on_where_it_stopped() {
         drop(writer);
         assert_eq!(temporary(&fs), 1, "cut at {at}: what came is kept");
         assert_eq!(input.snapshot(offer.clone()).unwrap().offset, at as u64);
-        receive(&input, &offer, &body).unwrap();
+        receive_snapshot(&input, &offer, &body).unwrap();
         assert_eq!(temporary(&fs), 0, "cut at {at}: a file is left");
     }
 }
 
 #[test]
 fn a_disk_that_fails_under_a_transfer_stops_the_node() {
-    let (offer, body) = offered();
+    let (offer, body) = offered_snapshot();
     // Among the bytes, and when all are there: before a byte has come, nothing is in doubt.
     for (on, effect) in [
         (model::Op::WriteAt, model::Effect::Eio),
@@ -194,7 +202,7 @@ fn a_disk_that_fails_under_a_transfer_stops_the_node() {
         let fs = ModelFs::new(5);
         let input = peer_input(&fs);
         fs.fail(model::Fault { on: Some(on), after: 0, effect, lasting: false });
-        assert!(receive(&input, &offer, &body).is_err(), "{on:?}");
+        assert!(receive_snapshot(&input, &offer, &body).is_err(), "{on:?}");
         let inputs = input.shared.inbox.drain().unwrap();
         assert!(matches!(inputs.front(), Some(Input::Failed(StopReason::Storage(_)))), "{on:?}: {inputs:?}");
     }
@@ -202,11 +210,11 @@ fn a_disk_that_fails_under_a_transfer_stops_the_node() {
 
 #[test]
 fn a_snapshot_of_another_cluster_is_not_read() {
-    let (offer, body) = offered();
+    let (offer, body) = offered_snapshot();
     let fs = ModelFs::new(6);
     let mut input = peer_input(&fs);
-    input.arrivals = Arrivals::new(fs, PathBuf::from("/ours"), ClusterId([2; 16]));
-    let error = receive(&input, &offer, &body).unwrap_err();
+    input.snapshot_receiver = SnapshotReceiver::new(fs, PathBuf::from("/ours"), ClusterId([2; 16]));
+    let error = receive_snapshot(&input, &offer, &body).unwrap_err();
     assert!(error.contains("is of cluster 0101"), "{error}");
 }
 
@@ -221,13 +229,14 @@ fn the_largest_of_everything_fits_its_frame() {
 
     let command = Command::CompareAndPut { key: key.clone(), version: u64::MAX, value: value.clone() };
     let (session, last) = (SessionId(u64::MAX), u64::MAX);
-    let body = Ask::Write(Write { id: RequestId { session, sequence: last, acked_below: last }, command });
+    let body =
+        RequestBody::Write(Write { id: RequestId { session, sequence: last, acked_below: last }, command });
     let request = encode_request(&Request { id: last, body }).unwrap();
     assert!(request.len() <= frames.request_frame, "{} bytes", request.len());
 
     let page = Page { pairs: vec![Pair { key, value, version: last }], more: true };
     assert!(limits.page_bytes() + 64 <= frames.reply_frame);
-    let body = Ok(Answer::Page { index: raftmap_storage::types::Index(last), page });
+    let body = Ok(ResponseBody::Page { index: raftmap_storage::types::Index(last), page });
     assert!(encode_response(&Response { id: last, body }).unwrap().len() <= frames.reply_frame);
 
     let entry = Entry::new(Position::new(2, 1), vec![0; limits.proposal_bytes() + 1].into());

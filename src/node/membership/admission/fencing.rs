@@ -8,32 +8,32 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::{Admission, Cause, Refusal};
-use crate::node::membership::peers::Contact;
+use super::{Admission, HandshakeRefusal, RefusalCause};
+use crate::node::membership::peers::PeerHandshake;
 use crate::raft::membership::configuration::LOST_DISK;
-use crate::wire::hello::DiskMark;
+use crate::wire::hello::DiskIdPrefix;
 
 impl Admission {
     /// Refuses a handshake that fences this node, or would if it had no leader.
-    pub(super) fn check_fencing(&self, contact: &Contact) -> Result<(), Refusal> {
-        let (own, peer) = (self.own.hello.node, contact.id);
-        if self.is_successor(contact) {
-            return Err(Cause::Successor.because(self.superseded_by(peer)));
+    pub(super) fn check_fencing(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
+        let (own, peer) = (self.local.hello.node, contact.id);
+        if self.is_restored_successor(contact) {
+            return Err(RefusalCause::Successor.with_message(self.superseded_message(peer)));
         }
-        let why = if self.is_rolled_back_to_alone(contact) {
+        let why = if self.is_stale_sole_voter(contact) {
             format!(
                 "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the \
                  data directory of node {own} is a stale copy; start it with its current one, or with a new one and `NodeOptions::join`"
             )
-        } else if !self.shows_other_cluster(contact) || self.is_parent_of(contact) {
+        } else if !self.is_of_other_cluster(contact) || self.is_parent_cluster_of(contact) {
             return Ok(());
-        } else if self.never_had(contact) {
+        } else if self.is_missing_member_with_own_cluster(contact) {
             format!(
                 "node {own} bootstrapped a cluster without node {peer}, which has the log of another cluster, with writes: were \
                  volumes not mounted, or was `NodeConfig::peers` extended? Start node {own} with its own volume, or with a new \
                  data directory and `NodeOptions::join`"
             )
-        } else if self.bootstrapped_in_place_of_a_member(contact) {
+        } else if self.bootstrapped_with_a_members_id(contact) {
             format!(
                 "node {own} began a new log alone, but is a member of the cluster of node {peer}: its volume is lost or not \
                  mounted; start it with that volume, or with a new data directory and `NodeOptions::join`"
@@ -41,12 +41,12 @@ impl Admission {
         } else {
             return Ok(());
         };
-        Err(Cause::Fenced.because(why))
+        Err(RefusalCause::Fenced.with_message(why))
     }
 
     /// Why this node is fenced for a member of the cluster that was restored from its own.
-    fn superseded_by(&self, peer: NodeId) -> String {
-        let own = self.own.hello.node;
+    fn superseded_message(&self, peer: NodeId) -> String {
+        let own = self.local.hello.node;
         format!(
             "the cluster of node {own} was restored, and node {peer} of the restored cluster answers at a voter's address; to join \
              that cluster, start node {own} with a new data directory and `NodeOptions::join`; if it is only a trial, stop it"
@@ -54,22 +54,25 @@ impl Admission {
     }
 
     /// Whether the peer's log is known to be another cluster's.
-    fn shows_other_cluster(&self, contact: &Contact) -> bool {
+    fn is_of_other_cluster(&self, contact: &PeerHandshake) -> bool {
         // If a cluster id is missing: the peer's configuration names data directories, and not this one.
         let by_hello = || {
-            let (theirs, own) = (contact.hello(), DiskMark::of(self.own.hello.disk));
+            let (theirs, own) = (contact.hello(), DiskIdPrefix::of(self.local.hello.disk));
             let is_ours = [self.log.cluster_id, self.log.newest.cluster_id()]
                 .into_iter()
                 .flatten()
-                .any(|id| theirs.is_of(id));
-            self.log.has_begun() && theirs.origin().is_some() && !is_ours && theirs.knows() != Some(own)
+                .any(|id| theirs.matches_cluster_id(id));
+            self.log.has_log()
+                && theirs.origin_bits().is_some()
+                && !is_ours
+                && theirs.receiver_disk() != Some(own)
         };
         self.is_same_cluster(contact).map_or_else(by_hello, |is_same| !is_same)
     }
 
     /// Whether the peer is an initial member that this cluster was bootstrapped without and has not met since, and the peer's own
     /// cluster has writes and expects this node.
-    fn never_had(&self, contact: &Contact) -> bool {
+    fn is_missing_member_with_own_cluster(&self, contact: &PeerHandshake) -> bool {
         let configuration = &self.log.newest;
         let was_met = || {
             self.peers.get(contact.id).is_some_and(|peer| peer.last_start.is_some() && !peer.is_unconfirmed)
@@ -79,51 +82,56 @@ impl Admission {
             disk => disk == Some(LOST_DISK),
         };
         let expects_this_node = match contact.extension() {
-            Some(said) => {
-                said.has_writes && (said.receiver.disk.is_some() || said.receiver.is_in_command_line)
+            Some(extension) => {
+                extension.has_writes
+                    && (extension.receiver.disk.is_some() || extension.receiver.is_in_command_line)
             }
-            None => contact.hello().knows().is_some(),
+            None => contact.hello().receiver_disk().is_some(),
         };
         let is_missing = is_missing && self.has_dialled_voter(contact);
         is_missing && expects_this_node
     }
 
     /// Whether this run began the log alone, and the peer's cluster knows this node by another data directory.
-    fn bootstrapped_in_place_of_a_member(&self, contact: &Contact) -> bool {
-        let own = DiskMark::of(self.own.hello.disk);
+    fn bootstrapped_with_a_members_id(&self, contact: &PeerHandshake) -> bool {
+        let own = DiskIdPrefix::of(self.local.hello.disk);
         self.log.bootstrapped_alone
             && self.is_only_voter()
-            && contact.hello().knows().is_some_and(|disk| disk != own)
+            && contact.hello().receiver_disk().is_some_and(|disk| disk != own)
     }
 
     /// Whether this node is the only voter, and a peer of its cluster has a later configuration with more voters and with this
     /// node at its present address. A copy that has grown elsewhere has recorded another address first.
-    fn is_rolled_back_to_alone(&self, contact: &Contact) -> bool {
-        let (Some(said), Some(id)) = (contact.extension(), contact.handshake.cluster_id()) else {
+    fn is_stale_sole_voter(&self, contact: &PeerHandshake) -> bool {
+        let (Some(extension), Some(id)) = (contact.extension(), contact.handshake.cluster_id()) else {
             return false;
         };
-        let ours = self.log.positions[0];
-        let is_later =
-            said.configuration_of_several.is_some_and(|at| (at.term, at.index) > (ours.term, ours.index));
-        let is_here = said.receiver.address.as_ref() == Some(&self.own.process.address);
-        self.is_only_voter() && self.log.likely_id() == Some(id) && is_later && is_here
+        let ours = self.log.configuration_positions[0];
+        let is_later = extension
+            .multi_voter_configuration
+            .is_some_and(|at| (at.term, at.index) > (ours.term, ours.index));
+        let is_here = extension.receiver.address.as_ref() == Some(&self.local.process.address);
+        self.is_only_voter() && self.log.tentative_cluster_id() == Some(id) && is_later && is_here
     }
 
     /// Whether the peer's cluster was restored from this one, and the peer is at a voter's address.
-    fn is_successor(&self, contact: &Contact) -> bool {
-        self.is_parent_of(contact) && self.has_dialled_voter(contact)
+    fn is_restored_successor(&self, contact: &PeerHandshake) -> bool {
+        self.is_parent_cluster_of(contact) && self.has_dialled_voter(contact)
     }
 
-    fn is_parent_of(&self, contact: &Contact) -> bool {
-        contact.extension().and_then(|said| said.parent_id).is_some_and(|id| Some(id) == self.log.likely_id())
+    fn is_parent_cluster_of(&self, contact: &PeerHandshake) -> bool {
+        contact
+            .extension()
+            .and_then(|extension| extension.parent_id)
+            .is_some_and(|id| Some(id) == self.log.tentative_cluster_id())
     }
 
     /// Whether this node has reached the peer by dialling a voter's address.
-    fn has_dialled_voter(&self, contact: &Contact) -> bool {
-        let Some(dialled) = &contact.dialled else { return false };
+    fn has_dialled_voter(&self, contact: &PeerHandshake) -> bool {
+        let Some(dialled) = &contact.dialled_address else { return false };
         // The `--join` addresses do not count: they outlast their members. At cluster version 1 only `--peers` has addresses.
         let voters = self.log.newest.incoming_voters();
-        voters.iter().any(|(id, voter)| voter.address.as_ref().or(self.own.peers.get(id)) == Some(dialled))
+        voters.iter().any(|(id, voter)| voter.address.as_ref().or(self.local.peers.get(id)) == Some(dialled))
     }
 
     pub(in crate::node::membership) fn is_only_voter(&self) -> bool {

@@ -2,7 +2,7 @@
 //! hello of versions 0.1.0 and 0.2.0. Released versions rely on these checks.
 //!
 //! A hello has 19 bits of its log's origin (the hash of its first entry), and the disk id by which the sender knows the receiver
-//! ([`Hello::knowing`]). If one side does not know the other's disk id, the other's data directory was replaced. If neither knows
+//! ([`Hello::with_receiver_disk`]). If one side does not know the other's disk id, the other's data directory was replaced. If neither knows
 //! the other's, a data directory of another cluster has come back.
 //!
 //! Version 0.1.0 remembered no disk ids. With a log of that version, each initial member counts as last seen with the disk id
@@ -10,102 +10,104 @@
 
 use raftmap_storage::types::Index;
 
-use super::{Admission, Cause, Refusal};
+use super::{Admission, HandshakeRefusal, RefusalCause};
 use crate::node::membership::files::{PeerStart, PeerStarts};
 use crate::raft::membership::configuration::LOST_DISK;
 use crate::raft::{Incarnation, Raft};
-use crate::wire::hello::{DiskMark, Hello};
+use crate::wire::hello::{DiskIdPrefix, Hello};
 
 /// Whether both logs may be of one cluster.
-pub(in crate::node::membership) fn check(
+pub(in crate::node::membership) fn check_same_cluster(
     admission: &Admission,
     ours: &Hello,
     theirs: &Hello,
-) -> Result<(), Refusal> {
+) -> Result<(), HandshakeRefusal> {
     let (peer, log) = (theirs.node, &admission.log);
-    let only_joins = |hello: &Hello| !hello.has_begun() && hello.protocol_min.has_dynamic_membership();
-    match (ours.origin(), theirs.origin()) {
+    let only_joins = |hello: &Hello| !hello.has_log() && hello.protocol_min.has_dynamic_membership();
+    match (ours.origin_bits(), theirs.origin_bits()) {
         (Some(one), Some(other)) if one == other => return Ok(()),
         (Some(_), Some(_)) => {
-            return Err(Cause::OtherCluster.because(format!(
+            return Err(RefusalCause::OtherCluster.with_message(format!(
                 "node {peer} has the log of another cluster, and nothing of it was touched: one of the two was started in the wrong \
                  directory, or with the wrong addresses"
             )));
         }
         (None, None) if ours.bootstrap != theirs.bootstrap && !only_joins(ours) && !only_joins(theirs) => {
-            return Err(Cause::Incompatible.because(format!(
+            return Err(RefusalCause::Incompatible.with_message(format!(
                 "the nodes were started with different bootstrap settings: ours {}; node {peer}'s {}",
-                ours.settings(),
-                theirs.settings()
+                ours.readable_settings(),
+                theirs.readable_settings()
             )));
         }
         // A member that joins later may be started with other settings than the cluster was bootstrapped with.
         (None | Some(_), _) => {}
     }
-    if theirs.has_begun() && theirs.origin().is_none() && log.settled.era > 0 {
-        return Err(Cause::OtherCluster.because(format!(
+    if theirs.has_log() && theirs.origin_bits().is_none() && log.committed.era > 0 {
+        return Err(RefusalCause::OtherCluster.with_message(format!(
             "this cluster was restored, and node {peer} has a log from before, or of another cluster; nothing of it was touched"
         )));
     }
     let before =
         admission.peers.get(peer).and_then(|peer| peer.last_start).filter(|before| before.disk != LOST_DISK);
-    let has_begun_anew = has_begun_anew(before, ours, theirs);
-    if has_begun_anew || began_elsewhere(admission, theirs) {
+    let has_begun_anew = has_bootstrapped_again(before, ours, theirs);
+    if has_begun_anew || has_foreign_log(admission, theirs) {
         // An initial member that never connected may have the other log, and only a cluster id tells it from a late member.
         let stops = has_begun_anew && log.cluster_id.is_none();
-        return Err(if stops { Cause::Indistinguishable } else { Cause::OtherCluster }.because(format!(
+        return Err(if stops { RefusalCause::Indistinguishable } else { RefusalCause::OtherCluster }.with_message(format!(
             "node {peer} on disk {} has a log that is not of this cluster: it was started with an empty directory and \
              bootstrapped another cluster; stop it, then start it with its volume, or with a new directory and `NodeOptions::join`",
-            DiskMark::of(theirs.disk)
+            DiskIdPrefix::of(theirs.disk)
         )));
     }
-    two_histories(before, ours, theirs).map_or(Ok(()), |words| Err(Cause::OtherCluster.because(words)))
+    conflicting_histories_message(before, ours, theirs)
+        .map_or(Ok(()), |message| Err(RefusalCause::OtherCluster.with_message(message)))
 }
 
 /// Whether an initial member has bootstrapped a second log in another data directory, while no configuration has disk ids yet.
 /// Under protocol 2 a replacement directory cannot get such a log in any other way.
-fn has_begun_anew(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> bool {
+fn has_bootstrapped_again(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> bool {
     let is_level_1 = |hello: &Hello| {
-        hello.protocol_max.has_dynamic_membership() && hello.has_begun() && hello.origin().is_none()
+        hello.protocol_max.has_dynamic_membership() && hello.has_log() && hello.origin_bits().is_none()
     };
     let has_moved = before.is_some_and(|before| before.disk != theirs.disk);
-    is_level_1(ours) && is_level_1(theirs) && theirs.knows().is_none() && has_moved
+    is_level_1(ours) && is_level_1(theirs) && theirs.receiver_disk().is_none() && has_moved
 }
 
 /// Whether another log was bootstrapped in a data directory that this node's configuration does not name. After a restart a node
 /// does not know which configuration is committed, so the newest counts.
-fn began_elsewhere(admission: &Admission, theirs: &Hello) -> bool {
+fn has_foreign_log(admission: &Admission, theirs: &Hello) -> bool {
     let newest = &admission.log.newest;
     let is_named = newest.names(Incarnation { id: theirs.node, disk: theirs.disk });
-    newest.cluster_id().is_some_and(|id| theirs.has_begun() && !is_named && !theirs.is_of(id))
+    newest.cluster_id().is_some_and(|id| theirs.has_log() && !is_named && !theirs.matches_cluster_id(id))
 }
 
 /// The refusal's text, if each node knows the other by another disk id: they cannot be members of one cluster.
-fn two_histories(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> Option<String> {
-    let (before, knows) = (before?.disk, theirs.knows().filter(|disk| *disk != DiskMark::of(LOST_DISK))?);
-    let (here, there) = (DiskMark::of(ours.disk), DiskMark::of(theirs.disk));
+fn conflicting_histories_message(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> Option<String> {
+    let (before, knows) =
+        (before?.disk, theirs.receiver_disk().filter(|disk| *disk != DiskIdPrefix::of(LOST_DISK))?);
+    let (here, there) = (DiskIdPrefix::of(ours.disk), DiskIdPrefix::of(theirs.disk));
     // An empty log has no history, whichever peers its node has met.
-    (ours.has_begun() && theirs.has_begun() && before != theirs.disk && knows != here).then(|| {
+    (ours.has_log() && theirs.has_log() && before != theirs.disk && knows != here).then(|| {
         format!(
             "node {} on disk {here} is known to node {} by disk {knows}, and that node on disk {there} is known to the first by \
              disk {}: two histories; one of the two was started with another cluster's directory: give it its own, this one is \
              unchanged",
             ours.node,
             theirs.node,
-            DiskMark::of(before)
+            DiskIdPrefix::of(before)
         )
     })
 }
 
 /// The warning for a peer whose disk id or boot counter has changed in a way that puts data at risk.
-pub(in crate::node::membership) fn changed(
+pub(in crate::node::membership) fn directory_change_warning(
     before: PeerStart,
     ours: &Hello,
     theirs: &Hello,
 ) -> Option<String> {
-    let known = DiskMark::of(before.disk);
+    let known = DiskIdPrefix::of(before.disk);
     // The configuration tells each side which data directory of a member is valid.
-    if before.disk == LOST_DISK || before.disk != theirs.disk && ours.origin().is_some() {
+    if before.disk == LOST_DISK || before.disk != theirs.disk && ours.origin_bits().is_some() {
         return None;
     }
     if before.disk == theirs.disk {
@@ -117,7 +119,7 @@ pub(in crate::node::membership) fn changed(
             )
         });
     }
-    Some(if theirs.knows() == Some(DiskMark::of(ours.disk)) {
+    Some(if theirs.receiver_disk() == Some(DiskIdPrefix::of(ours.disk)) {
         format!(
             "this member went back from disk {known} to an earlier data directory: the writes that it acknowledged since are missing"
         )
@@ -131,7 +133,7 @@ pub(in crate::node::membership) fn changed(
 
 /// The peer incarnations to start with. A log at cluster version 1 that has had a leader, remembers no peer and has no cluster id
 /// was written by version 0.1.0.
-pub(in crate::node::membership) fn inherit(
+pub(in crate::node::membership) fn initial_peer_starts(
     remembered: PeerStarts,
     has_cluster_id: bool,
     raft: &Raft,

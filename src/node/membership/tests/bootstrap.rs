@@ -1,128 +1,204 @@
 //! When an empty log begins: by the command line, and by `init`.
 
 use super::*;
-use crate::node::membership::bootstrap::{Verdict, verdict};
-use crate::node::membership::peers::Connection;
-use crate::wire::cluster::{BootstrapState, Init, InitialMember};
+use crate::node::membership::bootstrap::{BootstrapDecision, decide_bootstrap};
+use crate::node::membership::peers::ConnectionState;
+use crate::wire::cluster::{BootstrapState, InitRequest, InitialMember};
 
-const EARLY: bool = false;
-const LATE: bool = true;
+const BEFORE_DEADLINE: bool = false;
+const AFTER_DEADLINE: bool = true;
 
 /// Node 1 is empty, lists so many voters, and has had these handshakes.
 #[track_caller]
-fn check(voters: u64, said: &[Handshake], is_late: bool, expected: Verdict) {
-    let mut node = Plan::empty(1).listing(1..=voters).start();
-    for handshake in said {
-        let contact = node.contact(handshake.clone());
-        let peer = node.membership.row(contact.id);
-        (peer.contact, peer.connection) = (Some(contact), Connection::Up);
+fn check_decision(voters: u64, handshakes: &[Handshake], is_late: bool, expected: BootstrapDecision) {
+    let mut node = NodeSetup::empty(1).with_peers(1..=voters).start();
+    for handshake in handshakes {
+        let contact = node.inbound_handshake(handshake.clone());
+        let peer = node.membership.peer_mut(contact.id);
+        (peer.contact, peer.connection) = (Some(contact), ConnectionState::Up);
     }
-    assert_eq!(verdict(node.admission(), &node.membership.bootstrap, is_late), expected, "{said:?}");
+    assert_eq!(
+        decide_bootstrap(node.admission(), &node.membership.bootstrap, is_late),
+        expected,
+        "{handshakes:?}"
+    );
 }
 
-fn without(ids: &[u64]) -> Verdict {
-    Verdict::Bootstrap { without: ids.iter().copied().map(NodeId).collect() }
+fn bootstrap_without(ids: &[u64]) -> BootstrapDecision {
+    BootstrapDecision::Bootstrap { missing: ids.iter().copied().map(NodeId).collect() }
 }
 
-fn await_upgrade(ids: &[u64]) -> Verdict {
-    Verdict::AwaitUpgrade { older: ids.iter().copied().map(NodeId).collect() }
+fn await_upgrade(ids: &[u64]) -> BootstrapDecision {
+    BootstrapDecision::AwaitUpgrade { older: ids.iter().copied().map(NodeId).collect() }
 }
 
-fn empty(id: u64) -> Handshake {
-    Plan::empty(id).handshake()
+fn empty_node_handshake(id: u64) -> Handshake {
+    NodeSetup::empty(id).handshake()
 }
 
 /// A member of a cluster whose configuration names data directories, though not that of node 1.
-fn member(id: u64) -> Plan {
-    Plan::level_2(id, named(A, &[(id, id as u8)]))
+fn member(id: u64) -> NodeSetup {
+    NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_A, &[(id, id as u8)]))
 }
 
 /// An empty node that has heard of a cluster.
-fn marked(id: u64) -> Plan {
-    Plan { found: Found { record: Some(ClusterRecord::default()), ..Found::default() }, ..Plan::empty(id) }
+fn empty_node_aware_of_cluster(id: u64) -> NodeSetup {
+    NodeSetup {
+        recovered: RecoveredMembership {
+            cluster_record: Some(ClusterRecord::default()),
+            ..RecoveredMembership::default()
+        },
+        ..NodeSetup::empty(id)
+    }
 }
 
 #[test]
 fn initial_members_bootstrap_when_all_have_said_hello() {
-    check(3, &[], LATE, Verdict::Wait);
-    check(3, &[empty(2)], EARLY, Verdict::Wait);
-    check(3, &[empty(2), empty(2), empty(7)], EARLY, Verdict::Wait);
-    check(3, &[empty(2), empty(3)], EARLY, without(&[]));
+    check_decision(3, &[], AFTER_DEADLINE, BootstrapDecision::Wait);
+    check_decision(3, &[empty_node_handshake(2)], BEFORE_DEADLINE, BootstrapDecision::Wait);
+    check_decision(
+        3,
+        &[empty_node_handshake(2), empty_node_handshake(2), empty_node_handshake(7)],
+        BEFORE_DEADLINE,
+        BootstrapDecision::Wait,
+    );
+    check_decision(
+        3,
+        &[empty_node_handshake(2), empty_node_handshake(3)],
+        BEFORE_DEADLINE,
+        bootstrap_without(&[]),
+    );
 }
 
 /// Or each of two could wait for the other to take it in, after a third began.
 #[test]
 fn that_others_have_begun_is_no_reason_to_wait() {
-    check(3, &[empty(2), Plan::level_1(3).handshake()], EARLY, without(&[]));
-    check(3, &[empty(2), Plan::level_1(3).knowing(1, 1).handshake()], EARLY, without(&[]));
+    check_decision(
+        3,
+        &[empty_node_handshake(2), NodeSetup::at_version_1(3).handshake()],
+        BEFORE_DEADLINE,
+        bootstrap_without(&[]),
+    );
+    check_decision(
+        3,
+        &[empty_node_handshake(2), NodeSetup::at_version_1(3).with_known_peer(1, 1).handshake()],
+        BEFORE_DEADLINE,
+        bootstrap_without(&[]),
+    );
 }
 
 #[test]
 fn after_a_while_a_majority_is_enough() {
-    check(3, &[empty(2)], LATE, without(&[3]));
-    check(4, &[empty(2)], LATE, Verdict::Wait);
-    check(5, &[empty(2), empty(4)], LATE, without(&[3, 5]));
+    check_decision(3, &[empty_node_handshake(2)], AFTER_DEADLINE, bootstrap_without(&[3]));
+    check_decision(4, &[empty_node_handshake(2)], AFTER_DEADLINE, BootstrapDecision::Wait);
+    check_decision(
+        5,
+        &[empty_node_handshake(2), empty_node_handshake(4)],
+        AFTER_DEADLINE,
+        bootstrap_without(&[3, 5]),
+    );
 }
 
 #[test]
 fn a_data_directory_in_place_of_another_joins() {
-    check(3, &[Plan::empty(2).knowing(1, 7).handshake()], EARLY, Verdict::Join);
-    check(3, &[empty(2), member(3).handshake()], LATE, Verdict::Join);
+    check_decision(
+        3,
+        &[NodeSetup::empty(2).with_known_peer(1, 7).handshake()],
+        BEFORE_DEADLINE,
+        BootstrapDecision::Join,
+    );
+    check_decision(
+        3,
+        &[empty_node_handshake(2), member(3).handshake()],
+        AFTER_DEADLINE,
+        BootstrapDecision::Join,
+    );
 }
 
 #[test]
 fn emptied_initial_members_do_not_bootstrap_beside_members_that_came_later() {
-    check(3, &[empty(2), member(5).handshake()], LATE, Verdict::Join);
+    check_decision(
+        3,
+        &[empty_node_handshake(2), member(5).handshake()],
+        AFTER_DEADLINE,
+        BootstrapDecision::Join,
+    );
 }
 
 #[test]
 fn the_only_initial_member_listens_first() {
-    check(1, &[], EARLY, Verdict::Wait);
-    check(1, &[Plan::joiner(2).handshake()], LATE, without(&[]));
-    check(1, &[member(2).handshake()], EARLY, Verdict::Join);
+    check_decision(1, &[], BEFORE_DEADLINE, BootstrapDecision::Wait);
+    check_decision(1, &[NodeSetup::joiner(2).handshake()], AFTER_DEADLINE, bootstrap_without(&[]));
+    check_decision(1, &[member(2).handshake()], BEFORE_DEADLINE, BootstrapDecision::Join);
 }
 
 /// A second machine under an initial member's id does not speak for it.
 #[test]
 fn a_node_that_only_joins_is_not_counted() {
-    check(3, &[empty(2), Plan::joiner(3).handshake()], EARLY, Verdict::Wait);
+    check_decision(
+        3,
+        &[empty_node_handshake(2), NodeSetup::joiner(3).handshake()],
+        BEFORE_DEADLINE,
+        BootstrapDecision::Wait,
+    );
 }
 
 #[test]
 fn nobody_bootstraps_beside_an_empty_node_that_has_heard_of_a_cluster() {
-    check(3, &[empty(2), marked(3).handshake()], LATE, Verdict::Wait);
+    check_decision(
+        3,
+        &[empty_node_handshake(2), empty_node_aware_of_cluster(3).handshake()],
+        AFTER_DEADLINE,
+        BootstrapDecision::Wait,
+    );
     // Version 0.2.0 reads no extension, and must not count that node either.
-    check(3, &[Handshake { extension: None, ..marked(3).handshake() }], LATE, Verdict::Wait);
+    check_decision(
+        3,
+        &[Handshake { extension: None, ..empty_node_aware_of_cluster(3).handshake() }],
+        AFTER_DEADLINE,
+        BootstrapDecision::Wait,
+    );
 }
 
 #[test]
 fn members_that_remember_no_data_directories_do_not_say_that_the_cluster_is_new() {
     let released = |id| {
-        let hello = Hello { features: 0, ..Plan::level_1(id).speaking(1).handshake().hello };
+        let hello =
+            Hello { features: 0, ..NodeSetup::at_version_1(id).with_max_protocol(1).handshake().hello };
         Handshake { hello, extension: None }
     };
-    check(3, &[released(2), released(3)], EARLY, await_upgrade(&[2, 3]));
-    check(3, &[released(2)], EARLY, Verdict::Wait);
-    check(3, &[released(2)], LATE, await_upgrade(&[2]));
-    check(3, &[released(2), empty(3)], EARLY, without(&[]));
-    check(5, &[released(2), released(3), released(4), empty(5)], EARLY, await_upgrade(&[2, 3, 4]));
+    check_decision(3, &[released(2), released(3)], BEFORE_DEADLINE, await_upgrade(&[2, 3]));
+    check_decision(3, &[released(2)], BEFORE_DEADLINE, BootstrapDecision::Wait);
+    check_decision(3, &[released(2)], AFTER_DEADLINE, await_upgrade(&[2]));
+    check_decision(3, &[released(2), empty_node_handshake(3)], BEFORE_DEADLINE, bootstrap_without(&[]));
+    check_decision(
+        5,
+        &[released(2), released(3), released(4), empty_node_handshake(5)],
+        BEFORE_DEADLINE,
+        await_upgrade(&[2, 3, 4]),
+    );
 }
 
 /// Whoever says hello first may be the one who knows least.
 #[test]
 fn beside_a_member_of_protocol_1_the_others_are_asked_too() {
-    let older = || Plan::level_1(2).speaking(1).handshake();
-    check(3, &[older()], EARLY, Verdict::Wait);
-    check(3, &[older(), empty(3)], EARLY, without(&[]));
-    check(3, &[older()], LATE, without(&[3]));
-    check(3, &[older(), Plan::empty(3).knowing(1, 7).handshake()], EARLY, Verdict::Join);
+    let older = || NodeSetup::at_version_1(2).with_max_protocol(1).handshake();
+    check_decision(3, &[older()], BEFORE_DEADLINE, BootstrapDecision::Wait);
+    check_decision(3, &[older(), empty_node_handshake(3)], BEFORE_DEADLINE, bootstrap_without(&[]));
+    check_decision(3, &[older()], AFTER_DEADLINE, bootstrap_without(&[3]));
+    check_decision(
+        3,
+        &[older(), NodeSetup::empty(3).with_known_peer(1, 7).handshake()],
+        BEFORE_DEADLINE,
+        BootstrapDecision::Join,
+    );
 }
 
 #[test]
 fn a_majority_waits_ten_election_timeouts_and_a_lone_node_three_seconds() {
-    for (voters, ticks) in [(3, 10 * u64::from(ELECTION)), (1, 300)] {
-        let mut node = Plan::empty(1).listing(1..=voters).start();
-        assert_eq!(node.meet(&Plan::empty(2).start()), None);
+    for (voters, ticks) in [(3, 10 * u64::from(ELECTION_TICKS)), (1, 300)] {
+        let mut node = NodeSetup::empty(1).with_peers(1..=voters).start();
+        assert_eq!(node.accept(&NodeSetup::empty(2).start()), None);
         node.tick(ticks - 1);
         assert!(!node.raft.has_begun(), "{voters} voters");
         node.tick(1);
@@ -133,88 +209,108 @@ fn a_majority_waits_ten_election_timeouts_and_a_lone_node_three_seconds() {
 
 #[test]
 fn an_empty_node_records_that_it_has_heard_of_a_cluster() {
-    for (plan, dials) in [(Plan::empty(1), false), (Plan::empty(1), true), (Plan::joiner(1), true)] {
-        let (mut node, other) = (plan.start(), member(2).start());
+    for (setup, dials) in
+        [(NodeSetup::empty(1), false), (NodeSetup::empty(1), true), (NodeSetup::joiner(1), true)]
+    {
+        let (mut node, other) = (setup.start(), member(2).start());
         match dials {
             true => assert_eq!(node.dial(&other), None),
-            false => assert_eq!(node.meet(&other), Some(Cause::Uninvited)),
+            false => assert_eq!(node.accept(&other), Some(RefusalCause::Uninvited)),
         }
         assert!(node.host.files.contains(&StateFile::Cluster(ClusterRecord::default())));
-        assert_eq!(node.membership.state(&node.raft), BootstrapState::AwaitsLeader);
+        assert_eq!(node.membership.bootstrap_state(&node.raft), BootstrapState::AwaitsLeader);
     }
 }
 
 #[test]
 fn no_node_bootstraps_with_join_a_record_or_a_quarantine() {
     let quarantine = Some(Quarantine { cluster_id: None, lineage: None });
-    let repaired = Plan { found: Found { quarantine, ..Found::default() }, ..Plan::empty(1) };
-    for (plan, bootstraps) in
-        [(Plan::empty(1), true), (Plan::joiner(1), false), (marked(1), false), (repaired, false)]
-    {
-        let mut node = plan.start();
+    let repaired = NodeSetup {
+        recovered: RecoveredMembership { quarantine, ..RecoveredMembership::default() },
+        ..NodeSetup::empty(1)
+    };
+    for (setup, bootstraps) in [
+        (NodeSetup::empty(1), true),
+        (NodeSetup::joiner(1), false),
+        (empty_node_aware_of_cluster(1), false),
+        (repaired, false),
+    ] {
+        let mut node = setup.start();
         for peer in [2, 3] {
-            assert_eq!(node.meet(&Plan::empty(peer).start()), None);
+            assert_eq!(node.accept(&NodeSetup::empty(peer).start()), None);
         }
         node.tick(1_000);
-        assert_eq!(node.raft.has_begun(), bootstraps, "{:?}", plan.found);
+        assert_eq!(node.raft.has_begun(), bootstraps, "{:?}", setup.recovered);
     }
 }
 
 #[test]
 fn a_quarantine_is_deleted_only_once_the_same_cluster_has_filled_the_node() {
     let check = |cluster_id, voters: &[(u64, u8)], is_deleted| {
-        let found = Found { quarantine: Some(Quarantine { cluster_id, lineage: None }), ..Found::default() };
-        let mut node = Plan { found, ..Plan::level_2(1, named(A, voters)) }.start();
+        let recovered = RecoveredMembership {
+            quarantine: Some(Quarantine { cluster_id, lineage: None }),
+            ..RecoveredMembership::default()
+        };
+        let mut node = NodeSetup {
+            recovered,
+            ..NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, voters))
+        }
+        .start();
         node.tick(200);
         assert_eq!(node.host.has_deleted_quarantine, is_deleted, "{cluster_id:?} {voters:?}");
     };
-    check(Some(A), THREE, true);
-    check(Some(B), THREE, false);
-    check(None, THREE, false);
-    check(Some(A), &[(1, 7), (2, 2), (3, 3)], false);
+    check(Some(CLUSTER_A), THREE_VOTERS, true);
+    check(Some(CLUSTER_B), THREE_VOTERS, false);
+    check(None, THREE_VOTERS, false);
+    check(Some(CLUSTER_A), &[(1, 7), (2, 2), (3, 3)], false);
 }
 
-fn init(members: &[(u64, u8)]) -> Init {
+fn init_request(members: &[(u64, u8)]) -> InitRequest {
     let member = |&(id, on): &(u64, u8)| InitialMember {
         incarnation: Incarnation { id: NodeId(id), disk: disk(on) },
         address: address(id),
     };
-    Init { members: members.iter().map(member).collect() }
+    InitRequest { members: members.iter().map(member).collect() }
 }
 
-impl Node {
-    fn init(&mut self, members: &[(u64, u8)]) -> Result<(), String> {
-        self.membership.request_init(init(members), &mut self.raft, &mut self.host)
+impl TestNode {
+    fn request_init(&mut self, members: &[(u64, u8)]) -> Result<(), String> {
+        self.membership.handle_init_request(init_request(members), &mut self.raft, &mut self.host)
     }
 }
 
 #[test]
 fn a_refused_init_changes_nothing() {
-    let check = |plan: Plan, members: &[(u64, u8)], words: &str| {
-        let mut node = plan.start();
-        let before = node.membership.state(&node.raft);
-        let refusal = node.init(members).expect_err(words);
-        assert!(refusal.contains(words), "{refusal}");
-        assert_eq!((node.membership.state(&node.raft), node.host.files), (before, Vec::new()));
+    let check = |setup: NodeSetup, members: &[(u64, u8)], text: &str| {
+        let mut node = setup.start();
+        let before = node.membership.bootstrap_state(&node.raft);
+        let refusal = node.request_init(members).expect_err(text);
+        assert!(refusal.contains(text), "{refusal}");
+        assert_eq!((node.membership.bootstrap_state(&node.raft), node.host.files), (before, Vec::new()));
     };
-    check(Plan::empty(1), THREE, "does not wait for init");
-    check(Plan { joins: true, ..Plan::level_1(1) }, THREE, "does not wait for init");
-    check(Plan { joins: true, ..marked(1) }, THREE, "does not wait for init");
-    check(Plan::joiner(1).on(7), THREE, "is not the first");
-    check(Plan::joiner(2), THREE, "is not the first");
-    check(Plan::joiner(2), &[(2, 2), (1, 1)], "ascending order");
-    check(Plan::joiner(1), &[(1, 1), (2, 2), (2, 3)], "ascending order");
-    check(Plan::joiner(1), &[], "is not the first");
+    check(NodeSetup::empty(1), THREE_VOTERS, "does not wait for init");
+    check(NodeSetup { joins: true, ..NodeSetup::at_version_1(1) }, THREE_VOTERS, "does not wait for init");
+    check(
+        NodeSetup { joins: true, ..empty_node_aware_of_cluster(1) },
+        THREE_VOTERS,
+        "does not wait for init",
+    );
+    check(NodeSetup::joiner(1).on_disk(7), THREE_VOTERS, "is not the first");
+    check(NodeSetup::joiner(2), THREE_VOTERS, "is not the first");
+    check(NodeSetup::joiner(2), &[(2, 2), (1, 1)], "ascending order");
+    check(NodeSetup::joiner(1), &[(1, 1), (2, 2), (2, 3)], "ascending order");
+    check(NodeSetup::joiner(1), &[], "is not the first");
 }
 
 #[test]
 fn init_begins_no_log_unless_its_list_is_durable() {
-    for (fails, words, stops) in
-        [(NotStored::NoSpace, "is full", false), (NotStored::Failed("bad disk".into()), "bad disk", true)]
-    {
-        let mut node = Plan::joiner(1).start();
-        node.host.fails = Some(fails);
-        assert!(node.init(THREE).expect_err(words).contains(words));
+    for (fails, text, stops) in [
+        (StateFileError::NoSpace, "is full", false),
+        (StateFileError::Failed("bad disk".into()), "bad disk", true),
+    ] {
+        let mut node = NodeSetup::joiner(1).start();
+        node.host.store_error = Some(fails);
+        assert!(node.request_init(THREE_VOTERS).expect_err(text).contains(text));
         node.tick(1);
         assert_eq!((node.raft.has_begun(), node.membership.fault().is_some()), (false, stops));
     }
@@ -222,16 +318,19 @@ fn init_begins_no_log_unless_its_list_is_durable() {
 
 #[test]
 fn init_begins_one_log_that_serves_nobody_yet_also_after_a_crash() {
-    let record = ClusterRecord { init: Some(init(THREE)), ..ClusterRecord::default() };
-    let mut asked = Plan::joiner(1).start();
-    assert_eq!(asked.init(THREE), Ok(()));
+    let record = ClusterRecord { init: Some(init_request(THREE_VOTERS)), ..ClusterRecord::default() };
+    let mut asked = NodeSetup::joiner(1).start();
+    assert_eq!(asked.request_init(THREE_VOTERS), Ok(()));
     assert_eq!(asked.host.files, [StateFile::Cluster(record.clone())]);
-    let mut restarted =
-        Plan { found: Found { record: Some(record), ..Found::default() }, ..Plan::joiner(1) }.start();
+    let mut restarted = NodeSetup {
+        recovered: RecoveredMembership { cluster_record: Some(record), ..RecoveredMembership::default() },
+        ..NodeSetup::joiner(1)
+    }
+    .start();
     restarted.tick(1);
     for mut node in [asked, restarted] {
         assert_eq!(node.raft.configuration().membership().voters, [NodeId(1)].into());
-        assert_eq!(node.membership.not_serving(&node.raft), Some(NotServing::Initializing));
-        assert!(node.init(&[(1, 1), (4, 4)]).is_err());
+        assert_eq!(node.membership.not_serving_reason(&node.raft), Some(NotServing::Initializing));
+        assert!(node.request_init(&[(1, 1), (4, 4)]).is_err());
     }
 }

@@ -12,26 +12,33 @@ fn mark(index: u64, term: u64) -> CommitMark {
 }
 
 /// A voter with a snapshot at 5 and entries 6 and 7, all of term 2.
-fn voter(id: u64) -> Plan {
-    Plan { snapshot: Position::new(5, 2), no_ops: 2, ..Plan::level_2(id, named(A, THREE)) }
+fn voter(id: u64) -> NodeSetup {
+    NodeSetup {
+        snapshot: Position::new(5, 2),
+        no_ops: 2,
+        ..NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
+    }
 }
 
 /// Node 1, which knew entry 7 to be committed, after this handshake of node 2.
-fn restarted(theirs: Handshake) -> Node {
-    let mut node =
-        Plan { found: Found { commit_mark: Some(mark(7, 2)), ..Found::default() }, ..voter(1) }.start();
-    assert_eq!(node.judge(node.contact(theirs)), Ok(()));
+fn restarted_with_mark(theirs: Handshake) -> TestNode {
+    let mut node = NodeSetup {
+        recovered: RecoveredMembership { commit_mark: Some(mark(7, 2)), ..RecoveredMembership::default() },
+        ..voter(1)
+    }
+    .start();
+    assert_eq!(node.check_and_report(node.inbound_handshake(theirs)), Ok(()));
     node
 }
 
-impl Node {
-    fn told(&mut self, note: Note) {
-        self.event(PeerEvent::Note(NodeId(2), note));
+impl TestNode {
+    fn receive_note(&mut self, note: PeerNote) {
+        self.deliver_event(PeerEvent::Note(NodeId(2), note));
     }
 
     /// Whether Raft gets a heartbeat of node 2.
-    fn would_follow(&mut self) -> bool {
-        self.membership.screen(incarnation(2), heartbeat(Term(3)), &mut self.host).is_some()
+    fn accepts_heartbeat(&mut self) -> bool {
+        self.membership.filter_message(incarnation(2), heartbeat(Term(3)), &mut self.host).is_some()
     }
 }
 
@@ -39,9 +46,12 @@ impl Node {
 fn a_peer_says_whether_its_log_lacks_the_entry() {
     let check = |mark, is_absent| {
         let mut node = voter(1).start();
-        assert_eq!(node.meet(&voter(2).start()), None);
-        node.told(Note::Compare(mark));
-        assert_eq!(node.host.notes.pop(), Some((NodeId(2), Note::Compared { mark, is_absent, leads: None })));
+        assert_eq!(node.accept(&voter(2).start()), None);
+        node.receive_note(PeerNote::CompareMark(mark));
+        assert_eq!(
+            node.host.notes.pop(),
+            Some((NodeId(2), PeerNote::MarkCompared { mark, is_absent, leader_term: None }))
+        );
     };
     check(mark(7, 2), false);
     check(mark(8, 2), true);
@@ -57,9 +67,9 @@ fn a_peer_says_whether_its_log_lacks_the_entry() {
 #[test]
 fn only_a_leader_of_the_marks_term_or_a_later_one_fences_by_lacking_it() {
     let check = |mark, is_absent, leads: Option<u64>, expected: (bool, bool)| {
-        let mut node = restarted(voter(2).handshake());
-        node.told(Note::Compared { mark, is_absent, leads: leads.map(Term) });
-        assert_eq!((node.would_follow(), node.is_fenced()), expected, "{mark:?} {is_absent} {leads:?}");
+        let mut node = restarted_with_mark(voter(2).handshake());
+        node.receive_note(PeerNote::MarkCompared { mark, is_absent, leader_term: leads.map(Term) });
+        assert_eq!((node.accepts_heartbeat(), node.is_fenced()), expected, "{mark:?} {is_absent} {leads:?}");
     };
     let (follows, waits, fenced) = ((true, false), (false, false), (false, true));
     check(mark(7, 2), false, Some(3), follows);
@@ -74,45 +84,55 @@ fn only_a_leader_of_the_marks_term_or_a_later_one_fences_by_lacking_it() {
 
 #[test]
 fn a_leader_whose_cluster_has_no_id_yet_is_neither_followed_nor_believed() {
-    let mut node = restarted(Plan::level_1(2).handshake());
-    node.told(Note::Compared { mark: mark(7, 2), is_absent: true, leads: Some(Term(3)) });
-    assert_eq!((node.would_follow(), node.is_fenced()), (false, false));
+    let mut node = restarted_with_mark(NodeSetup::at_version_1(2).handshake());
+    node.receive_note(PeerNote::MarkCompared {
+        mark: mark(7, 2),
+        is_absent: true,
+        leader_term: Some(Term(3)),
+    });
+    assert_eq!((node.accepts_heartbeat(), node.is_fenced()), (false, false));
 }
 
 #[test]
 fn an_append_waits_for_the_confirmation_and_a_vote_does_not() {
-    let mut node = restarted(voter(2).handshake());
-    assert!(node.host.notes.contains(&(NodeId(2), Note::Compare(mark(7, 2)))));
-    node.greeted_by(2);
+    let mut node = restarted_with_mark(voter(2).handshake());
+    assert!(node.host.notes.contains(&(NodeId(2), PeerNote::CompareMark(mark(7, 2)))));
+    node.receive_greeting(2);
     let mut passes = |body| {
-        node.membership.screen(incarnation(2), Message { term: Term(3), body }, &mut node.host).is_some()
+        node.membership
+            .filter_message(incarnation(2), Message { term: Term(3), body }, &mut node.host)
+            .is_some()
     };
     assert!(passes(Body::Vote { last: Position::new(7, 2), transfer: false }));
     let (prev, entries) = (Position::new(7, 2), vec![entry(8, 3)]);
     assert!(!passes(Body::Append(Append { number: 1, prev, commit: Index(7), entries })));
-    node.told(Note::Compared { mark: mark(7, 2), is_absent: false, leads: Some(Term(3)) });
+    node.receive_note(PeerNote::MarkCompared {
+        mark: mark(7, 2),
+        is_absent: false,
+        leader_term: Some(Term(3)),
+    });
     assert_eq!(node.raft.status().last, Position::new(8, 3));
-    assert_eq!(node.meet(&voter(2).at_boot(2).start()), None);
-    assert!(!node.would_follow(), "a new connection may be of a rolled back directory");
+    assert_eq!(node.accept(&voter(2).with_boot_count(2).start()), None);
+    assert!(!node.accepts_heartbeat(), "a new connection may be of a rolled back directory");
 }
 
 #[test]
 fn nothing_is_compared_with_a_released_leader_or_once_the_entry_is_applied_again() {
-    assert!(restarted(Handshake { extension: None, ..voter(2).handshake() }).would_follow());
-    let mut node = restarted(voter(2).handshake());
-    node.membership.applied(&entry(6, 2), Term(3));
-    assert!(!node.would_follow());
-    node.membership.applied(&entry(7, 2), Term(3));
-    assert!(node.would_follow());
+    assert!(restarted_with_mark(Handshake { extension: None, ..voter(2).handshake() }).accepts_heartbeat());
+    let mut node = restarted_with_mark(voter(2).handshake());
+    node.membership.on_entry_applied(&entry(6, 2), Term(3));
+    assert!(!node.accepts_heartbeat());
+    node.membership.on_entry_applied(&entry(7, 2), Term(3));
+    assert!(node.accepts_heartbeat());
 }
 
 #[test]
 fn an_applied_entry_of_the_current_term_is_marked_once_it_is_durable_and_synced_at_a_stop() {
-    let check = |plan: Plan, applied: Entry, term, is_written: bool| {
-        let mut node = plan.start();
-        node.membership.applied(&applied, Term(term));
+    let check = |setup: NodeSetup, applied: Entry, term, is_written: bool| {
+        let mut node = setup.start();
+        node.membership.on_entry_applied(&applied, Term(term));
         node.tick(30);
-        node.membership.stop(&node.raft, &mut node.host);
+        node.membership.sync_commit_mark(&node.raft, &mut node.host);
         node.host.files.retain(|file| matches!(file, StateFile::Commit { .. }));
         let both = [false, true].map(|sync| StateFile::Commit { mark: CommitMark::of(&applied), sync });
         assert_eq!(node.host.files, if is_written { &both[..] } else { &[] });
@@ -120,5 +140,5 @@ fn an_applied_entry_of_the_current_term_is_marked_once_it_is_durable_and_synced_
     check(voter(1), entry(7, 2), 2, true);
     check(voter(1), entry(7, 2), 3, false);
     check(voter(1), entry(8, 2), 2, false);
-    check(Plan { no_ops: 1, ..Plan::level_1(1).speaking(1) }, entry(2, 1), 1, false);
+    check(NodeSetup { no_ops: 1, ..NodeSetup::at_version_1(1).with_max_protocol(1) }, entry(2, 1), 1, false);
 }

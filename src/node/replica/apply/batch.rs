@@ -35,7 +35,7 @@ pub struct AppliedBatch {
 
 /// Why an entry was not applied.
 #[derive(Debug)]
-pub enum BatchError {
+pub enum ApplyBatchError {
     /// A table cannot be read, or not without waiting.
     Table(TableError),
     /// The entry cannot be decoded.
@@ -43,9 +43,9 @@ pub enum BatchError {
 }
 
 /// Takes what the writes of an entry do.
-pub(super) trait Results {
-    fn changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>);
-    fn outcome(&mut self, position: Position, outcome: Outcome);
+pub(super) trait WriteObserver {
+    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>);
+    fn on_outcome(&mut self, position: Position, outcome: Outcome);
 }
 
 /// Applies an entry that is a command or a span. Returns how many transactions a span has.
@@ -53,29 +53,36 @@ pub(super) trait Results {
 pub(super) fn apply_commands(
     map: &mut StateMachine,
     entry: &Entry,
-    results: &mut impl Results,
-) -> Result<usize, BatchError> {
+    results: &mut impl WriteObserver,
+) -> Result<usize, ApplyBatchError> {
     let position = entry.position;
     if !matches!(entry::kind(&entry.payload), Ok(Kind::Span)) {
         let body = entry.payload.get(1..).unwrap_or_default();
-        match map.apply_bytes(position, body, |key, effect| results.changed(position.index.0, key, effect)) {
-            Ok(outcome) => results.outcome(position, outcome),
-            Err(ApplyError::Malformed(error)) => return Err(BatchError::Entry(undecodable(entry, &error))),
-            Err(ApplyError::Table(error)) => return Err(BatchError::Table(error)),
+        match map
+            .apply_bytes(position, body, |key, effect| results.on_key_changed(position.index.0, key, effect))
+        {
+            Ok(outcome) => results.on_outcome(position, outcome),
+            Err(ApplyError::Malformed(error)) => {
+                return Err(ApplyBatchError::Entry(undecodable_entry_error(entry, &error)));
+            }
+            Err(ApplyError::Table(error)) => return Err(ApplyBatchError::Table(error)),
         }
         return Ok(0);
     }
     let (count, body) = entry::span_body(&entry.payload);
-    let span = Span::decode(count, body).map_err(|error| BatchError::Entry(undecodable(entry, &error)))?;
-    for (place, position) in entry::positions(entry).enumerate() {
-        let changed = |key: &[u8], effect: Effect<'_>| results.changed(position.index.0, key, effect);
-        let outcome = map.apply_from_span(position, &span, place, changed).map_err(BatchError::Table)?;
-        results.outcome(position, outcome);
+    let span = Span::decode(count, body)
+        .map_err(|error| ApplyBatchError::Entry(undecodable_entry_error(entry, &error)))?;
+    for (position_in_batch, position) in entry::positions(entry).enumerate() {
+        let changed = |key: &[u8], effect: Effect<'_>| results.on_key_changed(position.index.0, key, effect);
+        let outcome = map
+            .apply_from_span(position, &span, position_in_batch, changed)
+            .map_err(ApplyBatchError::Table)?;
+        results.on_outcome(position, outcome);
     }
     Ok(span.transaction_count())
 }
 
-pub(super) fn undecodable(entry: &Entry, what: &dyn std::fmt::Display) -> StopReason {
+pub(super) fn undecodable_entry_error(entry: &Entry, what: &dyn std::fmt::Display) -> StopReason {
     StopReason::Entry { index: entry.position.index, term: entry.position.term, what: what.to_string() }
 }
 
@@ -83,11 +90,11 @@ impl ApplyBatch {
     /// Applies the batch to a map that blocks. `read_ahead` first gets the keys that the entries change.
     ///
     /// # Errors
-    /// See [`BatchError`].
+    /// See [`ApplyBatchError`].
     pub fn run(
         mut self,
         read_ahead: impl FnOnce(&StateMachine, Vec<Vec<u8>>),
-    ) -> Result<AppliedBatch, BatchError> {
+    ) -> Result<AppliedBatch, ApplyBatchError> {
         let (mut keys, mut entries) = (Vec::new(), 0);
         while let Some(entry) =
             self.entries.get(entries).filter(|_| entries == 0 || keys.len() < self.keys_max)
@@ -111,8 +118,8 @@ pub(super) fn apply_to_clone<'a>(
     mut map: StateMachine,
     entries: impl IntoIterator<Item = &'a Entry>,
     tree_bytes_max: u64,
-) -> Result<AppliedBatch, BatchError> {
-    let mut kept = Kept { outcomes: Vec::new(), changes: History::new(usize::MAX), bytes: 0 };
+) -> Result<AppliedBatch, ApplyBatchError> {
+    let mut kept = BufferedResults { outcomes: Vec::new(), changes: History::new(usize::MAX), bytes: 0 };
     let (base, mut applied, mut span_transactions) = (map.applied(), 0, 0);
     for entry in entries {
         span_transactions += apply_commands(&mut map, entry, &mut kept)?;
@@ -121,24 +128,24 @@ pub(super) fn apply_to_clone<'a>(
             break;
         }
     }
-    let Kept { outcomes, changes, .. } = kept;
+    let BufferedResults { outcomes, changes, .. } = kept;
     Ok(AppliedBatch { base, map, entries: applied, outcomes, changes, span_transactions })
 }
 
 /// Results that nothing sees before the replica adopts their batch.
-struct Kept {
+struct BufferedResults {
     outcomes: Vec<(Position, Outcome)>,
     changes: History,
     bytes: usize,
 }
 
-impl Results for Kept {
-    fn changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
+impl WriteObserver for BufferedResults {
+    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
         self.bytes += key.len() + if let Effect::Stored(value) = effect { value.len() } else { 0 };
         self.changes.record_change(index, key, effect);
     }
 
-    fn outcome(&mut self, position: Position, outcome: Outcome) {
+    fn on_outcome(&mut self, position: Position, outcome: Outcome) {
         self.outcomes.push((position, outcome));
     }
 }

@@ -2,43 +2,49 @@
 //! kind.
 
 use crate::kv::BATCH_WRITES_MAX;
-use crate::node::replica::{Asker, ClientId};
-use crate::wire::client::{Answer, Refusal, Response};
+use crate::node::replica::{ClientId, Requester};
+use crate::wire::client::{Refusal, Response, ResponseBody};
 
 #[derive(Debug, Default)]
-pub(super) struct Responses {
+pub(super) struct ResponseBatcher {
     pub(super) list: Vec<(ClientId, Response)>,
     /// The number of requests that `list` answers.
-    pub(super) answered: usize,
+    pub(super) request_count: usize,
 }
 
-impl Responses {
+impl ResponseBatcher {
     /// Adds the response to a request that came in a write batch, or alone.
     pub(in crate::node::replica) fn push(
         &mut self,
-        Asker { client, id }: Asker,
-        body: &Result<Answer, Refusal>,
+        Requester { client, id }: Requester,
+        body: &Result<ResponseBody, Refusal>,
         is_batched: bool,
     ) {
-        self.answered += 1;
+        self.request_count += 1;
         let last = self.list.last_mut().filter(|(to, _)| *to == client);
         let last = last.and_then(|(_, last)| Some((id.checked_sub(last.id)?, last.body.as_mut().ok()?)));
-        let goes_on = |place: u64, length: usize| place == length as u64 && length < BATCH_WRITES_MAX;
+        let goes_on = |position_in_batch: u64, length: usize| {
+            position_in_batch == length as u64 && length < BATCH_WRITES_MAX
+        };
         let body = match (body, last) {
             _ if !is_batched => body.clone(),
-            (&Ok(Answer::Written { index, reply }), Some((place, Answer::WrittenBatch(batch))))
-                if goes_on(place, batch.len()) =>
-            {
+            (
+                &Ok(ResponseBody::Written { index, reply }),
+                Some((position_in_batch, ResponseBody::WrittenBatch(batch))),
+            ) if goes_on(position_in_batch, batch.len()) => {
                 return batch.push((index, reply));
             }
-            (&Ok(Answer::Transacted { index, result }), Some((place, Answer::TransactedBatch(batch))))
-                if goes_on(place, batch.len()) =>
-            {
+            (
+                &Ok(ResponseBody::Transacted { index, result }),
+                Some((position_in_batch, ResponseBody::TransactedBatch(batch))),
+            ) if goes_on(position_in_batch, batch.len()) => {
                 return batch.push((index, result));
             }
-            (&Ok(Answer::Written { index, reply }), _) => Ok(Answer::WrittenBatch(begun((index, reply)))),
-            (&Ok(Answer::Transacted { index, result }), _) => {
-                Ok(Answer::TransactedBatch(begun((index, result))))
+            (&Ok(ResponseBody::Written { index, reply }), _) => {
+                Ok(ResponseBody::WrittenBatch(new_result_list((index, reply))))
+            }
+            (&Ok(ResponseBody::Transacted { index, result }), _) => {
+                Ok(ResponseBody::TransactedBatch(new_result_list((index, result))))
             }
             _ => body.clone(),
         };
@@ -47,7 +53,7 @@ impl Responses {
 }
 
 /// A list with room for the results that are likely to follow.
-fn begun<T>(first: T) -> Vec<T> {
+fn new_result_list<T>(first: T) -> Vec<T> {
     let mut list = Vec::with_capacity(16);
     list.push(first);
     list

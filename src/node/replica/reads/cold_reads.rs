@@ -8,52 +8,54 @@ use raftmap_storage::table::TableError;
 
 use crate::clerk::machine::{LentClock, LentMap};
 use crate::kv::{self, Growth, ReadResult, WatchResponse};
-use crate::node::replica::pending::{Origin, ReadWaiter};
-use crate::node::replica::{Asker, Host, Job, Replica, Timed};
+use crate::node::replica::pending::{ReadWaiter, WriteOrigin};
+use crate::node::replica::{Host, Job, LatencyKind, Replica, Requester};
 use crate::node::stop::chain;
-use crate::node::tables::damage::Damage;
+use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::TableJob;
-use crate::wire::client::{Answer, Query, Refusal, Response};
+use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 
 /// The requests whose reads are out, by ticket.
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct ColdReads {
-    out: BTreeMap<u64, Pending>,
-    tickets: u64,
+    running: BTreeMap<u64, ColdRequest>,
+    last_job_id: u64,
 }
 
 #[derive(Debug)]
-enum Pending {
+enum ColdRequest {
     /// A query, and when it arrived.
-    Query(Asker, Duration),
+    Query(Requester, Duration),
     /// The response to a mirror, which lacks its page. The changes are as of the clone that the page is read from.
-    Mirror(Asker, Box<WatchResponse>),
+    Mirror(Requester, Box<WatchResponse>),
     /// A write that waits for its trial against the quota.
-    Write(Origin, Box<kv::Request>),
+    Write(WriteOrigin, Box<kv::Request>),
 }
 
 impl ColdReads {
     pub(in crate::node::replica) fn count(&self) -> usize {
-        self.out.len()
+        self.running.len()
     }
 
-    fn add(&mut self, pending: Pending) -> u64 {
-        self.tickets += 1;
-        self.out.insert(self.tickets, pending);
-        self.tickets
+    fn add(&mut self, pending: ColdRequest) -> u64 {
+        self.last_job_id += 1;
+        self.running.insert(self.last_job_id, pending);
+        self.last_job_id
     }
 
     pub(in crate::node::replica) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl Host) {
-        for pending in std::mem::take(&mut self.out).into_values() {
-            reply(pending.asker(), Err(refusal.clone()), host);
+        for pending in std::mem::take(&mut self.running).into_values() {
+            reply(pending.requester(), Err(refusal.clone()), host);
         }
     }
 }
 
-impl Pending {
-    fn asker(&self) -> Asker {
-        let (Self::Query(asker, _) | Self::Mirror(asker, _) | Self::Write(Origin { asker, .. }, _)) = self;
-        *asker
+impl ColdRequest {
+    fn requester(&self) -> Requester {
+        let (Self::Query(requester, _)
+        | Self::Mirror(requester, _)
+        | Self::Write(WriteOrigin { requester, .. }, _)) = self;
+        *requester
     }
 }
 
@@ -63,21 +65,25 @@ impl Replica {
     }
 
     /// Starts a job for a read that the cache could not serve, or lets it wait for one.
-    pub(in crate::node::replica) fn read_cold(&mut self, read: ReadWaiter, host: &mut impl Host) {
+    pub(in crate::node::replica) fn start_cold_read(&mut self, read: ReadWaiter, host: &mut impl Host) {
         if !self.has_idle_reader() {
             sometimes!("a cold read waited for a reader");
-            return self.waiting.wait_for_reader(read);
+            return self.pending.queue_cold_read(read);
         }
         sometimes!("a query went to a reader");
-        let asker = Asker { client: read.client, id: read.id };
+        let requester = Requester { client: read.client, id: read.id };
         let (pending, query) = match read.query {
             Query::WatchRequest(watch) => match self.map.watch_changes(self.watches.history(), &watch) {
-                (response, Some(scan)) => (Pending::Mirror(asker, response.into()), Query::Scan(scan)),
-                (response, None) => return reply(asker, Ok(Answer::WatchResponse(response.into())), host),
+                (response, Some(scan)) => {
+                    (ColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
+                }
+                (response, None) => {
+                    return reply(requester, Ok(ResponseBody::WatchResponse(response.into())), host);
+                }
             },
-            query => (Pending::Query(asker, read.arrived), query),
+            query => (ColdRequest::Query(requester, read.arrived_at), query),
         };
-        let clock = Some(LentClock { log_time: self.ttl_clock(), runs_for: Duration::ZERO });
+        let clock = Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
         let state = LentMap {
             map: self.map.without_sessions(),
             snapshots: self.read_snapshots.states(),
@@ -85,37 +91,37 @@ impl Replica {
             clock,
         };
         let (ticket, state) = (self.cold_reads.add(pending), state.blocking_clone_for(&query).into());
-        self.counts.cold_reads += 1;
-        host.start(Job::Tables(TableJob::Read { ticket, state, query }));
+        self.counters.cold_reads += 1;
+        host.start_job(Job::Tables(TableJob::Read { job_id: ticket, state, query }));
     }
 
-    pub(in crate::node::replica) fn cold_read_ended(
+    pub(in crate::node::replica) fn on_cold_read_finished(
         &mut self,
         now: Duration,
         ticket: u64,
-        result: ReadResult<Option<Answer>>,
+        result: ReadResult<Option<ResponseBody>>,
         host: &mut impl Host,
     ) {
-        let Some(pending) = self.cold_reads.out.remove(&ticket) else { return };
-        let asker = pending.asker();
+        let Some(pending) = self.cold_reads.running.remove(&ticket) else { return };
+        let requester = pending.requester();
         let body = match (pending, result) {
-            (_, Err(error)) => Err(self.refusal_for(&error, host)),
-            (Pending::Mirror(_, changes), Ok(Some(Answer::Page { page, .. }))) => {
-                Ok(Answer::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
+            (_, Err(error)) => Err(self.refusal_for_table_error(&error, host)),
+            (ColdRequest::Mirror(_, changes), Ok(Some(ResponseBody::Page { page, .. }))) => {
+                Ok(ResponseBody::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
             }
-            (Pending::Query(_, arrived), Ok(Some(answer))) => {
-                host.timed(Timed::Read, now.saturating_sub(arrived));
-                Ok(answer)
+            (ColdRequest::Query(_, arrived), Ok(Some(response))) => {
+                host.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
+                Ok(response)
             }
             (_, Ok(_)) => Err(Refusal::Busy),
         };
-        reply(asker, body, host);
+        reply(requester, body, host);
     }
 
     /// Starts a job for the trial of a write near the quota. The write is proposed when that ends.
-    pub(in crate::node::replica) fn try_cold(
+    pub(in crate::node::replica) fn start_cold_quota_check(
         &mut self,
-        origin: Origin,
+        origin: WriteOrigin,
         request: kv::Request,
         host: &mut impl Host,
     ) -> Result<(), Refusal> {
@@ -123,33 +129,37 @@ impl Replica {
             return Err(Refusal::Busy);
         }
         sometimes!("a write near the quota waited for a reader");
-        let (ticket, map) =
-            (self.cold_reads.add(Pending::Write(origin, request.clone().into())), self.map.blocking_clone());
-        host.start(Job::Tables(TableJob::Try { ticket, map: map.into(), request }));
+        let (ticket, map) = (
+            self.cold_reads.add(ColdRequest::Write(origin, request.clone().into())),
+            self.map.blocking_clone(),
+        );
+        host.start_job(Job::Tables(TableJob::MeasureGrowth { job_id: ticket, map: map.into(), request }));
         Ok(())
     }
 
-    pub(in crate::node::replica) fn trial_ended(
+    pub(in crate::node::replica) fn on_cold_quota_check_finished(
         &mut self,
         now: Duration,
         ticket: u64,
         result: ReadResult<Growth>,
         host: &mut impl Host,
     ) {
-        let Some(Pending::Write(origin, request)) = self.cold_reads.out.remove(&ticket) else { return };
+        let Some(ColdRequest::Write(origin, request)) = self.cold_reads.running.remove(&ticket) else {
+            return;
+        };
         match result {
-            Ok(growth) => self.propose_tried(now, origin, *request, growth, host),
-            Err(error) => reply(origin.asker, Err(self.refusal_for(&error, host)), host),
+            Ok(growth) => self.propose_after_quota_check(now, origin, *request, growth, host),
+            Err(error) => reply(origin.requester, Err(self.refusal_for_table_error(&error, host)), host),
         }
     }
 
     /// The client tries again.
-    fn refusal_for(&mut self, error: &TableError, host: &mut impl Host) -> Refusal {
-        if let Some(damage) = Damage::of_read(error) {
-            self.fail_on(damage, host);
+    fn refusal_for_table_error(&mut self, error: &TableError, host: &mut impl Host) -> Refusal {
+        if let Some(damage) = TableDamage::from_read_error(error) {
+            self.on_needed_block_damaged(damage, host);
             sometimes!("a cold read met damage");
             return match (self.awaits_repair(), &self.fault) {
-                (true, _) => self.not_leader(),
+                (true, _) => self.not_leader_refusal(),
                 (false, Some(_)) => Refusal::Stopping,
                 (false, None) => Refusal::Busy,
             };
@@ -160,6 +170,6 @@ impl Replica {
     }
 }
 
-fn reply(Asker { client, id }: Asker, body: Result<Answer, Refusal>, host: &mut impl Host) {
+fn reply(Requester { client, id }: Requester, body: Result<ResponseBody, Refusal>, host: &mut impl Host) {
     host.reply(client, Response { id, body });
 }

@@ -11,32 +11,32 @@
 use raftmap_storage::types::Index;
 
 use crate::clerk::machine::{LentClock, LentMap};
-use crate::node::replica::expiry::STEP_MAX;
+use crate::node::replica::expiry::CLOCK_STEP_MAX;
 use crate::node::replica::{Host, Replica};
 use crate::raft::RoleKind;
 
 /// What the replica remembers of the current loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::node::replica) struct Loan {
-    terms: Terms,
+pub(in crate::node::replica) struct MapLoan {
+    conditions: LoanConditions,
     /// The revision of the read snapshots.
-    snapshots: u64,
+    read_snapshots_revision: u64,
     clock: Option<LentClock>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Terms {
+struct LoanConditions {
     applied: Index,
     is_linearizable: bool,
 }
 
 impl Replica {
     /// The terms on which the map could be lent now.
-    fn terms(&self) -> Option<Terms> {
+    fn loan_conditions(&self) -> Option<LoanConditions> {
         let (applied, state) = (self.map.applied(), self.raft.soft_state());
         if self.check_fault().is_err()
-            || !self.has_cluster()
-            || applied.index < self.found
+            || !self.is_in_serving_cluster()
+            || applied.index < self.recovered_last_index
             || self.awaits_cleanup()
             || self.awaits_repair()
         {
@@ -45,52 +45,54 @@ impl Replica {
         let is_linearizable = state.role == RoleKind::Leader
             && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
-            && (applied.index == self.raft.commit_index() || self.has_backlog_alone())
-            && self.membership.not_serving(&self.raft).is_none();
-        Some(Terms { applied: applied.index, is_linearizable })
+            && (applied.index == self.raft.commit_index() || self.is_sole_member_with_backlog())
+            && self.membership.not_serving_reason(&self.raft).is_none();
+        Some(LoanConditions { applied: applied.index, is_linearizable })
     }
 
     /// Whether entries wait for the disk that no other node has. A member that was just removed may have shown some.
-    fn has_backlog_alone(&self) -> bool {
+    fn is_sole_member_with_backlog(&self) -> bool {
         !self.backlog.is_empty()
-            && self.is_alone()
+            && self.is_sole_member()
             && self.raft.configuration_positions()[0].index <= self.map.applied_index()
     }
 
     /// Whether the applied state is linearizable as it is.
-    pub(super) fn lends_newest(&self) -> bool {
-        self.terms().is_some_and(|terms| terms.is_linearizable)
+    pub(super) fn applied_state_is_linearizable(&self) -> bool {
+        self.loan_conditions().is_some_and(|terms| terms.is_linearizable)
     }
 
     /// Lends the map if it may be lent, or brings the loan up to date.
-    pub(in crate::node::replica) fn lend(&mut self, host: &mut impl Host) {
-        let has_clock = self.soft.role == RoleKind::Leader && self.map.ttls_len() > 0;
+    pub(in crate::node::replica) fn lend_map(&mut self, host: &mut impl Host) {
+        let has_clock = self.soft_state.role == RoleKind::Leader && self.map.ttls_len() > 0;
         let clock = has_clock.then(|| LentClock {
             log_time: self.expiry.latest(),
-            runs_for: self.private_time.as_ref().and(self.clock_sleep()).unwrap_or_default() + STEP_MAX,
+            runs_for: self.private_time.as_ref().and(self.time_until_expiry_check()).unwrap_or_default()
+                + CLOCK_STEP_MAX,
         });
-        let snapshots = self.read_snapshots.revision();
-        let loan = self.terms().map(|terms| Loan { terms, snapshots, clock });
-        if std::mem::replace(&mut self.loan, loan) != loan {
-            host.lend(loan.map(|loan| LentMap {
+        let read_snapshots_revision = self.read_snapshots.revision();
+        let loan =
+            self.loan_conditions().map(|conditions| MapLoan { conditions, read_snapshots_revision, clock });
+        if std::mem::replace(&mut self.map_loan, loan) != loan {
+            host.lend_map(loan.map(|loan| LentMap {
                 map: self.map.without_sessions(),
                 snapshots: self.read_snapshots.states(),
-                is_linearizable: loan.terms.is_linearizable,
+                is_linearizable: loan.conditions.is_linearizable,
                 clock,
             }));
         }
     }
 
-    pub(in crate::node::replica) fn withdraw(&mut self, host: &mut impl Host) {
-        if self.loan.take().is_some() {
-            host.lend(None);
+    pub(in crate::node::replica) fn withdraw_lent_map(&mut self, host: &mut impl Host) {
+        if self.map_loan.take().is_some() {
+            host.lend_map(None);
         }
     }
 
     /// Withdraws a loan whose terms no longer hold.
-    pub(in crate::node::replica) fn check_loan(&mut self, host: &mut impl Host) {
-        if self.loan.is_some_and(|loan| Some(loan.terms) != self.terms()) {
-            self.withdraw(host);
+    pub(in crate::node::replica) fn withdraw_map_if_outdated(&mut self, host: &mut impl Host) {
+        if self.map_loan.is_some_and(|loan| Some(loan.conditions) != self.loan_conditions()) {
+            self.withdraw_lent_map(host);
         }
     }
 }

@@ -5,69 +5,70 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::kv::WatchRequest;
-use crate::node::replica::{Asker, ClientId};
+use crate::node::replica::{ClientId, Requester};
 
 /// Prefixes are truncated to this length, which bounds the lookups per write.
-const PREFIX_BYTES: usize = 64;
+const INDEXED_PREFIX_BYTES_MAX: usize = 64;
 /// Maximum number of watch requests that one connection may have waiting. Further ones are refused with `Busy`.
-const OF_ONE_MAX: usize = 16_384;
+const PARKED_PER_CLIENT_MAX: usize = 16_384;
 /// Maximum bytes of all parked requests. Overflow is refused with `Busy`.
-const BYTES_MAX: usize = 64 << 20;
+const PARKED_BYTES_MAX: usize = 64 << 20;
 /// The memory of a request, besides its keys.
-const REQUEST_BYTES: usize = 512;
+const REQUEST_OVERHEAD_BYTES: usize = 512;
 
 /// The tick at which a request times out, and its sequence number.
-type Ticket = (u64, u64);
+type ParkedId = (u64, u64);
 
 #[derive(Debug)]
-pub(super) struct Parked {
-    pub(in crate::node::replica) asker: Asker,
+pub(super) struct ParkedWatch {
+    pub(in crate::node::replica) requester: Requester,
     pub(super) watch: Box<WatchRequest>,
     /// The watched keys have not changed up to this index. The history may have dropped that range meanwhile.
-    pub(super) quiet_until: u64,
+    pub(super) unchanged_through: u64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ParkedRequests {
-    parked: BTreeMap<Ticket, Parked>,
+pub(super) struct ParkedWatches {
+    parked: BTreeMap<ParkedId, ParkedWatch>,
     /// By the length of a prefix, and by the prefix.
-    prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<Ticket>>>,
+    by_prefix: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<ParkedId>>>,
     /// Watch requests whose wait has ended, and that are still to be answered.
-    woken: VecDeque<Parked>,
-    /// How many watch requests each connection has waiting, parked or woken. `OF_ONE_MAX` bounds each count.
-    of_each: BTreeMap<ClientId, usize>,
+    woken: VecDeque<ParkedWatch>,
+    /// How many watch requests each connection has waiting, parked or woken. `PARKED_PER_CLIENT_MAX` bounds each count.
+    count_by_client: BTreeMap<ClientId, usize>,
     bytes: usize,
     ticks: u64,
-    numbered: u64,
+    last_sequence: u64,
 }
 
-impl ParkedRequests {
+impl ParkedWatches {
     pub(in crate::node::replica) fn len(&self) -> usize {
         self.parked.len() + self.woken.len()
     }
 
     /// Parks a request for at most `ticks`. `false`: there is no room for it.
-    pub(super) fn park(&mut self, asker: Asker, watch: Box<WatchRequest>, ticks: u32) -> bool {
-        let is_greedy = self.of_each.get(&asker.client).is_some_and(|count| *count >= OF_ONE_MAX);
-        if is_greedy || self.bytes + bytes(&watch) > BYTES_MAX {
+    pub(super) fn park(&mut self, requester: Requester, watch: Box<WatchRequest>, ticks: u32) -> bool {
+        let is_greedy =
+            self.count_by_client.get(&requester.client).is_some_and(|count| *count >= PARKED_PER_CLIENT_MAX);
+        if is_greedy || self.bytes + request_bytes(&watch) > PARKED_BYTES_MAX {
             return false;
         }
-        *self.of_each.entry(asker.client).or_default() += 1;
-        self.bytes += bytes(&watch);
-        self.numbered += 1;
-        let (ticket, prefix) = ((self.ticks + u64::from(ticks), self.numbered), prefix(&watch));
-        self.prefixes.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(ticket);
-        self.parked.insert(ticket, Parked { asker, quiet_until: watch.after, watch });
+        *self.count_by_client.entry(requester.client).or_default() += 1;
+        self.bytes += request_bytes(&watch);
+        self.last_sequence += 1;
+        let (ticket, prefix) = ((self.ticks + u64::from(ticks), self.last_sequence), indexed_prefix(&watch));
+        self.by_prefix.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(ticket);
+        self.parked.insert(ticket, ParkedWatch { requester, unchanged_through: watch.after, watch });
         true
     }
 
     /// The entry at `index` has changed `key`.
-    pub(in crate::node::replica) fn changed(&mut self, index: u64, key: &[u8]) {
+    pub(in crate::node::replica) fn on_key_changed(&mut self, index: u64, key: &[u8]) {
         if self.parked.is_empty() {
             return;
         }
-        let near = self.prefixes.iter().filter_map(|(length, prefixes)| prefixes.get(key.get(..*length)?));
-        let is_news = |parked: &Parked| parked.watch.after < index && parked.watch.keys.contains(key);
+        let near = self.by_prefix.iter().filter_map(|(length, prefixes)| prefixes.get(key.get(..*length)?));
+        let is_news = |parked: &ParkedWatch| parked.watch.after < index && parked.watch.keys.contains(key);
         let concerned = near.flatten().filter(|ticket| self.parked.get(ticket).is_some_and(is_news));
         for ticket in concerned.copied().collect::<Vec<_>>() {
             self.wake(ticket, index - 1);
@@ -75,7 +76,7 @@ impl ParkedRequests {
     }
 
     /// Ticks until the first request times out.
-    pub(in crate::node::replica) fn acts_in(&self) -> Option<u32> {
+    pub(in crate::node::replica) fn ticks_until_timeout(&self) -> Option<u32> {
         let (due, _) = self.parked.keys().next()?;
         Some(u32::try_from(due.saturating_sub(self.ticks)).unwrap_or(u32::MAX))
     }
@@ -95,18 +96,18 @@ impl ParkedRequests {
         }
     }
 
-    fn wake(&mut self, ticket: Ticket, quiet_until: u64) {
+    fn wake(&mut self, ticket: ParkedId, quiet_until: u64) {
         let Some(mut parked) = self.parked.remove(&ticket) else { return };
-        let prefix = prefix(&parked.watch);
-        if let Some(prefixes) = self.prefixes.get_mut(&prefix.len()) {
+        let prefix = indexed_prefix(&parked.watch);
+        if let Some(prefixes) = self.by_prefix.get_mut(&prefix.len()) {
             if prefixes.get_mut(prefix).is_some_and(|tickets| tickets.remove(&ticket) && tickets.is_empty()) {
                 prefixes.remove(prefix);
             }
             if prefixes.is_empty() {
-                self.prefixes.remove(&prefix.len());
+                self.by_prefix.remove(&prefix.len());
             }
         }
-        parked.quiet_until = parked.quiet_until.max(quiet_until);
+        parked.unchanged_through = parked.unchanged_through.max(quiet_until);
         self.woken.push_back(parked);
     }
 
@@ -114,22 +115,22 @@ impl ParkedRequests {
         !self.woken.is_empty()
     }
 
-    pub(super) fn next_woken(&mut self) -> Option<Parked> {
+    pub(super) fn next_woken(&mut self) -> Option<ParkedWatch> {
         let parked = self.woken.pop_front()?;
-        self.bytes -= bytes(&parked.watch);
-        match self.of_each.get_mut(&parked.asker.client) {
+        self.bytes -= request_bytes(&parked.watch);
+        match self.count_by_client.get_mut(&parked.requester.client) {
             Some(count @ 2..) => *count -= 1,
-            Some(_) | None => _ = self.of_each.remove(&parked.asker.client),
+            Some(_) | None => _ = self.count_by_client.remove(&parked.requester.client),
         }
         Some(parked)
     }
 }
 
-fn prefix(watch: &WatchRequest) -> &[u8] {
+fn indexed_prefix(watch: &WatchRequest) -> &[u8] {
     let shared = watch.keys.common_prefix();
-    shared.get(..PREFIX_BYTES).unwrap_or(shared)
+    shared.get(..INDEXED_PREFIX_BYTES_MAX).unwrap_or(shared)
 }
 
-fn bytes(watch: &WatchRequest) -> usize {
-    REQUEST_BYTES + 3 * watch.longest_key()
+fn request_bytes(watch: &WatchRequest) -> usize {
+    REQUEST_OVERHEAD_BYTES + 3 * watch.longest_key()
 }

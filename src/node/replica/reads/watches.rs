@@ -1,18 +1,18 @@
 //! Serves watch requests: at once if there are changes to report, otherwise when the next change is applied.
 
 use super::PAGE_COST;
-use super::parked::{Parked, ParkedRequests};
+use super::parked::{ParkedWatch, ParkedWatches};
 use crate::config::TICK;
 use crate::kv::{Effect, History, LoadedThrough, PAGE_BYTES, StateMachine, WatchRequest, WatchResponse};
-use crate::node::replica::{Asker, Host};
-use crate::wire::client::{Answer, Refusal, Response};
+use crate::node::replica::{Host, Requester};
+use crate::wire::client::{Refusal, Response, ResponseBody};
 
 /// The longest that a request waits for a change.
 const WAIT_MS_MAX: u32 = 10_000;
 /// The longest that a request waits for this member to catch up: a follower learns of a commit some ticks late.
-const CATCH_UP_MS: u32 = 200;
+const CATCH_UP_TIMEOUT_MS: u32 = 200;
 /// Scanning this many entries of history costs as much as reading one value.
-const LOOKED_THROUGH: u64 = 128;
+const HISTORY_ENTRIES_PER_COST: u64 = 128;
 
 /// The latest changes of the map, and the requests that wait for the next ones.
 #[derive(Debug)]
@@ -20,11 +20,11 @@ pub(in crate::node::replica) struct Watches {
     history: History,
     /// The bound of `history` from the first request on. Before that it has a quarter.
     history_bytes: usize,
-    parked: ParkedRequests,
+    parked: ParkedWatches,
 }
 
 /// What a replica lends to its watches for one call.
-pub(super) struct Source<'a> {
+pub(super) struct WatchContext<'a> {
     pub(in crate::node::replica) map: &'a StateMachine,
     pub(super) is_leader: bool,
     /// The refusal that redirects a client to the leader.
@@ -35,7 +35,7 @@ impl Watches {
     pub(in crate::node::replica) fn new(history_bytes: usize, applied: u64) -> Self {
         let mut history = History::new(history_bytes / 4);
         history.reset_at(applied);
-        Self { history, history_bytes, parked: ParkedRequests::default() }
+        Self { history, history_bytes, parked: ParkedWatches::default() }
     }
 
     pub(in crate::node::replica) fn history(&self) -> &History {
@@ -48,14 +48,14 @@ impl Watches {
     }
 
     /// The entry at `index` has changed `key`.
-    pub(in crate::node::replica) fn changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
+    pub(in crate::node::replica) fn on_key_changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
         self.history.record_change(index, key, effect);
-        self.parked.changed(index, key);
+        self.parked.on_key_changed(index, key);
     }
 
     /// Ticks until the wait of a request is over, if one waits.
-    pub(in crate::node::replica) fn acts_in(&self) -> Option<u32> {
-        self.parked.acts_in()
+    pub(in crate::node::replica) fn ticks_until_timeout(&self) -> Option<u32> {
+        self.parked.ticks_until_timeout()
     }
 
     pub(in crate::node::replica) fn tick(&mut self, applied: u64) {
@@ -63,47 +63,59 @@ impl Watches {
     }
 
     /// A snapshot at `index` replaces the map, which had applied the entries up to `applied`.
-    pub(in crate::node::replica) fn skip_to(&mut self, applied: u64, index: u64) {
+    pub(in crate::node::replica) fn on_snapshot_installed(&mut self, applied: u64, index: u64) {
         self.parked.wake_all(applied);
         self.history.reset_at(index);
     }
 
     /// Answers a request, or parks it if there is no change to report. Returns the cost, or the request if its page needs the disk.
-    pub(super) fn answer(
+    pub(super) fn answer_or_park(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         watch: Box<WatchRequest>,
-        source: Source<'_>,
+        source: WatchContext<'_>,
         host: &mut impl Host,
     ) -> Result<usize, Box<WatchRequest>> {
         self.history.set_bytes_max(self.history_bytes);
-        if watch.through != LoadedThrough::Nothing && self.leader_may_know_more(&source, watch.after) {
-            tell(asker, Err(source.redirect), host);
+        if watch.through != LoadedThrough::Nothing && self.leader_may_have_older_history(&source, watch.after)
+        {
+            send_watch_response(requester, Err(source.redirect), host);
             return Ok(1);
         }
         let Ok(response) = source.map.serve_watch(&self.history, &watch) else { return Err(watch) };
-        let cost = cost(&response);
+        let cost = response_cost(&response);
         match watch.wait_ms > 0 && response == WatchResponse::without_changes(watch.after..response.index) {
-            true => self.park(asker, watch, WAIT_MS_MAX, host),
-            false => tell(asker, Ok(response), host),
+            true => self.park(requester, watch, WAIT_MS_MAX, host),
+            false => send_watch_response(requester, Ok(response), host),
         }
         Ok(cost)
     }
 
     /// A follower that has restarted or installed a snapshot reports no gap: its leader may still have the history.
-    fn leader_may_know_more(&self, source: &Source<'_>, after: u64) -> bool {
+    fn leader_may_have_older_history(&self, source: &WatchContext<'_>, after: u64) -> bool {
         !source.is_leader && after < self.history.complete_after()
     }
 
     /// Parks the request of a client that has seen a later index than this member has applied.
-    pub(super) fn answer_later(&mut self, asker: Asker, watch: Box<WatchRequest>, host: &mut impl Host) {
-        self.park(asker, watch, CATCH_UP_MS, host);
+    pub(super) fn park_until_caught_up(
+        &mut self,
+        requester: Requester,
+        watch: Box<WatchRequest>,
+        host: &mut impl Host,
+    ) {
+        self.park(requester, watch, CATCH_UP_TIMEOUT_MS, host);
     }
 
-    fn park(&mut self, asker: Asker, watch: Box<WatchRequest>, wait_ms_max: u32, host: &mut impl Host) {
+    fn park(
+        &mut self,
+        requester: Requester,
+        watch: Box<WatchRequest>,
+        wait_ms_max: u32,
+        host: &mut impl Host,
+    ) {
         let ticks = watch.wait_ms.min(wait_ms_max) / TICK.as_millis() as u32;
-        if !self.parked.park(asker, watch, ticks) {
-            tell(asker, Err(Refusal::Busy), host);
+        if !self.parked.park(requester, watch, ticks) {
+            send_watch_response(requester, Err(Refusal::Busy), host);
         }
     }
 
@@ -112,20 +124,22 @@ impl Watches {
     }
 
     /// Answers the next request that was woken, if there is one. Returns the cost.
-    pub(super) fn answer_woken(&mut self, source: &Source<'_>, host: &mut impl Host) -> Option<usize> {
-        let Parked { asker, mut watch, quiet_until } = self.parked.next_woken()?;
-        if source.map.applied().index.0 < watch.after || self.leader_may_know_more(source, quiet_until) {
-            tell(asker, Err(source.redirect.clone()), host);
+    pub(super) fn answer_woken(&mut self, source: &WatchContext<'_>, host: &mut impl Host) -> Option<usize> {
+        let ParkedWatch { requester, mut watch, unchanged_through } = self.parked.next_woken()?;
+        if source.map.applied().index.0 < watch.after
+            || self.leader_may_have_older_history(source, unchanged_through)
+        {
+            send_watch_response(requester, Err(source.redirect.clone()), host);
             return Some(1);
         }
-        let asked_after = std::mem::replace(&mut watch.after, quiet_until);
+        let asked_after = std::mem::replace(&mut watch.after, unchanged_through);
         // A request that gets a page is never parked.
         let (mut response, _) = source.map.watch_changes(&self.history, &watch);
-        let cost = cost(&response);
-        if response.after == quiet_until {
+        let cost = response_cost(&response);
+        if response.after == unchanged_through {
             response.after = asked_after;
         }
-        tell(asker, Ok(response), host);
+        send_watch_response(requester, Ok(response), host);
         Some(cost)
     }
 
@@ -138,21 +152,25 @@ impl Watches {
     ) {
         self.parked.wake_all(applied);
         while let Some(parked) = self.parked.next_woken() {
-            tell(parked.asker, Err(refusal.clone()), host);
+            send_watch_response(parked.requester, Err(refusal.clone()), host);
         }
     }
 }
 
-fn tell(Asker { client, id }: Asker, response: Result<WatchResponse, Refusal>, host: &mut impl Host) {
+fn send_watch_response(
+    Requester { client, id }: Requester,
+    response: Result<WatchResponse, Refusal>,
+    host: &mut impl Host,
+) {
     host.reply(
         client,
-        Response { id, body: response.map(|response| Answer::WatchResponse(Box::new(response))) },
+        Response { id, body: response.map(|response| ResponseBody::WatchResponse(Box::new(response))) },
     );
 }
 
 /// The cost of a response, where reading one value costs 1.
-fn cost(response: &WatchResponse) -> usize {
-    let looked = (response.index - response.after) / LOOKED_THROUGH;
+fn response_cost(response: &WatchResponse) -> usize {
+    let looked = (response.index - response.after) / HISTORY_ENTRIES_PER_COST;
     let bytes: usize =
         response.changes.iter().flat_map(|change| &change.value).map(|value| value.len()).sum();
     let page = if response.page.is_some() { PAGE_COST } else { 0 };

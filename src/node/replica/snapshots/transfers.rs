@@ -3,7 +3,7 @@
 //! | leader      | member                                            | is sent                                          |
 //! |-------------|---------------------------------------------------|--------------------------------------------------|
 //! | in memory   | any                                               | the snapshot file                                |
-//! | with tables | with tables that reach the leader's horizon       | a [stream](Outgoing) of the changes since then   |
+//! | with tables | with tables that reach the leader's horizon       | a [stream](OutgoingStream) of the changes since then   |
 //! | with tables | with older tables, or too little memory for the map | a stream of the whole map                      |
 //! | with tables | with memory for the map, or of an earlier release | a temporary snapshot file with all pairs         |
 
@@ -14,54 +14,54 @@ use raftmap_storage::table::{Changes, Table};
 use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
 use crate::node::replica::{Host, Job, Replica};
-use crate::node::snapshot::stream::Outgoing;
+use crate::node::snapshot::stream::OutgoingStream;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Incarnation, RoleKind};
-use crate::wire::handshake::Note;
+use crate::wire::handshake::PeerNote;
 use crate::wire::table_report::TableReport;
 
 /// Ticks for which an interrupted stream is kept without any progress. It holds the space of replaced tables.
-const RESUMABLE_TICKS: u32 = 6_000;
+const RESUME_TIMEOUT_TICKS: u32 = 6_000;
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct Transfers {
+pub(in crate::node::replica) struct SnapshotTransfers {
     /// What this node has last told the others.
-    told: TableReport,
+    last_sent_report: TableReport,
     /// What each connected member has last told this node.
     reports: BTreeMap<NodeId, TableReport>,
     /// The members whose first report on their connection is on its way. A transfer waits for it once.
     unreported: BTreeSet<NodeId>,
     /// The streams that are being sent, or were interrupted.
-    streams: BTreeMap<NodeId, Stream>,
+    streams: BTreeMap<NodeId, StreamTransfer>,
     /// The members to which a snapshot is on its way, and whether each awaited repair when that began.
     sending: BTreeMap<Incarnation, bool>,
 }
 
 #[derive(Debug)]
-struct Stream {
+struct StreamTransfer {
     /// The run of the member that it is for: a restart loses what has arrived.
     peer: (Incarnation, u64),
     /// The member's base when the stream began.
     base: u64,
     snapshot: SnapshotId,
     configuration: Arc<Configuration>,
-    outgoing: Arc<Outgoing>,
+    outgoing: Arc<OutgoingStream>,
     is_being_sent: bool,
     /// How far its attempts have come, and the ticks since one has come further.
     progress: (u64, u32),
 }
 
-impl Transfers {
+impl SnapshotTransfers {
     pub(in crate::node::replica) fn report_of(&self, peer: NodeId) -> TableReport {
         self.reports.get(&peer).copied().unwrap_or_default()
     }
 
-    pub(in crate::node::replica) fn is_any_short_of_room(&self) -> bool {
-        self.reports.values().any(|report| report.is_short_of_room)
+    pub(in crate::node::replica) fn is_any_peer_low_on_space(&self) -> bool {
+        self.reports.values().any(|report| report.is_low_on_space)
     }
 
     /// The connected members that await repair, and their applied indexes.
-    pub(in crate::node::replica) fn damaged(&self) -> impl Iterator<Item = (NodeId, Index)> {
+    pub(in crate::node::replica) fn damaged_peers(&self) -> impl Iterator<Item = (NodeId, Index)> {
         self.reports.iter().filter_map(|(peer, report)| Some((*peer, Index(report.damaged_at?))))
     }
 
@@ -83,14 +83,14 @@ impl Transfers {
     }
 
     /// Whether a member cannot keep a map of this size in memory.
-    pub(super) fn is_any_smaller_than(&self, map_bytes: u64) -> bool {
+    pub(super) fn any_peer_lacks_memory_for(&self, map_bytes: u64) -> bool {
         self.reports.values().any(|report| report.map_bytes.is_some_and(|most| most < map_bytes))
     }
 
     pub(in crate::node::replica) fn tick(&mut self) {
         self.streams.retain(|_, stream| {
             stream.progress.1 = stream.progress.1.saturating_add(1);
-            stream.is_being_sent || stream.progress.1 < RESUMABLE_TICKS
+            stream.is_being_sent || stream.progress.1 < RESUME_TIMEOUT_TICKS
         });
     }
 
@@ -112,36 +112,39 @@ impl Replica {
         let is_allowed = self.raft.settled_configuration().cluster_version.has_tables();
         let is_sound = self.map.has_tables() && self.damage().is_none();
         TableReport {
-            base: self.tables.base().filter(|_| is_sound).map_or(0, |index| index.0),
+            base: self.tables.recorded_table_index().filter(|_| is_sound).map_or(0, |index| index.0),
             map_bytes: if self.map.has_tables() { Some(0) } else { may_move.then_some(map_bytes) },
-            disk_space: self.disk_space().filter(|_| is_allowed && self.may_have_tables()),
-            is_short_of_room: self.map.has_tables() && self.is_short_of_room(),
+            disk_space: self.rounded_disk_space().filter(|_| is_allowed && self.may_have_tables()),
+            is_low_on_space: self.map.has_tables() && self.is_low_on_space(),
             damaged_at: self.awaits_repair().then(|| self.map.applied_index().0),
         }
     }
 
     /// Tells the connected members if this node's report has changed.
-    pub(in crate::node::replica) fn report_tables(&mut self, host: &mut impl Host) {
+    pub(in crate::node::replica) fn send_table_report_if_changed(&mut self, host: &mut impl Host) {
         let report = self.table_report();
-        if std::mem::replace(&mut self.transfers.told, report) != report {
-            self.membership.peers_with_tables().for_each(|peer| host.note(peer, Note::Tables(report)));
+        if std::mem::replace(&mut self.transfers.last_sent_report, report) != report {
+            self.membership
+                .peers_with_tables()
+                .for_each(|peer| host.send_note(peer, PeerNote::Tables(report)));
         }
     }
 
     /// A connection to `peer` has begun or ended. A new one may be to another data directory.
-    pub(in crate::node::replica) fn reset_reports(&mut self, peer: NodeId, host: &mut impl Host) {
+    pub(in crate::node::replica) fn reset_table_reports(&mut self, peer: NodeId, host: &mut impl Host) {
         self.transfers.reports.remove(&peer);
         self.transfers.unreported.remove(&peer);
         let (report, is_connected) =
             (self.table_report(), self.membership.peers_with_tables().any(|connected| connected == peer));
-        if is_connected && self.membership.memory_of(peer).is_some() {
+        if is_connected && self.membership.memory_limit_of(peer).is_some() {
             self.transfers.unreported.insert(peer);
         }
         // A member with a memory limit may have reported a disk in an earlier run.
-        if is_connected && (report != TableReport::default() || self.membership.memory().is_some()) {
-            host.note(peer, Note::Tables(report));
+        if is_connected && (report != TableReport::default() || self.membership.own_memory_limit().is_some())
+        {
+            host.send_note(peer, PeerNote::Tables(report));
         }
-        self.report_tables(host);
+        self.send_table_report_if_changed(host);
     }
 
     pub(in crate::node::replica) fn on_table_report(&mut self, peer: NodeId, report: TableReport) {
@@ -153,15 +156,16 @@ impl Replica {
 
     /// Sends the stream that was interrupted, if `peer` can still have its beginning. Returns whether there is one.
     pub(super) fn resume_stream(&mut self, peer: Incarnation, host: &mut impl Host) -> bool {
-        let run = (peer, self.membership.boot_of(peer.id));
+        let run = (peer, self.membership.boot_count_of(peer.id));
         let base = self.transfers.reports.get(&peer.id).map(|report| report.base);
-        let Transfers { streams, .. } = &mut self.transfers;
-        let is_for_peer = |stream: &Stream| stream.peer == run && base.is_none_or(|base| base == stream.base);
+        let SnapshotTransfers { streams, .. } = &mut self.transfers;
+        let is_for_peer =
+            |stream: &StreamTransfer| stream.peer == run && base.is_none_or(|base| base == stream.base);
         let Some(mut stream) = streams.remove(&peer.id).filter(is_for_peer) else { return false };
         stream.is_being_sent = true;
-        host.start(Job::SendSnapshot {
+        host.start_job(Job::SendSnapshot {
             peer,
-            term: self.soft.term,
+            term: self.soft_state.term,
             snapshot: stream.snapshot,
             tables: Vec::new(),
             stream: Some(stream.outgoing.clone()),
@@ -169,11 +173,11 @@ impl Replica {
         });
         let snapshot = stream.snapshot;
         streams.insert(peer.id, stream);
-        self.transfer_began(peer, snapshot);
+        self.record_transfer_start(peer, snapshot);
         true
     }
 
-    fn transfer_began(&mut self, peer: Incarnation, snapshot: SnapshotId) {
+    fn record_transfer_start(&mut self, peer: Incarnation, snapshot: SnapshotId) {
         let is_repair = self.transfers.is_damaged(peer.id);
         self.transfers.sending.insert(peer, is_repair);
         if is_repair {
@@ -196,13 +200,17 @@ impl Replica {
         let tables: Vec<_> = self.map.tables().iter().filter(is_needed).cloned().collect();
         let TableReport { base, map_bytes, .. } = self.transfers.report_of(peer.id);
         let is_streamed = configuration.cluster_version.has_tables()
-            && self.tables.latest_without_pairs().zip(map_bytes).is_some_and(|(live, most)| live >= most);
+            && self
+                .tables
+                .latest_live_bytes_if_in_tables()
+                .zip(map_bytes)
+                .is_some_and(|(live, most)| live >= most);
         // A member may have a later snapshot than the leader knows of. It then ignores this one, which must still be valid.
         let after = base.min(snapshot.position.index.0.saturating_sub(1));
         let Some(changes) = Changes::since(&tables, after).filter(|_| is_streamed) else {
-            let term = self.soft.term;
-            self.transfer_began(peer, snapshot);
-            return host.start(Job::SendSnapshot {
+            let term = self.soft_state.term;
+            self.record_transfer_start(peer, snapshot);
+            return host.start_job(Job::SendSnapshot {
                 peer,
                 term,
                 snapshot,
@@ -211,12 +219,12 @@ impl Replica {
                 configuration,
             });
         };
-        let stream = Stream {
-            peer: (peer, self.membership.boot_of(peer.id)),
+        let stream = StreamTransfer {
+            peer: (peer, self.membership.boot_count_of(peer.id)),
             base,
             snapshot,
             configuration,
-            outgoing: Outgoing::new(changes).into(),
+            outgoing: OutgoingStream::new(changes).into(),
             is_being_sent: false,
             progress: (0, 0),
         };
@@ -224,7 +232,7 @@ impl Replica {
         self.resume_stream(peer, host);
     }
 
-    pub(in crate::node::replica) fn snapshot_sent(
+    pub(in crate::node::replica) fn on_snapshot_sent(
         &mut self,
         peer: Incarnation,
         result: Result<SnapshotId, ()>,
@@ -232,13 +240,15 @@ impl Replica {
         self.transfers.sending.remove(&peer);
         let stream = self.transfers.streams.remove(&peer.id);
         match (result, stream) {
-            (Ok(_), Some(stream)) if stream.outgoing.after() > 0 => self.counts.changes_sent += 1,
-            (Ok(_), _) => self.counts.whole_maps_sent += 1,
+            (Ok(_), Some(stream)) if stream.outgoing.base_index() > 0 => self.counters.changes_sent += 1,
+            (Ok(_), _) => self.counters.whole_maps_sent += 1,
             // One that was not even opened has nothing to resume.
             (Err(()), Some(stream)) if stream.outgoing.length().is_some() => {
-                let furthest = stream.outgoing.furthest();
+                let furthest = stream.outgoing.furthest_offset();
                 let progress = if furthest > stream.progress.0 { (furthest, 0) } else { stream.progress };
-                self.transfers.streams.insert(peer.id, Stream { is_being_sent: false, progress, ..stream });
+                self.transfers
+                    .streams
+                    .insert(peer.id, StreamTransfer { is_being_sent: false, progress, ..stream });
             }
             (Err(()), _) => {}
         }
@@ -258,7 +268,9 @@ impl Replica {
         if self.transfers.is_repairing(peer) || self.resume_stream(peer, host) {
             return;
         }
-        let Some(snapshot) = self.snapshot.sound().filter(|latest| self.fills(latest.position.index)) else {
+        let Some(snapshot) =
+            self.snapshot.latest_undamaged().filter(|latest| self.can_seed_empty_log(latest.position.index))
+        else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.snapshot.awaited_by.push(peer);
         };
@@ -266,9 +278,13 @@ impl Replica {
     }
 
     /// Sends the snapshot just written to the members that waited for it, or reports their transfers as failed.
-    pub(in crate::node::replica) fn serve_who_awaits(&mut self, is_written: bool, host: &mut impl Host) {
+    pub(in crate::node::replica) fn send_snapshot_to_waiting_peers(
+        &mut self,
+        is_written: bool,
+        host: &mut impl Host,
+    ) {
         for peer in std::mem::take(&mut self.snapshot.awaited_by) {
-            match is_written && self.soft.role == RoleKind::Leader {
+            match is_written && self.soft_state.role == RoleKind::Leader {
                 true => self.send_snapshot(peer, host),
                 false => self.raft.snapshot_sent(peer, Err(())),
             }

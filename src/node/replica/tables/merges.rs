@@ -15,30 +15,30 @@ use crate::node::replica::{Host, Job, Replica};
 use crate::node::tables::jobs::TableJob;
 use crate::raft::RoleKind;
 
-const RATIO: u64 = 3;
-const DISJOINT_RATIO: u64 = 24;
-const RUNNING_MAX: usize = 2;
+const SIZE_RATIO: u64 = 3;
+const DISJOINT_SIZE_RATIO: u64 = 24;
+const RUNNING_MERGES_MAX: usize = 2;
 /// The most bytes of the second merge, which keeps the tables few while the first runs.
-const SECOND_BYTES_MAX: u64 = 1 << 30;
+const SECOND_MERGE_BYTES_MAX: u64 = 1 << 30;
 /// Entries of this many bytes at once are a light load.
-const LIGHT_BYTES: usize = 4 << 10;
+const LIGHT_LOAD_BYTES: usize = 4 << 10;
 /// Ticks between a failed merge and the next.
-const PAUSE_TICKS: u32 = 100;
+const RETRY_TICKS: u32 = 100;
 
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct Merges {
-    running: Vec<Running>,
+    running: Vec<RunningMerge>,
     /// Nothing has changed since the last look at the tables.
-    is_settled: bool,
-    pause: u32,
+    is_plan_current: bool,
+    retry_ticks: u32,
     /// A merge of all tables is wanted, if it frees any bytes, once the snapshot at this index is recorded.
-    wanted_through: Option<Index>,
+    full_merge_through: Option<Index>,
     /// The last wanted merge had no room, or has failed.
-    pub(in crate::node::replica) has_given_up: bool,
+    pub(in crate::node::replica) full_merge_failed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Running {
+struct RunningMerge {
     name: TableName,
     /// The most bytes of its result.
     bytes: u64,
@@ -47,17 +47,17 @@ struct Running {
 }
 
 impl Merges {
-    pub(super) fn reconsider(&mut self) {
-        self.is_settled = false;
+    pub(super) fn invalidate_plan(&mut self) {
+        self.is_plan_current = false;
     }
 
     pub(in crate::node::replica) fn tick(&mut self) {
-        self.pause = self.pause.saturating_sub(1);
+        self.retry_ticks = self.retry_ticks.saturating_sub(1);
     }
 
     /// Whether no retry waits for ticks.
-    pub(in crate::node::replica) fn is_at_rest(&self) -> bool {
-        self.pause == 0
+    pub(in crate::node::replica) fn has_no_retry_pending(&self) -> bool {
+        self.retry_ticks == 0
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -69,14 +69,14 @@ impl Merges {
     }
 
     /// Asks for a merge of all tables up to `index`.
-    pub(in crate::node::replica) fn want_all(&mut self, index: Index) {
-        (self.wanted_through, self.has_given_up) = (self.wanted_through.max(Some(index)), false);
-        self.reconsider();
+    pub(in crate::node::replica) fn request_full_merge(&mut self, index: Index) {
+        (self.full_merge_through, self.full_merge_failed) = (self.full_merge_through.max(Some(index)), false);
+        self.invalidate_plan();
     }
 
     /// Whether that merge has neither ended nor been given up.
-    pub(in crate::node::replica) fn wants_all(&self) -> bool {
-        self.wanted_through.is_some()
+    pub(in crate::node::replica) fn is_full_merge_requested(&self) -> bool {
+        self.full_merge_through.is_some()
     }
 }
 
@@ -89,19 +89,19 @@ impl Replica {
 
     /// The bytes of the records that a merge of all tables would drop.
     pub(super) fn superseded_bytes(&self) -> u64 {
-        record_bytes(self.recorded_tables()).saturating_sub(self.tables.recorded.live_bytes)
+        total_record_bytes(self.recorded_tables()).saturating_sub(self.tables.recorded.live_bytes)
     }
 
     /// Whether the next table must wait, and so in the end the writers: merges have fallen behind.
-    pub(in crate::node::replica) fn waits_for_merges(&self) -> bool {
+    pub(in crate::node::replica) fn flush_waits_for_merges(&self) -> bool {
         let (tables, sizes, merges) = (self.map.tables(), &self.tables.sizes, &self.tables.merges);
-        let is_outrun = |merge: &Running| {
+        let is_outrun = |merge: &RunningMerge| {
             let live = merge.live_bytes.max(self.tables.recorded.live_bytes);
             let newer = &tables[tables.partition_point(|table| table.name().through <= merge.name.through)..];
-            merge.name.after == 0 && record_bytes(newer) > live / 2 + 4 * sizes.slack_bytes
+            merge.name.after == 0 && total_record_bytes(newer) > live / 2 + 4 * sizes.slack_bytes
         };
         // Without room for a merge, deletes must still reach their tables.
-        let most = if merges.is_running() { sizes.tables } else { 2 * sizes.tables };
+        let most = if merges.is_running() { sizes.tables_max } else { 2 * sizes.tables_max };
         // Until a repair nothing is merged, and one more table may be needed to make room in the log.
         (tables.len() >= most || merges.running.iter().any(is_outrun)) && !self.awaits_repair()
     }
@@ -109,26 +109,26 @@ impl Replica {
     /// Slows the running merges after a few small entries were applied. Their writers wait for each sync of the log, which would
     /// wait behind the merge's, and cannot outrun it.
     pub(in crate::node::replica) fn pace_merges(&self, applied: &[Entry], host: &mut impl Host) {
-        let is_light = || applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_BYTES;
-        if self.tables.merges.is_running() && !self.tables.merges.wants_all() && is_light() {
+        let is_light = || applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_LOAD_BYTES;
+        if self.tables.merges.is_running() && !self.tables.merges.is_full_merge_requested() && is_light() {
             host.pause_snapshot();
         }
     }
 
     pub(super) fn start_merges(&mut self, host: &mut impl Host) {
         let (may_merge, merges) =
-            (self.tables.sizes.merges && !self.awaits_repair(), &mut self.tables.merges);
-        if !may_merge || merges.pause > 0 || std::mem::replace(&mut merges.is_settled, true) {
+            (self.tables.sizes.merges_enabled && !self.awaits_repair(), &mut self.tables.merges);
+        if !may_merge || merges.retry_ticks > 0 || std::mem::replace(&mut merges.is_plan_current, true) {
             return;
         }
         let recorded = self.tables.recorded;
-        let is_wanted = self.tables.merges.wanted_through.is_some_and(|index| index <= recorded.index);
+        let is_wanted = self.tables.merges.full_merge_through.is_some_and(|index| index <= recorded.index);
         let superseded = self.superseded_bytes();
         // A leader stops writes for that, but a follower must merge while it still can.
-        let is_pressed = self.soft.role != RoleKind::Leader && self.is_short_of_room();
+        let is_pressed = self.soft_state.role != RoleKind::Leader && self.is_low_on_space();
         let kept = if self.transfers.has_streams() { self.oldest_tombstone_bytes() } else { 0 };
         if kept > 0 {
-            self.tables.sweep_later();
+            self.tables.schedule_sweep();
         }
         let is_due = superseded.saturating_sub(kept)
             > recorded.live_bytes / 2 + self.tables.sizes.slack_bytes
@@ -145,17 +145,18 @@ impl Replica {
             }
         }
         if is_wanted && !is_merging_all {
-            (self.tables.merges.wanted_through, self.tables.merges.has_given_up) = (None, superseded > 0);
+            (self.tables.merges.full_merge_through, self.tables.merges.full_merge_failed) =
+                (None, superseded > 0);
         }
-        while self.tables.merges.running.len() < RUNNING_MAX
-            && let Some(range) = self.next_tier()
+        while self.tables.merges.running.len() < RUNNING_MERGES_MAX
+            && let Some(range) = self.next_tier_to_merge()
             && self.start_merge(range, tombstones, host)
         {}
         // Nothing tells an idle node that its disk has room again.
         if !self.tables.merges.is_running()
-            && (is_due || self.recorded_tables().len() >= self.tables.sizes.tables)
+            && (is_due || self.recorded_tables().len() >= self.tables.sizes.tables_max)
         {
-            self.tables.sweep_later();
+            self.tables.schedule_sweep();
         }
     }
 
@@ -167,7 +168,7 @@ impl Replica {
     /// stream needs those since its snapshot, or it would be sent the whole map again and again.
     fn tombstones_to_keep(&self) -> Tombstones {
         let few = self.tables.recorded.live_bytes / 8 + self.tables.sizes.slack_bytes / 4;
-        if self.is_alone() || self.is_short_of_room() {
+        if self.is_sole_member() || self.is_low_on_space() {
             Tombstones::DropAll
         } else if self.oldest_tombstone_bytes() <= few || self.transfers.has_streams() {
             Tombstones::KeepAll
@@ -177,21 +178,23 @@ impl Replica {
     }
 
     /// The tables of the next merge by size.
-    fn next_tier(&self) -> Option<Range<usize>> {
+    fn next_tier_to_merge(&self) -> Option<Range<usize>> {
         let (tables, running) = (self.recorded_tables(), &self.tables.merges.running);
         let busy_through = running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
         let first = tables.partition_point(|table| table.name().through <= busy_through);
-        let bytes_max =
-            if running.is_empty() { u64::MAX } else { SECOND_BYTES_MAX }.min(self.free_for_merges());
-        let (count, most) = (self.map.tables().len(), self.tables.sizes.tables);
-        let fitting =
-            (first..tables.len().saturating_sub(1)).filter(|at| file_bytes(&tables[*at..]) <= bytes_max);
+        let bytes_max = if running.is_empty() { u64::MAX } else { SECOND_MERGE_BYTES_MAX }
+            .min(self.free_bytes_for_merges());
+        let (count, most) = (self.map.tables().len(), self.tables.sizes.tables_max);
+        let fitting = (first..tables.len().saturating_sub(1))
+            .filter(|at| total_file_bytes(&tables[*at..]) <= bytes_max);
         let is_due = |at: &usize| {
-            let (own, newer) = (tables[*at].file_bytes(), file_bytes(&tables[at + 1..]));
+            let (own, newer) = (tables[*at].file_bytes(), total_file_bytes(&tables[at + 1..]));
             // A small table before much larger ones is not worth rewriting them.
-            let is_even = || tables[at + 1..].iter().all(|table| table.file_bytes() <= own * (RATIO + 1));
-            newer >= own * DISJOINT_RATIO && is_even()
-                || newer >= own * RATIO && (count >= most / 4 * 3 || overlap(&tables[*at..]))
+            let is_even =
+                || tables[at + 1..].iter().all(|table| table.file_bytes() <= own * (SIZE_RATIO + 1));
+            newer >= own * DISJOINT_SIZE_RATIO && is_even()
+                || newer >= own * SIZE_RATIO
+                    && (count >= most / 4 * 3 || three_key_ranges_overlap(&tables[*at..]))
         };
         let oldest =
             fitting.clone().find(is_due).or_else(|| fitting.clone().next_back().filter(|_| count >= most));
@@ -203,64 +206,69 @@ impl Replica {
         let (inputs, recorded) = (self.recorded_tables()[range].to_vec(), self.tables.recorded);
         let Some((oldest, newest)) = inputs.first().zip(inputs.last()) else { return false };
         let name = TableName { after: oldest.name().after, through: newest.name().through };
-        let mut bytes = file_bytes(&inputs);
+        let mut bytes = total_file_bytes(&inputs);
         if name.after == 0 && name.through == recorded.index.0 && tombstones == Tombstones::DropAll {
-            bytes = bytes.min(super::space::file_bytes_for(recorded.live_bytes));
+            bytes = bytes.min(super::space::table_file_bytes_for(recorded.live_bytes));
         }
-        if bytes > self.free_for_merges() {
+        if bytes > self.free_bytes_for_merges() {
             sometimes!("a merge found no room on the disk");
             return false;
         }
-        self.tables.merges.running.push(Running { name, bytes, live_bytes: recorded.live_bytes });
-        host.start(Job::Tables(TableJob::Merge { inputs, recorded: recorded.index.0, tombstones }));
+        self.tables.merges.running.push(RunningMerge { name, bytes, live_bytes: recorded.live_bytes });
+        host.start_job(Job::Tables(TableJob::Merge { inputs, recorded_index: recorded.index.0, tombstones }));
         true
     }
 
     /// The bytes that neither a table nor the result of a running merge takes.
-    fn free_for_merges(&self) -> u64 {
+    fn free_bytes_for_merges(&self) -> u64 {
         let promised: u64 = self.tables.merges.running.iter().map(|merge| merge.bytes).sum();
-        let taken = self.table_bytes() + file_bytes(&self.tables.retired) + promised;
-        self.tables.room.0.map_or(u64::MAX, |room| room.saturating_sub(taken))
+        let taken = self.table_bytes() + total_file_bytes(&self.tables.retired) + promised;
+        self.tables.disk_space.0.map_or(u64::MAX, |room| room.saturating_sub(taken))
     }
 
-    pub(super) fn merged(&mut self, inputs: Vec<Table>, merged: Option<Table>, host: &mut impl Host) {
+    pub(super) fn on_merge_finished(
+        &mut self,
+        inputs: Vec<Table>,
+        merged: Option<Table>,
+        host: &mut impl Host,
+    ) {
         let through = inputs.last().map_or(0, |newest| newest.name().through);
         let merges = &mut self.tables.merges;
         let ended: Vec<_> = merges.running.extract_if(.., |merge| merge.name.through == through).collect();
         if ended.iter().any(|merge| merge.name.after == 0) {
-            merges.has_given_up = merged.is_none();
-            merges.wanted_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
+            merges.full_merge_failed = merged.is_none();
+            merges.full_merge_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
         }
-        merges.reconsider();
+        merges.invalidate_plan();
         if let Some(merged) = merged {
-            self.withdraw(host);
+            self.withdraw_lent_map(host);
             let replaced = self.map.replace_tables(&merged);
             if replaced.is_some() {
                 sometimes!("tables were merged");
-                self.counts.merges += 1;
-                self.counts.merged_bytes += merged.file_bytes();
+                self.counters.merges += 1;
+                self.counters.merged_bytes += merged.file_bytes();
             }
-            self.retire(replaced.unwrap_or_else(|| vec![merged]));
+            self.retire_tables(replaced.unwrap_or_else(|| vec![merged]));
         } else {
-            (merges.pause, self.tables.wants_sweep) = (PAUSE_TICKS, true);
+            (merges.retry_ticks, self.tables.wants_sweep) = (RETRY_TICKS, true);
         }
         // After a snapshot has replaced the map, the inputs may have no other holder.
         let is_used =
             |input: &Table| self.map.tables().iter().chain(&self.tables.retired).any(|it| it.is(input));
-        self.retire(inputs.into_iter().filter(|input| !is_used(input)).collect::<Vec<_>>());
+        self.retire_tables(inputs.into_iter().filter(|input| !is_used(input)).collect::<Vec<_>>());
     }
 }
 
-fn file_bytes(tables: &[Table]) -> u64 {
+fn total_file_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::file_bytes).sum()
 }
 
-fn record_bytes(tables: &[Table]) -> u64 {
+fn total_record_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::record_bytes).sum()
 }
 
 /// Whether some key lies within the key ranges of three of these tables.
-fn overlap(tables: &[Table]) -> bool {
+fn three_key_ranges_overlap(tables: &[Table]) -> bool {
     let ranges: Vec<_> = tables
         .iter()
         .flat_map(|table| [Part::Pairs, Part::Tombstones].map(|part| table.key_range(part)))

@@ -16,28 +16,28 @@ use raftmap_storage::table::Table;
 
 use crate::node::replica::{Host, Replica};
 use crate::node::stop::StopReason;
-use crate::node::tables::damage::{Damage, Place};
+use crate::node::tables::damage::{TableDamage, TableOffset};
 use crate::raft::RoleKind;
-use crate::wire::client::{Ask, Refusal};
+use crate::wire::client::{Refusal, RequestBody};
 
 /// The shortest pause before a damaged block is read again, and the longest unless it has relapsed.
-const RECHECK_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const RECHECK_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct Repair {
+pub(in crate::node::replica) struct RepairState {
     /// The first damage that was found in a table which the map still has.
-    found: Option<(Table, Damage)>,
+    damage: Option<(Table, TableDamage)>,
     is_awaited: bool,
     /// How often that block was read again in vain.
     rechecks: u32,
     /// The block that was last found intact again, and how often it was.
-    relapsed: Option<(Place, u32)>,
+    relapses: Option<(TableOffset, u32)>,
 }
 
 impl Replica {
     /// What is known to be damaged in the map's tables.
-    pub fn damage(&self) -> Option<&Damage> {
-        self.repair.found.as_ref().map(|(_, damage)| damage)
+    pub fn damage(&self) -> Option<&TableDamage> {
+        self.repair.damage.as_ref().map(|(_, damage)| damage)
     }
 
     /// Whether the node serves nothing and applies nothing until a leader has replaced its map.
@@ -47,89 +47,97 @@ impl Replica {
     }
 
     /// The refusal of a request that needs the map, by a node that awaits repair. Clients go to another member.
-    pub(in crate::node::replica) fn refusal_until_repaired(&self, ask: &Ask) -> Option<Refusal> {
-        match ask {
-            Ask::Open
-            | Ask::Close { .. }
-            | Ask::Write(_)
-            | Ask::WriteBatch(_)
-            | Ask::Transact(_)
-            | Ask::Turn(_)
-            | Ask::Read(_)
-            | Ask::ReadAt { .. }
-            | Ask::ReadAtLeader { .. }
-            | Ask::Stale(_)
-            | Ask::Image { .. } => Some(self.not_leader()),
-            Ask::Digest => Some(Refusal::Busy),
-            Ask::Part { .. }
-            | Ask::Status
-            | Ask::Metrics
-            | Ask::Members
-            | Ask::NodeInfo
-            | Ask::ClusterInfo
-            | Ask::Quota
-            | Ask::Addresses
-            | Ask::Init(_)
-            | Ask::AdminRequest(_) => None,
+    pub(in crate::node::replica) fn refusal_until_repaired(
+        &self,
+        request_body: &RequestBody,
+    ) -> Option<Refusal> {
+        match request_body {
+            RequestBody::Open
+            | RequestBody::Close { .. }
+            | RequestBody::Write(_)
+            | RequestBody::WriteBatch(_)
+            | RequestBody::Transact(_)
+            | RequestBody::Turn(_)
+            | RequestBody::Read(_)
+            | RequestBody::ReadAt { .. }
+            | RequestBody::ReadAtLeader { .. }
+            | RequestBody::Stale(_)
+            | RequestBody::Image { .. } => Some(self.not_leader_refusal()),
+            RequestBody::Digest => Some(Refusal::Busy),
+            RequestBody::Part { .. }
+            | RequestBody::Status
+            | RequestBody::Metrics
+            | RequestBody::Members
+            | RequestBody::NodeInfo
+            | RequestBody::ClusterInfo
+            | RequestBody::Quota
+            | RequestBody::Addresses
+            | RequestBody::Init(_)
+            | RequestBody::AdminRequest(_) => None,
         }
     }
 
     fn has_other_voter(&self) -> bool {
-        let (own, configuration) = (self.membership.id(), self.raft.configuration());
+        let (own, configuration) = (self.membership.node_id(), self.raft.configuration());
         configuration.voters().chain(configuration.outgoing()).any(|voter| voter.id != own)
     }
 
     /// Whether a leader can learn of the damage: below cluster version 4 it may take no reports of tables.
-    fn may_be_repaired(&self) -> bool {
-        self.config.repairs && self.raft.settled_configuration().cluster_version.has_tables()
+    fn can_be_repaired(&self) -> bool {
+        self.config.repair_enabled && self.raft.settled_configuration().cluster_version.has_tables()
     }
 
     /// The damage, and what follows from it.
-    pub(in crate::node::replica) fn damage_in_words(&self) -> Option<String> {
-        let remedy = match (self.has_other_voter(), self.may_be_repaired()) {
-            (true, true) if self.lacks_room_for_whole_map() => {
+    pub(in crate::node::replica) fn damage_message(&self) -> Option<String> {
+        let remedy = match (self.has_other_voter(), self.can_be_repaired()) {
+            (true, true) if self.lacks_space_for_whole_map() => {
                 "this node serves nothing, and its disk has no room for a second copy of the map: free some space, or replace this member"
             }
             (true, true) => {
                 "this node serves nothing until a leader with intact tables has sent it the map; if no member has those, restore a backup"
             }
-            (true, false) if self.config.repairs => {
+            (true, false) if self.config.repair_enabled => {
                 "a repair needs cluster version 4: keep the directory, and replace this member"
             }
             (true, false) => "repair is turned off: keep the directory, and replace this member",
             (false, _) => "keep the directory, and restore the map from a backup",
         };
-        self.damage().map(|damage| format!("{}; {remedy}", damage.what))
+        self.damage().map(|damage| format!("{}; {remedy}", damage.description))
     }
 
     /// Work that needs the lost bytes has failed.
-    pub(in crate::node::replica) fn fail_on(&mut self, damage: Damage, host: &mut impl Host) {
-        if self.note_damage(damage, host) && !self.awaits_repair() {
-            self.fault = self.damage_in_words().map(StopReason::Storage);
+    pub(in crate::node::replica) fn on_needed_block_damaged(
+        &mut self,
+        damage: TableDamage,
+        host: &mut impl Host,
+    ) {
+        if self.record_damage(damage, host) && !self.awaits_repair() {
+            self.fault = self.damage_message().map(StopReason::Storage);
         }
     }
 
     /// Returns whether the map has the table.
-    pub(super) fn note_damage(&mut self, damage: Damage, host: &mut impl Host) -> bool {
-        self.tend_repair(host);
+    pub(super) fn record_damage(&mut self, damage: TableDamage, host: &mut impl Host) -> bool {
+        self.update_repair_state(host);
         if !damage.is_missing {
             self.transfers.drop_streams();
         }
-        let Some(table) = self.map.tables().iter().find(|table| damage.is_in(table.name())).cloned() else {
+        let Some(table) = self.map.tables().iter().find(|table| damage.is_in_table(table.name())).cloned()
+        else {
             if !damage.is_missing {
                 // Besides streams, only they go on reading a table that was replaced.
                 self.read_snapshots.clear();
             }
             return false;
         };
-        match &self.repair.found {
+        match &self.repair.damage {
             Some(_) => self.repair.rechecks = self.repair.rechecks.saturating_add(1),
             None => {
-                self.counts.damage_found += 1;
-                self.suspect(Place { table: table.name(), ..damage.place }, host);
-                (self.repair.found, self.repair.rechecks) = (Some((table, damage)), 0);
-                tracing::error!("{}", self.damage_in_words().unwrap_or_default());
-                self.tend_repair(host);
+                self.counters.damage_found += 1;
+                self.mark_block_suspect(TableOffset { table: table.name(), ..damage.location }, host);
+                (self.repair.damage, self.repair.rechecks) = (Some((table, damage)), 0);
+                tracing::error!("{}", self.damage_message().unwrap_or_default());
+                self.update_repair_state(host);
             }
         }
         true
@@ -137,59 +145,63 @@ impl Replica {
 
     /// The time between two reads of the damaged block: it may be the path to the disk that has failed, on all members at once.
     /// After each relapse a repair gets twice as long to finish. `None`: no read can clear the damage.
-    pub(super) fn recheck_pause(&self) -> Option<Duration> {
-        let (damage, (shortest, longest)) = (self.damage().filter(|it| !it.is_missing)?, RECHECK_PAUSES);
-        let relapses = self.repair.relapsed.filter(|(place, _)| *place == damage.place).map_or(0, |it| it.1);
+    pub(super) fn recheck_backoff(&self) -> Option<Duration> {
+        let (damage, (shortest, longest)) =
+            (self.damage().filter(|it| !it.is_missing)?, RECHECK_BACKOFF_RANGE);
+        let relapses =
+            self.repair.relapses.filter(|(location, _)| *location == damage.location).map_or(0, |it| it.1);
         let doubled = |times: u32| shortest.saturating_mul(2_u32.saturating_pow(times));
         Some(doubled(self.repair.rechecks).min(longest).max(doubled(relapses)))
     }
 
     /// The block was read again, and is intact.
-    pub(super) fn damage_has_gone(&mut self, host: &mut impl Host) {
-        let Some((_, damage)) = self.repair.found.take_if(|(_, damage)| !damage.is_missing) else { return };
+    pub(super) fn clear_damage(&mut self, host: &mut impl Host) {
+        let Some((_, damage)) = self.repair.damage.take_if(|(_, damage)| !damage.is_missing) else { return };
         sometimes!("a damaged block could be read again");
-        tracing::warn!(damage = damage.what, "the table can be read again; check the disk");
-        let before = self.repair.relapsed.filter(|(place, _)| *place == damage.place).map_or(0, |it| it.1);
-        self.repair.relapsed = Some((damage.place, before.saturating_add(1)));
-        self.tend_repair(host);
+        tracing::warn!(damage = damage.description, "the table can be read again; check the disk");
+        let before =
+            self.repair.relapses.filter(|(location, _)| *location == damage.location).map_or(0, |it| it.1);
+        self.repair.relapses = Some((damage.location, before.saturating_add(1)));
+        self.update_repair_state(host);
     }
 
     /// Forgets the damage of a table that was replaced, and follows the configuration.
     #[inline]
-    pub(in crate::node::replica) fn tend_repair(&mut self, host: &mut impl Host) {
-        if self.repair.found.is_none() && !self.awaits_repair() {
+    pub(in crate::node::replica) fn update_repair_state(&mut self, host: &mut impl Host) {
+        if self.repair.damage.is_none() && !self.awaits_repair() {
             return;
         }
-        let is_replaced = |(table, _): &mut (Table, Damage)| !self.map.tables().iter().any(|it| it.is(table));
-        if let Some((table, _)) = self.repair.found.take_if(is_replaced) {
+        let is_replaced =
+            |(table, _): &mut (Table, TableDamage)| !self.map.tables().iter().any(|it| it.is(table));
+        if let Some((table, _)) = self.repair.damage.take_if(is_replaced) {
             sometimes!("a damaged table was replaced");
             tracing::info!(table = %table.name(), "the damaged table is replaced");
-            self.counts.repairs += 1;
-            self.retire([table]);
+            self.counters.repairs += 1;
+            self.retire_tables([table]);
         }
-        let is_awaited = self.repair.found.is_some() && self.may_be_repaired() && self.has_other_voter();
+        let is_awaited = self.repair.damage.is_some() && self.can_be_repaired() && self.has_other_voter();
         if std::mem::replace(&mut self.repair.is_awaited, is_awaited) != is_awaited {
             self.raft.set_needs_snapshot(is_awaited);
-            self.tables.merges.reconsider();
+            self.tables.merges.invalidate_plan();
             if is_awaited {
-                self.send_clients_away(host);
+                self.redirect_all_clients(host);
             }
-            self.report_tables(host);
+            self.send_table_report_if_changed(host);
         }
     }
 
-    fn send_clients_away(&mut self, host: &mut impl Host) {
-        let redirect = self.not_leader();
-        self.withdraw(host);
+    fn redirect_all_clients(&mut self, host: &mut impl Host) {
+        let redirect = self.not_leader_refusal();
+        self.withdraw_lent_map(host);
         self.read_snapshots.clear();
         self.refuse_turns(&redirect, host);
-        self.waiting.fail_all(&Refusal::Lost, &redirect, host);
+        self.pending.fail_all(&Refusal::Lost, &redirect, host);
         self.watches.refuse_all(self.map.applied().index.0, &redirect, host);
     }
 
     /// A leader that awaits repair leads only until another voter has its log.
-    pub(in crate::node::replica) fn give_way_for_repair(&mut self) {
-        if self.awaits_repair() && self.soft.role == RoleKind::Leader {
+    pub(in crate::node::replica) fn transfer_leadership_if_damaged(&mut self) {
+        if self.awaits_repair() && self.soft_state.role == RoleKind::Leader {
             sometimes!("a damaged leader began a transfer");
             self.raft.transfer_leadership();
         }

@@ -9,50 +9,50 @@ use crate::node::replica::{Host, Replica};
 use crate::raft::{Incarnation, RoleKind};
 
 /// Ticks from the end of a transfer to the next for the same request, and how often they double.
-const PAUSE_TICKS: u32 = 100;
-const DOUBLINGS_MAX: u32 = 4;
+const BACKOFF_TICKS: u32 = 100;
+const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct RepairRequests {
     /// The requests for which a transfer has begun, by member and index.
-    attempts: BTreeMap<(NodeId, Index), Attempts>,
+    attempts: BTreeMap<(NodeId, Index), RepairAttempts>,
     /// A snapshot above this index is missing.
     pub(in crate::node::replica) needs_snapshot_beyond: Option<Index>,
 }
 
 #[derive(Debug, Default)]
-struct Attempts {
+struct RepairAttempts {
     count: u32,
-    pause: u32,
+    backoff_ticks: u32,
 }
 
 impl Replica {
     /// The members that await repair, this one included. Their logs fill up, and their maps are no copy to rely on.
     pub(in crate::node::replica) fn damaged_members(&self) -> Vec<NodeId> {
-        let own = self.awaits_repair().then(|| self.membership.id());
-        self.transfers.damaged().map(|(id, _)| id).chain(own).collect()
+        let own = self.awaits_repair().then(|| self.membership.node_id());
+        self.transfers.damaged_peers().map(|(id, _)| id).chain(own).collect()
     }
 
     /// Takes the next step for each member that awaits repair. For each tick.
     pub(in crate::node::replica) fn serve_repair_requests(&mut self, host: &mut impl Host) {
-        let may_serve = self.soft.role == RoleKind::Leader && !self.awaits_repair();
-        let requests: Vec<_> = self.transfers.damaged().filter(|_| may_serve).collect();
+        let may_serve = self.soft_state.role == RoleKind::Leader && !self.awaits_repair();
+        let requests: Vec<_> = self.transfers.damaged_peers().filter(|_| may_serve).collect();
         self.repair_requests.attempts.retain(|request, _| requests.contains(request));
         self.repair_requests.needs_snapshot_beyond = None;
         for (id, applied) in requests {
             let Some(disk) = self.raft.configuration().disk_of(id) else { continue };
             let peer = Incarnation { id, disk };
-            if self.snapshot.index() <= applied {
+            if self.snapshot.latest_index() <= applied {
                 self.raft.extend_log_beyond(applied);
                 let needed = &mut self.repair_requests.needs_snapshot_beyond;
                 *needed = Some(needed.map_or(applied, |other| other.min(applied)));
             } else if !self.transfers.is_sending_to(peer) && !self.snapshot.is_awaited_by(peer) {
                 let attempts = self.repair_requests.attempts.entry((id, applied)).or_default();
-                if let Some(pause) = attempts.pause.checked_sub(1) {
-                    attempts.pause = pause;
+                if let Some(pause) = attempts.backoff_ticks.checked_sub(1) {
+                    attempts.backoff_ticks = pause;
                     continue;
                 }
-                attempts.pause = PAUSE_TICKS << attempts.count.min(DOUBLINGS_MAX);
+                attempts.backoff_ticks = BACKOFF_TICKS << attempts.count.min(BACKOFF_DOUBLINGS_MAX);
                 attempts.count = attempts.count.saturating_add(1);
                 sometimes!("a snapshot was sent for a repair");
                 tracing::info!(node = %id, "a member has a damaged table, and is sent the whole map");

@@ -12,11 +12,11 @@ use crate::config::ticks;
 use crate::node::membership::files::StateFile;
 use crate::node::replica::{Host, Job, Replica};
 use crate::node::stop::chain;
-use crate::node::tables::damage::{Damage, Place, ScrubMark};
+use crate::node::tables::damage::{ScrubMark, TableDamage, TableOffset};
 use crate::node::tables::jobs::TableJob;
 
 /// The first step of a run, and a step that has failed, wait for this fraction of the period: a minute of a week.
-const SOON: u32 = 10_000;
+const FIRST_STEP_PERIOD_DIVISOR: u32 = 10_000;
 
 /// How far the scrub has come. All but the period is zero for a map without tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,25 +37,25 @@ pub(in crate::node::replica) struct Scrub {
     /// The time of the latest tick.
     now: Duration,
     /// `None` while the map has no tables.
-    pace: Option<Pace>,
-    out: Option<Step>,
+    timing: Option<ScrubTiming>,
+    running_step: Option<ScrubStep>,
     /// An earlier run has left a suspect, which this one has yet to read.
-    is_urgent: bool,
+    must_recheck_suspect: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pace {
+struct ScrubTiming {
     /// When the latest pass ended.
-    passed_at: Duration,
+    pass_ended_at: Duration,
     /// When the latest step began.
-    stepped_at: Duration,
+    step_started_at: Duration,
     /// What it has read; `None`: nothing.
     bytes: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Step {
-    from: Place,
+struct ScrubStep {
+    from: TableOffset,
     bytes: u64,
     /// It reads the suspect, and is no part of the pass.
     is_recheck: bool,
@@ -63,133 +63,152 @@ struct Step {
 
 impl ScrubMark {
     /// Where the pass goes on in this table. `None`: it has read the table, or does not take it.
-    fn offset_in(&self, table: &Table) -> Option<u64> {
-        let Place { table: current, offset } = self.next;
+    fn resume_offset_in(&self, table: &Table) -> Option<u64> {
+        let TableOffset { table: current, offset } = self.next;
         match table.name() {
             name if name == current => Some(offset).filter(|offset| *offset < table.file_bytes()),
-            name => (current.through < name.through && name.through <= self.until).then_some(0),
+            name => (current.through < name.through && name.through <= self.through_index).then_some(0),
         }
     }
 
-    fn next_in<'a>(&self, tables: &'a [Table]) -> Option<(&'a Table, u64)> {
-        tables.iter().find_map(|table| Some((table, self.offset_in(table)?)))
+    fn next_position_in<'a>(&self, tables: &'a [Table]) -> Option<(&'a Table, u64)> {
+        tables.iter().find_map(|table| Some((table, self.resume_offset_in(table)?)))
     }
 }
 
 impl Replica {
     /// Sets where the scrub of an earlier run has stopped.
     pub fn resume_scrub(&mut self, mark: ScrubMark) {
-        (self.scrub.mark, self.scrub.is_urgent) = (mark, mark.suspect.is_some());
+        (self.scrub.mark, self.scrub.must_recheck_suspect) = (mark, mark.suspect.is_some());
     }
 
     /// How far the scrub has come.
     pub fn scrub_progress(&self) -> ScrubProgress {
-        let Scrub { mark, now, pace, .. } = &self.scrub;
+        let Scrub { mark, now, timing, .. } = &self.scrub;
         let mut progress =
             ScrubProgress { period: self.config.scrub_period.unwrap_or_default(), ..Default::default() };
-        for table in self.map.tables().iter().filter(|it| mark.until == 0 || it.name().through <= mark.until)
+        for table in self
+            .map
+            .tables()
+            .iter()
+            .filter(|it| mark.through_index == 0 || it.name().through <= mark.through_index)
         {
             progress.total_bytes += table.file_bytes();
-            if mark.until > 0 {
-                progress.done_bytes += mark.offset_in(table).unwrap_or(table.file_bytes());
+            if mark.through_index > 0 {
+                progress.done_bytes += mark.resume_offset_in(table).unwrap_or(table.file_bytes());
             }
         }
-        ScrubProgress { age: pace.map_or(Duration::ZERO, |it| now.saturating_sub(it.passed_at)), ..progress }
+        ScrubProgress {
+            age: timing.map_or(Duration::ZERO, |it| now.saturating_sub(it.pass_ended_at)),
+            ..progress
+        }
     }
 
     /// When the next step is due. `None`: none is, before the next input.
-    fn scrub_due(&self) -> Option<Duration> {
-        let is_idle = self.scrub.out.is_none() && !self.map.tables().is_empty();
+    fn next_scrub_time(&self) -> Option<Duration> {
+        let is_idle = self.scrub.running_step.is_none() && !self.map.tables().is_empty();
         let period = self.config.scrub_period.filter(|_| is_idle)?;
-        let Some(Pace { stepped_at, bytes, .. }) = self.scrub.pace else { return Some(Duration::ZERO) };
-        let pause = match bytes {
-            _ if self.damage().is_some() => self.recheck_pause()?,
-            _ if self.scrub.is_urgent => Duration::ZERO,
-            None => period / SOON,
-            Some(bytes) => share(period, bytes, self.table_bytes()),
+        let Some(ScrubTiming { step_started_at, bytes, .. }) = self.scrub.timing else {
+            return Some(Duration::ZERO);
         };
-        Some(stepped_at.saturating_add(pause))
+        let pause = match bytes {
+            _ if self.damage().is_some() => self.recheck_backoff()?,
+            _ if self.scrub.must_recheck_suspect => Duration::ZERO,
+            None => period / FIRST_STEP_PERIOD_DIVISOR,
+            Some(bytes) => share_of_period(period, bytes, self.table_bytes()),
+        };
+        Some(step_started_at.saturating_add(pause))
     }
 
     /// Ticks until the next step.
-    pub(in crate::node) fn scrub_acts_in(&self) -> Option<u32> {
-        self.scrub_due().map(|due| ticks(due.saturating_sub(self.scrub.now)).saturating_add(1))
+    pub(in crate::node) fn ticks_until_scrub_step(&self) -> Option<u32> {
+        self.next_scrub_time().map(|due| ticks(due.saturating_sub(self.scrub.now)).saturating_add(1))
     }
 
     /// Starts the next step, if it is due. For each tick.
-    pub(in crate::node::replica) fn tend_scrub(&mut self, now: Duration, host: &mut impl Host) {
+    pub(in crate::node::replica) fn maybe_start_scrub_step(&mut self, now: Duration, host: &mut impl Host) {
         if self.map.tables().is_empty() {
-            return self.scrub.pace = None;
+            return self.scrub.timing = None;
         }
         self.scrub.now = now;
-        self.scrub.pace.get_or_insert(Pace { passed_at: now, stepped_at: now, bytes: None });
-        if self.scrub_due().is_none_or(|due| now < due) {
+        self.scrub.timing.get_or_insert(ScrubTiming {
+            pass_ended_at: now,
+            step_started_at: now,
+            bytes: None,
+        });
+        if self.next_scrub_time().is_none_or(|due| now < due) {
             return;
         }
-        self.scrub.pace.iter_mut().for_each(|pace| (pace.stepped_at, pace.bytes) = (now, None));
-        self.scrub.is_urgent = false;
-        let Some((table, step)) = self.next_step() else { return };
-        self.scrub.out = Some(step);
+        self.scrub.timing.iter_mut().for_each(|pace| (pace.step_started_at, pace.bytes) = (now, None));
+        self.scrub.must_recheck_suspect = false;
+        let Some((table, step)) = self.next_scrub_step() else { return };
+        self.scrub.running_step = Some(step);
         let range = step.from.offset..step.from.offset.saturating_add(step.bytes);
-        host.start(Job::Tables(TableJob::Scrub { table, range }));
+        host.start_job(Job::Tables(TableJob::Scrub { table, range }));
     }
 
-    fn next_step(&mut self) -> Option<(Table, Step)> {
-        let named = |place: Place| self.map.tables().iter().find(|table| table.name() == place.table);
-        if let Some((table, from)) = self.scrub.mark.suspect.and_then(|place| Some((named(place)?, place))) {
-            return Some((table.clone(), Step { from, bytes: 1, is_recheck: true }));
+    fn next_scrub_step(&mut self) -> Option<(Table, ScrubStep)> {
+        let named =
+            |location: TableOffset| self.map.tables().iter().find(|table| table.name() == location.table);
+        if let Some((table, from)) =
+            self.scrub.mark.suspect.and_then(|location| Some((named(location)?, location)))
+        {
+            return Some((table.clone(), ScrubStep { from, bytes: 1, is_recheck: true }));
         }
         // Until the replaced table is unlinked, a restart may still begin with it.
         let tables = &self.tables;
         self.scrub
             .mark
             .suspect
-            .take_if(|_| !(tables.awaits_record() || tables.wants_sweep || tables.is_sweeping));
+            .take_if(|_| !(tables.awaits_snapshot_record() || tables.wants_sweep || tables.is_sweeping));
         self.end_pass_if_complete();
         let (mark, tables) = (&mut self.scrub.mark, self.map.tables());
-        if mark.until == 0 {
+        if mark.through_index == 0 {
             *mark = ScrubMark {
-                until: tables.last()?.name().through,
+                through_index: tables.last()?.name().through,
                 suspect: mark.suspect,
                 ..ScrubMark::default()
             };
         }
-        let (table, offset) = mark.next_in(tables)?;
+        let (table, offset) = mark.next_position_in(tables)?;
         let bytes = self.tables.sizes.scrub_bytes.min(table.file_bytes() - offset);
-        Some((table.clone(), Step { from: Place { table: table.name(), offset }, bytes, is_recheck: false }))
+        Some((
+            table.clone(),
+            ScrubStep { from: TableOffset { table: table.name(), offset }, bytes, is_recheck: false },
+        ))
     }
 
     fn end_pass_if_complete(&mut self) {
-        let Scrub { mark, now, pace, .. } = &mut self.scrub;
-        if mark.until > 0 && mark.next_in(self.map.tables()).is_none() {
+        let Scrub { mark, now, timing, .. } = &mut self.scrub;
+        if mark.through_index > 0 && mark.next_position_in(self.map.tables()).is_none() {
             sometimes!("a scrub completed a pass");
-            mark.until = 0;
-            pace.iter_mut().for_each(|pace| pace.passed_at = *now);
-            self.counts.scrub_passes += 1;
+            mark.through_index = 0;
+            timing.iter_mut().for_each(|timing| timing.pass_ended_at = *now);
+            self.counters.scrub_passes += 1;
             // A step reads an open file. A sweep notices if its name is gone.
             self.tables.wants_sweep = true;
         }
     }
 
-    pub(super) fn scrubbed(&mut self, result: Result<(), TableError>, host: &mut impl Host) {
-        let Some(Step { from, bytes, is_recheck }) = self.scrub.out.take() else { return };
+    pub(super) fn on_scrub_step_finished(&mut self, result: Result<(), TableError>, host: &mut impl Host) {
+        let Some(ScrubStep { from, bytes, is_recheck }) = self.scrub.running_step.take() else { return };
         match result {
             Ok(()) if is_recheck => {
                 if self.scrub.mark.suspect.take_if(|suspect| *suspect == from).is_some() {
-                    self.damage_has_gone(host);
+                    self.clear_damage(host);
                 }
             }
             Ok(()) => {
-                self.scrub.mark.next = Place { offset: from.offset + bytes, ..from };
-                self.scrub.pace.iter_mut().for_each(|pace| pace.bytes = Some(bytes));
-                self.counts.scrubbed_bytes += bytes;
+                self.scrub.mark.next = TableOffset { offset: from.offset + bytes, ..from };
+                self.scrub.timing.iter_mut().for_each(|pace| pace.bytes = Some(bytes));
+                self.counters.scrubbed_bytes += bytes;
                 self.end_pass_if_complete();
             }
             Err(error) => {
-                return match Damage::of_read(&error) {
+                return match TableDamage::from_read_error(&error) {
                     Some(damage) => {
                         sometimes!("a scrub found damage");
-                        _ = self.note_damage(damage, host);
+                        _ = self.record_damage(damage, host);
                     }
                     None => {
                         tracing::warn!(error = chain(&error), "a table could not be scrubbed; trying again")
@@ -201,19 +220,19 @@ impl Replica {
     }
 
     /// Has a restart look at this block first.
-    pub(super) fn suspect(&mut self, place: Place, host: &mut impl Host) {
-        self.scrub.mark.suspect = Some(place);
-        self.scrub.pace.iter_mut().for_each(|pace| pace.stepped_at = self.scrub.now);
+    pub(super) fn mark_block_suspect(&mut self, location: TableOffset, host: &mut impl Host) {
+        self.scrub.mark.suspect = Some(location);
+        self.scrub.timing.iter_mut().for_each(|pace| pace.step_started_at = self.scrub.now);
         self.store_scrub_mark(host);
     }
 
     fn store_scrub_mark(&self, host: &mut impl Host) {
-        let _only_repeats_steps_if_lost = host.store(StateFile::Scrub(self.scrub.mark));
+        let _only_repeats_steps_if_lost = host.store_state_file(StateFile::Scrub(self.scrub.mark));
     }
 }
 
 /// The part of `period` that `bytes` are of `total`.
-fn share(period: Duration, bytes: u64, total: u64) -> Duration {
+fn share_of_period(period: Duration, bytes: u64, total: u64) -> Duration {
     let micros = period.as_micros().saturating_mul(bytes.into()) / u128::from(total.max(bytes).max(1));
     Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
 }

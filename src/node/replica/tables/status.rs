@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::space::file_bytes_for;
+use super::space::table_file_bytes_for;
 use crate::node::replica::Replica;
 use crate::wire::footprint::TableStatus;
 
@@ -16,20 +16,20 @@ pub(in crate::node::replica) struct MergeWait {
 
 impl Replica {
     fn writes_wait_for_merges(&self) -> bool {
-        self.map.has_tables() && self.is_tree_full() && self.waits_for_merges()
+        self.map.has_tables() && self.is_tree_full() && self.flush_waits_for_merges()
     }
 
     /// Call it at each tick.
-    pub(in crate::node::replica) fn time_merge_wait(&mut self, now: Duration) {
+    pub(in crate::node::replica) fn accumulate_merge_wait(&mut self, now: Duration) {
         let since = self.writes_wait_for_merges().then_some(now);
-        let wait = &mut self.counts.merge_wait;
+        let wait = &mut self.counters.merge_wait;
         wait.total +=
             std::mem::replace(&mut wait.since, since).map_or(Duration::ZERO, |it| now.saturating_sub(it));
     }
 
     /// A map in memory has no sizes, but may have counts from before a snapshot replaced it.
     pub(in crate::node::replica) fn table_status(&self) -> TableStatus {
-        let (tables, sizes, counts) = (self.map.tables(), &self.tables.sizes, &self.counts);
+        let (tables, sizes, counts) = (self.map.tables(), &self.tables.sizes, &self.counters);
         let counted = TableStatus {
             cold_reads: counts.cold_reads,
             flushes: counts.tables_written,
@@ -50,12 +50,12 @@ impl Replica {
             bytes,
             superseded_bytes: self.superseded_bytes(),
             transient_bytes: table.directory_bytes().saturating_sub(bytes),
-            full_merge_bytes: file_bytes_for(self.map.live_record_bytes()),
+            full_merge_bytes: table_file_bytes_for(self.map.live_record_bytes()),
             tree_bytes: self.map.tree_bytes() + self.map.frozen().map_or(0, |frozen| frozen.bytes()),
             cache_bytes: cache.bytes(),
             cache_limit_bytes: sizes.cache_bytes,
             ttl_bytes: self.map.ttl_bytes(),
-            ttl_limit_bytes: self.ttl_limit(sizes.ttl_bytes),
+            ttl_limit_bytes: self.ttl_memory_limit(sizes.ttl_bytes),
             cache_hits: lookups.data_hits,
             cache_misses: lookups.data_misses,
             index_hits: lookups.index_hits,

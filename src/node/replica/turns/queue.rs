@@ -8,20 +8,20 @@ use bytes::Bytes;
 use raftmap_storage::types::Index;
 
 use crate::kv::{Keys, Owner, WantedKey};
-use crate::node::host::{Asker, ClientId};
+use crate::node::host::{ClientId, Requester};
 use crate::wire::client::{Refusal, Request};
-use crate::wire::turn::{Cover, LENGTHS, POLL, Ticket};
+use crate::wire::turn::{TURN_DURATION_RANGE, TURN_POLL_TIMEOUT, TurnId, TurnKeys};
 
 /// The most turns, waiting ones included, and the most bytes of their keys. Each event looks at them all.
 const TURNS_MAX: (usize, usize) = (1_024, 1 << 20);
 /// The most ranges of all turns. Each write during a turn is compared with them.
 const RANGES_MAX: usize = 256;
 /// The most writes that are held back, and their bytes.
-const WRITES_MAX: (usize, usize) = (8_192, 32 << 20);
+const HELD_WRITES_MAX: (usize, usize) = (8_192, 32 << 20);
 /// How long a client keeps its place without asking again. Meanwhile it is passed over.
-const ABSENCE_MAX: Duration = Duration::from_secs(1);
+const POLL_GAP_MAX: Duration = Duration::from_secs(1);
 /// How long a turn waits for the writes before it. On a full disk they might never be applied.
-const SETTLING_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keys and ranges of keys.
 #[derive(Clone, Debug, Default)]
@@ -78,34 +78,34 @@ pub(super) struct HeldWrite {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum TurnState {
     /// It waits for earlier turns or writes.
     Queued,
     /// Its keys are its own, and the writes that were proposed before are not all applied: those up to this index, once it is known.
-    Settling { through: Option<Index>, until: Duration },
+    Draining { through: Option<Index>, until: Duration },
     /// Its client has been told.
-    Begun { until: Duration },
+    Active { until: Duration },
 }
 
 #[derive(Debug)]
 struct Turn {
-    name: (Owner, Ticket),
+    id: (Owner, TurnId),
     /// Its place in the order of arrival.
     arrival: u64,
     keys: KeySet,
     /// The keys whose values its client gets, in the client's order.
-    wanted: Vec<WantedKey>,
+    keys_to_read: Vec<WantedKey>,
     bytes: usize,
-    length: Duration,
-    state: State,
+    duration: Duration,
+    state: TurnState,
     /// The request that waits for a response.
-    poll: Option<Asker>,
-    asked_at: Duration,
+    waiting_request: Option<Requester>,
+    polled_at: Duration,
 }
 
 /// All turns of a leader.
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct Turns {
+pub(in crate::node::replica) struct TurnQueue {
     /// In order of arrival.
     turns: Vec<Turn>,
     /// The same, each with its place.
@@ -113,42 +113,42 @@ pub(in crate::node::replica) struct Turns {
     write_bytes: usize,
     arrivals: u64,
     /// The keys of the turns that are not queued.
-    covered: KeySet,
+    locked_keys: KeySet,
     /// A turn has ended since the writes were last looked at.
     may_release: bool,
     /// Something has changed since the queued turns were last looked at.
     may_claim: bool,
 }
 
-impl Turns {
+impl TurnQueue {
     /// The number of turns and of writes that are held back.
     pub(in crate::node::replica) fn count(&self) -> usize {
         self.turns.len() + self.writes.len()
     }
 
-    pub(super) fn covers_nothing(&self) -> bool {
-        self.covered.keys.is_empty() && self.covered.ranges.is_empty()
+    pub(super) fn has_no_locked_keys(&self) -> bool {
+        self.locked_keys.keys.is_empty() && self.locked_keys.ranges.is_empty()
     }
 
-    pub(super) fn covers(&self, keys: &KeySet) -> bool {
-        self.covered.overlaps(keys)
+    pub(super) fn locks_any_of(&self, keys: &KeySet) -> bool {
+        self.locked_keys.overlaps(keys)
     }
 
     /// Queues a turn, or renews the request for one. Returns the request that this one replaces.
-    pub(super) fn take(
+    pub(super) fn enqueue(
         &mut self,
         now: Duration,
-        asker: Asker,
-        name: (Owner, Ticket),
-        cover: Cover,
+        requester: Requester,
+        id: (Owner, TurnId),
+        cover: TurnKeys,
         length: Duration,
-    ) -> Result<Option<Asker>, Refusal> {
+    ) -> Result<Option<Requester>, Refusal> {
         self.may_claim = true;
-        if let Some(turn) = self.turns.iter_mut().find(|turn| turn.name == name) {
-            turn.asked_at = now;
-            return Ok(turn.poll.replace(asker));
+        if let Some(turn) = self.turns.iter_mut().find(|turn| turn.id == id) {
+            turn.polled_at = now;
+            return Ok(turn.waiting_request.replace(requester));
         }
-        let bytes = cover.memory();
+        let bytes = cover.memory_bytes();
         let (all_bytes, ranges) = (self.turns.iter())
             .fold((bytes, cover.ranges.len()), |(bytes, ranges), turn| {
                 (bytes + turn.bytes, ranges + turn.keys.ranges.len())
@@ -158,38 +158,38 @@ impl Turns {
         }
         self.arrivals += 1;
         self.turns.push(Turn {
-            name,
+            id,
             arrival: self.arrivals,
             keys: KeySet { keys: cover.keys.iter().map(|key| key.0.clone()).collect(), ranges: cover.ranges },
-            wanted: cover.keys,
+            keys_to_read: cover.keys,
             bytes,
-            length: length.clamp(LENGTHS.0, LENGTHS.1),
-            state: State::Queued,
-            poll: Some(asker),
-            asked_at: now,
+            duration: length.clamp(TURN_DURATION_RANGE.0, TURN_DURATION_RANGE.1),
+            state: TurnState::Queued,
+            waiting_request: Some(requester),
+            polled_at: now,
         });
         Ok(None)
     }
 
     /// Removes a turn. Returns whether it had begun, and its waiting request.
-    pub(super) fn end(&mut self, name: (Owner, Ticket)) -> (bool, Option<Asker>) {
-        let Some(at) = self.turns.iter().position(|turn| turn.name == name) else { return (false, None) };
+    pub(super) fn end(&mut self, name: (Owner, TurnId)) -> (bool, Option<Requester>) {
+        let Some(at) = self.turns.iter().position(|turn| turn.id == name) else { return (false, None) };
         let turn = self.turns.remove(at);
-        self.uncover();
-        (matches!(turn.state, State::Begun { .. }), turn.poll)
+        self.recompute_locked_keys();
+        (matches!(turn.state, TurnState::Active { .. }), turn.waiting_request)
     }
 
-    fn uncover(&mut self) {
-        (self.covered, self.may_release, self.may_claim) = (KeySet::default(), true, true);
+    fn recompute_locked_keys(&mut self) {
+        (self.locked_keys, self.may_release, self.may_claim) = (KeySet::default(), true, true);
         self.turns
             .iter()
-            .filter(|turn| turn.state != State::Queued)
-            .for_each(|turn| self.covered.add(&turn.keys));
+            .filter(|turn| turn.state != TurnState::Queued)
+            .for_each(|turn| self.locked_keys.add(&turn.keys));
     }
 
-    pub(super) fn hold(&mut self, write: HeldWrite) -> Result<(), Refusal> {
+    pub(super) fn hold_write(&mut self, write: HeldWrite) -> Result<(), Refusal> {
         let bytes = self.write_bytes + write.request.approximate_len();
-        if self.writes.len() >= WRITES_MAX.0 || bytes > WRITES_MAX.1 {
+        if self.writes.len() >= HELD_WRITES_MAX.0 || bytes > HELD_WRITES_MAX.1 {
             return Err(Refusal::Busy);
         }
         (self.arrivals, self.write_bytes) = (self.arrivals + 1, bytes);
@@ -198,37 +198,41 @@ impl Turns {
     }
 
     /// Removes the turns whose time is over or whose client is gone. Returns the requests that have waited long enough.
-    pub(super) fn expire(&mut self, now: Duration) -> Vec<Asker> {
+    pub(super) fn expire(&mut self, now: Duration) -> Vec<Requester> {
         let (mut waited, before) = (Vec::new(), self.turns.len());
         self.turns.retain_mut(|turn| {
             let is_over = match turn.state {
-                State::Begun { until } => until <= now,
-                State::Queued | State::Settling { .. } => turn.asked_at + POLL + ABSENCE_MAX <= now,
+                TurnState::Active { until } => until <= now,
+                TurnState::Queued | TurnState::Draining { .. } => {
+                    turn.polled_at + TURN_POLL_TIMEOUT + POLL_GAP_MAX <= now
+                }
             };
-            if is_over && turn.state != State::Queued {
+            if is_over && turn.state != TurnState::Queued {
                 sometimes!("a turn ran out");
             }
-            if let Some(asker) = turn.poll.take_if(|_| is_over || turn.asked_at + POLL <= now) {
-                waited.push(asker);
+            if let Some(requester) =
+                turn.waiting_request.take_if(|_| is_over || turn.polled_at + TURN_POLL_TIMEOUT <= now)
+            {
+                waited.push(requester);
                 // The turns behind it no longer wait for it.
                 self.may_claim = true;
             }
             !is_over
         });
         if self.turns.len() < before {
-            self.uncover();
+            self.recompute_locked_keys();
         }
         waited
     }
 
     /// Takes the writes that no turn holds back any more.
-    pub(super) fn release(&mut self) -> Vec<HeldWrite> {
+    pub(super) fn release_unblocked_writes(&mut self) -> Vec<HeldWrite> {
         if !std::mem::take(&mut self.may_release) {
             return Vec::new();
         }
-        let covered = std::mem::take(&mut self.covered);
+        let covered = std::mem::take(&mut self.locked_keys);
         let free = self.take_writes(|write| !covered.overlaps(&write.keys));
-        self.covered = covered;
+        self.locked_keys = covered;
         free
     }
 
@@ -241,21 +245,25 @@ impl Turns {
         taken
     }
 
-    /// Gives their keys to the turns that wait for nothing earlier. Returns whether there were any: [`Self::settle_at`] must follow.
-    pub(super) fn claim(&mut self, now: Duration) -> bool {
+    /// Gives their keys to the turns that wait for nothing earlier. Returns whether there were any: [`Self::set_drain_index`] must follow.
+    pub(super) fn lock_keys_of_next_turns(&mut self, now: Duration) -> bool {
         if !std::mem::take(&mut self.may_claim) {
             return false;
         }
         let (mut taken, mut writes, mut has_claimed) =
-            (self.covered.clone(), self.writes.iter().peekable(), false);
-        for turn in self.turns.iter_mut().filter(|turn| turn.state == State::Queued && turn.poll.is_some()) {
+            (self.locked_keys.clone(), self.writes.iter().peekable(), false);
+        for turn in self
+            .turns
+            .iter_mut()
+            .filter(|turn| turn.state == TurnState::Queued && turn.waiting_request.is_some())
+        {
             while let Some((_, write)) = writes.next_if(|(arrival, _)| *arrival < turn.arrival) {
                 taken.add(&write.keys);
             }
             if !taken.overlaps(&turn.keys) {
                 (turn.state, has_claimed) =
-                    (State::Settling { through: None, until: now + SETTLING_MAX }, true);
-                self.covered.add(&turn.keys);
+                    (TurnState::Draining { through: None, until: now + DRAIN_TIMEOUT }, true);
+                self.locked_keys.add(&turn.keys);
             }
             taken.add(&turn.keys);
         }
@@ -263,33 +271,37 @@ impl Turns {
     }
 
     /// The writes that were admitted before the latest claim end at this index.
-    pub(super) fn settle_at(&mut self, last: Index) {
+    pub(super) fn set_drain_index(&mut self, last: Index) {
         for turn in &mut self.turns {
-            if let State::Settling { through, .. } = &mut turn.state {
+            if let TurnState::Draining { through, .. } = &mut turn.state {
                 through.get_or_insert(last);
             }
         }
     }
 
     /// Begins the turns whose earlier writes are applied. Returns the requests to answer, each with the keys that it wants.
-    pub(super) fn grant(&mut self, now: Duration, applied: Index) -> Vec<(Asker, Vec<WantedKey>)> {
+    pub(super) fn activate_drained_turns(
+        &mut self,
+        now: Duration,
+        applied: Index,
+    ) -> Vec<(Requester, Vec<WantedKey>)> {
         let mut granted = Vec::new();
         for turn in &mut self.turns {
-            if matches!(turn.state, State::Settling { through, until } if through <= Some(applied) || until <= now)
+            if matches!(turn.state, TurnState::Draining { through, until } if through <= Some(applied) || until <= now)
             {
-                turn.state = State::Begun { until: now + turn.length };
+                turn.state = TurnState::Active { until: now + turn.duration };
             }
-            let poll = turn.poll.take_if(|_| matches!(turn.state, State::Begun { .. }));
-            granted.extend(poll.map(|asker| (asker, turn.wanted.clone())));
+            let poll = turn.waiting_request.take_if(|_| matches!(turn.state, TurnState::Active { .. }));
+            granted.extend(poll.map(|requester| (requester, turn.keys_to_read.clone())));
         }
         granted
     }
 
     /// Forgets everything, and returns the requests that wait.
-    pub(super) fn clear(&mut self) -> Vec<Asker> {
+    pub(super) fn clear(&mut self) -> Vec<Requester> {
         let Self { turns, writes, .. } = std::mem::take(self);
         let writes =
-            writes.into_iter().map(|(_, write)| Asker { client: write.client, id: write.request.id });
-        turns.into_iter().filter_map(|turn| turn.poll).chain(writes).collect()
+            writes.into_iter().map(|(_, write)| Requester { client: write.client, id: write.request.id });
+        turns.into_iter().filter_map(|turn| turn.waiting_request).chain(writes).collect()
     }
 }

@@ -3,20 +3,25 @@
 use raftmap_storage::types::Position;
 
 use crate::kv::{Request, WriteRef};
-use crate::node::replica::{Asker, Host, Replica};
+use crate::node::replica::{Host, Replica, Requester};
 use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND;
-use crate::wire::client::{Refusal, Response, answer_to};
+use crate::wire::client::{Refusal, Response, response_for_outcome};
 
 /// The most voids that a leader appends while its disk stays full. Each has less than 400 bytes.
 const VOIDS_MAX: u32 = 4_096;
 
 impl Replica {
     /// Answers a retry from its session's cached reply, if there is one. Returns whether there was.
-    pub(super) fn answer_from_session(&self, asker: Asker, request: &Request, host: &mut impl Host) -> bool {
+    pub(super) fn reply_from_session_cache(
+        &self,
+        requester: Requester,
+        request: &Request,
+        host: &mut impl Host,
+    ) -> bool {
         let Some(outcome) = self.map.cached_outcome(request) else { return false };
         sometimes!("a write came again on a full disk and was answered from its session");
-        host.reply(asker.client, Response { id: asker.id, body: answer_to(outcome) });
+        host.reply(requester.client, Response { id: requester.id, body: response_for_outcome(outcome) });
         true
     }
 
@@ -26,13 +31,13 @@ impl Replica {
         void: WriteRef<'_>,
         host: &mut impl Host,
     ) -> Result<Position, Refusal> {
-        if self.voids >= VOIDS_MAX || self.waiting.is_full_of_writes() {
+        if self.voids_on_full_disk >= VOIDS_MAX || self.pending.is_full_of_writes() {
             return Err(Refusal::NoSpace);
         }
         self.propose_span(host);
         let payload = void.to_entry_payload(COMMAND, self.map.log_time()).into();
         let position = self.raft.propose_past_bound(payload).map_err(|error| match error {
-            ProposeError::NotLeader { .. } => self.not_leader(),
+            ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::Busy { .. }
             | ProposeError::TransferringLeadership
             | ProposeError::LogFull { .. }
@@ -40,7 +45,7 @@ impl Replica {
             | ProposeError::Kind(_) => Refusal::NoSpace,
         })?;
         sometimes!("a void was appended on a full disk");
-        self.voids += 1;
+        self.voids_on_full_disk += 1;
         Ok(position)
     }
 }

@@ -6,12 +6,12 @@
 use crate::kv::{Condition, ConditionState, Growth, Request, Step};
 
 /// The headroom is this fraction of the quota, within [`BYTES_MIN`] and [`BYTES_MAX`].
-const QUOTA_SHARE: u64 = 16;
+const QUOTA_TO_HEADROOM_RATIO: u64 = 16;
 /// Room for some 200 locks.
 const BYTES_MIN: u64 = 64 << 10;
 const BYTES_MAX: u64 = 16 << 20;
 /// The longest value of a campaign or a claim that may use the headroom.
-const VALUE_MAX: usize = 1_024;
+const VALUE_BYTES_MAX: usize = 1_024;
 
 /// The size of the headroom, and the size of the map at which it begins.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,8 +23,8 @@ pub(super) struct Headroom {
 
 impl Headroom {
     /// Follows the map, which has `used` bytes, and at most `expected` once the pending writes are applied.
-    pub(super) fn follow(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
-        let usual = (quota / QUOTA_SHARE).clamp(BYTES_MIN, BYTES_MAX);
+    pub(super) fn update(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
+        let usual = (quota / QUOTA_TO_HEADROOM_RATIO).clamp(BYTES_MIN, BYTES_MAX);
         // Another eighth would double the automatic quota.
         self.bytes = automatic.map_or(usual, |automatic| usual.min(automatic.max(quota) / 8));
         self.start = self.start.min(expected).max(quota);
@@ -43,7 +43,7 @@ impl Headroom {
     }
 
     /// Whether `bytes` more fit into a write's share, in a map of `used` bytes.
-    pub(super) fn fits(&self, share: Share, used: u64, bytes: u64) -> bool {
+    pub(super) fn fits(&self, share: HeadroomShare, used: u64, bytes: u64) -> bool {
         let room = self.bytes / 4 * share as u64;
         bytes <= room && used + bytes <= self.start.saturating_add(room)
     }
@@ -51,18 +51,18 @@ impl Headroom {
 
 /// The quarters of the headroom that a write may fill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Share {
+pub(super) enum HeadroomShare {
     /// A claim, which is also what Redis clients lock with; a TTL for an existing key; a write that will probably not happen.
     Half = 2,
     /// A campaign in an election, or an item with a TTL for a queue.
-    Most = 3,
+    ThreeQuarters = 3,
     /// A lock, or a permit of a semaphore.
     All = 4,
 }
 
-impl Share {
+impl HeadroomShare {
     /// The share of a write that grows the map. `None`: it stops at the quota.
-    pub(in crate::node::replica) fn of(request: &Request, growth: &Growth) -> Option<Self> {
+    pub(in crate::node::replica) fn for_request(request: &Request, growth: &Growth) -> Option<Self> {
         let (conditions, steps) = match request {
             Request::Transact { transact, .. } => transact.transaction.parts(),
             Request::Write { .. } | Request::Open { .. } | Request::Close { .. } | Request::Tick => {
@@ -71,12 +71,12 @@ impl Share {
         };
         match steps {
             [Step::Insert { prefix, value, ttl_ms: Some(_) }]
-                if prefix.ends_with(b"/") && value.len() <= VALUE_MAX =>
+                if prefix.ends_with(b"/") && value.len() <= VALUE_BYTES_MAX =>
             {
-                Some(if value.is_empty() { Self::All } else { Self::Most })
+                Some(if value.is_empty() { Self::All } else { Self::ThreeQuarters })
             }
             [Step::Put { key, value, ttl_ms: Some(_) }]
-                if value.len() <= VALUE_MAX && conditions.contains(&Condition::absent(key)) =>
+                if value.len() <= VALUE_BYTES_MAX && conditions.contains(&Condition::absent(key)) =>
             {
                 Some(Self::Half)
             }

@@ -6,19 +6,19 @@ use crate::wire::client::Refusal;
 
 impl Replica {
     /// Lets the Raft core accept an entry with this payload if the disk has room for it.
-    pub(super) fn find_place(&mut self, payload_len: usize, host: &impl Host) -> Result<(), Refusal> {
+    pub(super) fn reserve_log_space(&mut self, payload_len: usize, host: &impl Host) -> Result<(), Refusal> {
         let Some(least) = self.config.first_segment_bytes else { return Ok(()) };
         if self.raft.has_disk_space_for(payload_len) {
             return Ok(());
         }
         let Some(free) = host.free_bytes() else { return Ok(()) };
         // The other half is for the unused ends of segments, and for other programs.
-        let places = free.saturating_sub(least) / 2;
-        if places < raftmap_storage::types::frame_len(payload_len as u64) {
+        let capacity_bytes = free.saturating_sub(least) / 2;
+        if capacity_bytes < raftmap_storage::types::frame_len(payload_len as u64) {
             sometimes!("a write was refused for a file that would not fit");
             return Err(Refusal::NoSpace);
         }
-        self.raft.places(Some(places), false);
+        self.raft.places(Some(capacity_bytes), false);
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Index, NodeId};
 
-use super::headroom::{Headroom, Share};
+use super::headroom::{Headroom, HeadroomShare};
 use crate::kv::{ConditionState, Growth, Request};
 use crate::node::replica::Replica;
 use crate::node::tables::sizes::TableSizes;
@@ -22,39 +22,39 @@ use crate::wire::quota::{Quota, QuotaSource};
 const RESERVED_BYTES: u64 = 512 << 20;
 /// Copies of the map that must fit: the map, the image that a snapshot or backup holds while every pair is overwritten, and a
 /// snapshot that is being installed.
-const COPIES: u64 = 3;
+const MAP_COPIES: u64 = 3;
 /// The assumed growth of the map per byte of unapplied log entries.
 const GROWTH_PER_LOG_BYTE: u64 = 4;
 
 /// The default quota, given the smallest memory of any voter.
 pub fn automatic_quota(memory: u64) -> u64 {
-    (memory - RESERVED_BYTES.min(memory / 2)) / COPIES
+    (memory - RESERVED_BYTES.min(memory / 2)) / MAP_COPIES
 }
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct Accounting {
+pub(in crate::node::replica) struct QuotaAccounting {
     /// The default quota, used if none is set.
     automatic: Option<u64>,
     /// The memory or the disk from which `automatic` follows.
-    smallest: Option<QuotaSource>,
+    automatic_source: Option<QuotaSource>,
     /// The bounds that the voter with the least memory needs the leader to keep.
-    pub(in crate::node::replica) tightest: Tightest,
+    pub(in crate::node::replica) strictest_limits: StrictestLimits,
     /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so the quota is at least
     /// twice what fits in memory.
-    was_found_larger: bool,
+    is_quota_doubled: bool,
     /// For each entry that this leader has proposed and not applied, an upper bound of the bytes that it adds.
     reservations: VecDeque<(Index, u64)>,
     /// The sum of the bytes in `reservations`.
-    reserved: u64,
+    reserved_bytes: u64,
     /// With tables: the same for the memory of TTLs, of the entries that add any.
     ttl_reservations: VecDeque<(Index, u64)>,
     reserved_for_ttls: u64,
     /// The entries of `reservations` that fit only by an exemption.
-    exemptions: VecDeque<(Index, Exemption)>,
+    exemptions: VecDeque<(Index, QuotaExemption)>,
     /// The keys that the entries of `exemptions` free. No key is in two of them.
-    freed: BTreeSet<Vec<u8>>,
+    freed_keys: BTreeSet<Vec<u8>>,
     /// The bytes of headroom that the entries of `exemptions` take.
-    in_headroom: u64,
+    headroom_bytes: u64,
     headroom: Headroom,
     /// The quota at the latest tick.
     limit: Option<u64>,
@@ -63,13 +63,13 @@ pub(in crate::node::replica) struct Accounting {
 
 /// The least of these [`TableSizes`] among this node and the voters.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::node::replica) struct Tightest {
+pub(in crate::node::replica) struct StrictestLimits {
     map_bytes: u64,
     pub(in crate::node::replica) ttl_bytes: u64,
     pub(super) amplifying_writes: usize,
 }
 
-impl Tightest {
+impl StrictestLimits {
     /// `other` is the memory of another voter, if no voter has less.
     fn of(own: TableSizes, other: Option<u64>) -> Self {
         let other = other.map(|memory| TableSizes::for_memory(Some(memory)));
@@ -83,30 +83,30 @@ impl Tightest {
 
 /// Why a write that adds more than the quota has left is proposed nevertheless.
 #[derive(Debug)]
-pub(super) struct Exemption {
+pub(super) struct QuotaExemption {
     /// It frees these keys. Until it is applied no other write may change them, which would count on the same bytes.
-    freed: Vec<Vec<u8>>,
+    freed_keys: Vec<Vec<u8>>,
     /// It takes this many bytes of the headroom.
-    in_headroom: u64,
+    headroom_bytes: u64,
     /// Its conditions cannot be met, so it changes nothing.
-    is_futile: bool,
+    cannot_succeed: bool,
 }
 
-impl Accounting {
+impl QuotaAccounting {
     pub(in crate::node::replica) fn new(own: TableSizes) -> Self {
-        Self { tightest: Tightest::of(own, None), ..Self::default() }
+        Self { strictest_limits: StrictestLimits::of(own, None), ..Self::default() }
     }
 
     /// Counts `bytes`, the most that the proposed entry at `index` can add to the map, against the quota until `release`.
-    pub(super) fn reserve(&mut self, index: Index, bytes: u64, exemption: Option<Exemption>) {
-        if exemption.as_ref().is_some_and(|exemption| exemption.is_futile) {
+    pub(super) fn reserve(&mut self, index: Index, bytes: u64, exemption: Option<QuotaExemption>) {
+        if exemption.as_ref().is_some_and(|exemption| exemption.cannot_succeed) {
             return;
         }
         self.reservations.push_back((index, bytes));
-        self.reserved += bytes;
+        self.reserved_bytes += bytes;
         if let Some(exemption) = exemption {
-            self.freed.extend(exemption.freed.iter().cloned());
-            self.in_headroom += exemption.in_headroom;
+            self.freed_keys.extend(exemption.freed_keys.iter().cloned());
+            self.headroom_bytes += exemption.headroom_bytes;
             self.exemptions.push_back((index, exemption));
         }
     }
@@ -123,18 +123,18 @@ impl Accounting {
     }
 
     /// Frees the quota reserved for the entries up to `index`, which are applied or never will be.
-    pub(in crate::node::replica) fn release(&mut self, index: Index) {
+    pub(in crate::node::replica) fn release_through(&mut self, index: Index) {
         while let Some((_, bytes)) = self.reservations.front().copied().filter(|(at, _)| *at <= index) {
             self.reservations.pop_front();
-            self.reserved -= bytes;
+            self.reserved_bytes -= bytes;
         }
         while let Some((_, bytes)) = self.ttl_reservations.front().copied().filter(|(at, _)| *at <= index) {
             self.ttl_reservations.pop_front();
             self.reserved_for_ttls -= bytes;
         }
         while let Some((_, exemption)) = self.exemptions.front().filter(|(at, _)| *at <= index) {
-            exemption.freed.iter().for_each(|key| _ = self.freed.remove(key));
-            self.in_headroom -= exemption.in_headroom;
+            exemption.freed_keys.iter().for_each(|key| _ = self.freed_keys.remove(key));
+            self.headroom_bytes -= exemption.headroom_bytes;
             self.exemptions.pop_front();
         }
     }
@@ -143,19 +143,19 @@ impl Accounting {
 impl Replica {
     /// The quota and its use, as this node sees them.
     pub fn quota(&self) -> Quota {
-        let (set, automatic) = (self.raft.configuration().quota, self.accounting.automatic);
-        let set_by = set.map(|_| QuotaSource::Setting).or(self.accounting.smallest);
+        let (set, automatic) = (self.raft.configuration().quota, self.quota_accounting.automatic);
+        let set_by = set.map(|_| QuotaSource::Setting).or(self.quota_accounting.automatic_source);
         Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic, set_by }
     }
 
     /// Whether this node has tables, or another voter has too little memory for the map.
     #[inline]
-    pub(super) fn is_beyond_memory(&self) -> bool {
-        self.map.has_tables() || self.map.footprint() > self.accounting.tightest.map_bytes
+    pub(super) fn map_exceeds_a_voters_memory(&self) -> bool {
+        self.map.has_tables() || self.map.footprint() > self.quota_accounting.strictest_limits.map_bytes
     }
 
     /// What the voter with this memory can hold, but at least `least`, and why.
-    fn capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
+    fn voter_capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
         let (on_disk, in_memory) = (self.disk_quota(voter), automatic_quota(memory).max(least));
         on_disk.filter(|(quota, _)| *quota > in_memory).unwrap_or(match self.private_time {
             Some(_) => (in_memory, QuotaSource::Process { memory }),
@@ -164,25 +164,27 @@ impl Replica {
     }
 
     /// The least that a voter can hold.
-    fn smallest_capacity(&self, least: u64) -> Option<(u64, QuotaSource)> {
-        let capacities = self.membership.voters_memory().map(|(memory, id)| self.capacity(memory, id, least));
+    fn smallest_voter_capacity(&self, least: u64) -> Option<(u64, QuotaSource)> {
+        let capacities =
+            self.membership.voter_memory_limits().map(|(memory, id)| self.voter_capacity(memory, id, least));
         capacities.min_by_key(|(quota, _)| *quota)
     }
 
     /// Updates the automatic quota from the voters' memory and disks, and warns once when the map has passed 80 % of its quota.
-    pub(in crate::node::replica) fn tend_quota(&mut self) {
-        self.tables.set_memory(self.membership.memory());
-        let (used, smallest) = (self.map.footprint(), self.membership.smallest_memory());
+    pub(in crate::node::replica) fn update_quota(&mut self) {
+        self.tables.set_memory_limit(self.membership.own_memory_limit());
+        let (used, smallest) = (self.map.footprint(), self.membership.smallest_voter_memory());
         let has_tables = self.raft.settled_configuration().cluster_version.has_tables();
-        let other = smallest.filter(|(_, voter)| has_tables && *voter != self.membership.id());
-        self.accounting.tightest = Tightest::of(self.tables.sizes, other.map(|(memory, _)| memory));
+        let other = smallest.filter(|(_, voter)| has_tables && *voter != self.membership.node_id());
+        self.quota_accounting.strictest_limits =
+            StrictestLimits::of(self.tables.sizes, other.map(|(memory, _)| memory));
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
         let is_set = self.raft.configuration().quota.is_some();
-        let capacity = self.smallest_capacity(0).map(|(quota, _)| quota);
-        if let Some(quota) =
-            capacity.filter(|quota| !is_set && !self.accounting.was_found_larger && used > quota + quota / 8)
+        let capacity = self.smallest_voter_capacity(0).map(|(quota, _)| quota);
+        if let Some(quota) = capacity
+            .filter(|quota| !is_set && !self.quota_accounting.is_quota_doubled && used > quota + quota / 8)
         {
-            self.accounting.was_found_larger = true;
+            self.quota_accounting.is_quota_doubled = true;
             if !has_tables && !self.may_have_tables() || self.config.max_raft_state.is_none() {
                 tracing::warn!(
                     used,
@@ -192,17 +194,19 @@ impl Replica {
                 );
             }
         }
-        self.accounting.was_found_larger &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
+        self.quota_accounting.is_quota_doubled &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
         // A leader can have its first table before it knows the other disks, and those may be small.
-        let is_doubled = self.accounting.was_found_larger && !(self.map.has_tables() && self.is_alone());
+        let is_doubled =
+            self.quota_accounting.is_quota_doubled && !(self.map.has_tables() && self.is_sole_member());
         let least = in_memory.filter(|_| is_doubled).map_or(0, |quota| quota * 2);
-        (self.accounting.automatic, self.accounting.smallest) = self.smallest_capacity(least).unzip();
+        (self.quota_accounting.automatic, self.quota_accounting.automatic_source) =
+            self.smallest_voter_capacity(least).unzip();
 
         let Quota { limit: Some(quota), set_by: Some(set_by), .. } = self.quota() else { return };
-        if self.accounting.limit.replace(quota).is_some_and(|before| quota < before) {
-            self.accounting.headroom.restart_at(used);
+        if self.quota_accounting.limit.replace(quota).is_some_and(|before| quota < before) {
+            self.quota_accounting.headroom.restart_at(used);
         }
-        if used > quota / 5 * 4 && !std::mem::replace(&mut self.accounting.has_warned, true) {
+        if used > quota / 5 * 4 && !std::mem::replace(&mut self.quota_accounting.has_warned, true) {
             tracing::warn!(
                 used,
                 quota,
@@ -211,20 +215,22 @@ impl Replica {
                  see `Clerk::set_quota`"
             );
         }
-        self.accounting.has_warned &= used > quota / 10 * 7;
+        self.quota_accounting.has_warned &= used > quota / 10 * 7;
     }
 
     /// The quota, if a request that adds at most `bound` bytes may not fit: it then needs a trial, and [`Self::check_near_quota`].
     #[inline]
-    pub(super) fn quota_in_reach(&self, bound: u64) -> Result<Option<u64>, Refusal> {
-        let Some(quota) = self.raft.configuration().quota.or(self.accounting.automatic) else {
+    pub(super) fn quota_if_near(&self, bound: u64) -> Result<Option<u64>, Refusal> {
+        let Some(quota) = self.raft.configuration().quota.or(self.quota_accounting.automatic) else {
             return Ok(None);
         };
         // Of an earlier leader's entries only the size is known, until they are applied.
-        let has_caught_up = self.map.applied().term == self.soft.term;
+        let has_caught_up = self.map.applied().term == self.soft_state.term;
         let inherited =
             if has_caught_up { 0 } else { self.raft.status().raft_state_bytes * GROWTH_PER_LOG_BYTE };
-        if bound == 0 || self.map.footprint() + self.accounting.reserved + inherited + bound <= quota {
+        if bound == 0
+            || self.map.footprint() + self.quota_accounting.reserved_bytes + inherited + bound <= quota
+        {
             return Ok(None);
         }
         if has_caught_up { Ok(Some(quota)) } else { Err(Refusal::Busy) }
@@ -238,17 +244,17 @@ impl Replica {
         quota: u64,
         request: &Request,
         growth: Growth,
-    ) -> Result<Option<Exemption>, Refusal> {
+    ) -> Result<Option<QuotaExemption>, Refusal> {
         let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
-        let (used, accounting) = (self.map.footprint(), &mut self.accounting);
-        let expected = used + accounting.reserved;
-        let is_futile = match growth.conditions {
+        let (used, accounting) = (self.map.footprint(), &mut self.quota_accounting);
+        let expected = used + accounting.reserved_bytes;
+        let cannot_succeed = match growth.conditions {
             ConditionState::Met => false,
             ConditionState::Unmet => accounting.reservations.is_empty() && !is_expiry_due,
             ConditionState::Outdated => true,
         };
-        if is_futile {
-            return Ok(Some(Exemption { freed: Vec::new(), in_headroom: 0, is_futile }));
+        if cannot_succeed {
+            return Ok(Some(QuotaExemption { freed_keys: Vec::new(), headroom_bytes: 0, cannot_succeed }));
         }
         if expected + growth.gross <= quota {
             return Ok(None);
@@ -257,28 +263,32 @@ impl Replica {
             sometimes!("a write near the quota waited for those before it");
             Err(Refusal::Busy)
         };
-        if growth.changed.iter().any(|key| accounting.freed.contains(key)) {
+        if growth.changed.iter().any(|key| accounting.freed_keys.contains(key)) {
             return wait();
         }
         if growth.gross == 0 {
             return Ok(None);
         }
         if growth.net == 0 || expected + growth.net <= quota {
-            return Ok(Some(Exemption { freed: growth.freed, in_headroom: 0, is_futile }));
+            return Ok(Some(QuotaExemption { freed_keys: growth.freed, headroom_bytes: 0, cannot_succeed }));
         }
-        accounting.headroom.follow(used, expected, quota, accounting.automatic);
-        let share = Share::of(request, &growth);
+        accounting.headroom.update(used, expected, quota, accounting.automatic);
+        let share = HeadroomShare::for_request(request, &growth);
         let fits = |bytes| share.is_some_and(|share| accounting.headroom.fits(share, used, bytes));
-        if fits(accounting.in_headroom + growth.net) {
-            return Ok(Some(Exemption { freed: growth.freed, in_headroom: growth.net, is_futile }));
+        if fits(accounting.headroom_bytes + growth.net) {
+            return Ok(Some(QuotaExemption {
+                freed_keys: growth.freed,
+                headroom_bytes: growth.net,
+                cannot_succeed,
+            }));
         }
         if used + growth.net <= quota || fits(growth.net) || growth.conditions == ConditionState::Unmet {
             return wait();
         }
         let set_by = self.quota().set_by.unwrap_or(QuotaSource::Setting);
-        if matches!(set_by, QuotaSource::Disk { id, .. } if id.is_none_or(|id| id == self.membership.id().0))
+        if matches!(set_by, QuotaSource::Disk { id, .. } if id.is_none_or(|id| id == self.membership.node_id().0))
         {
-            self.check_measured(now)?;
+            self.check_disk_measurement_is_fresh(now)?;
         }
         sometimes!("a write was refused for the quota");
         Err(Refusal::AtQuota { used, quota, set_by })

@@ -16,17 +16,17 @@ use crate::wire::client::Refusal;
 pub(in crate::node::replica) struct OpenSpan {
     writes: SpanBuilder,
     /// The payload bytes that it may reach.
-    room: u64,
+    bytes_max: u64,
     /// How many more appends and clears it may take.
-    amplifying_writes: usize,
+    amplifying_writes_left: usize,
 }
 
 impl OpenSpan {
     fn has_room(&self, operation: Operation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
-            && self.amplifying_writes > 0
-            && entry::span_len(count, self.writes.bytes_bound_with(operation)) as u64 <= self.room
+            && self.amplifying_writes_left > 0
+            && entry::span_len(count, self.writes.bytes_bound_with(operation)) as u64 <= self.bytes_max
     }
 }
 
@@ -40,36 +40,40 @@ impl Replica {
     ) -> Result<Position, Refusal> {
         let may_join = !write.operation.is_transaction()
             || self.raft.settled_configuration().cluster_version.has_transactions_in_spans();
-        if !may_join && self.span.writes.count() > 0 {
+        if !may_join && self.open_span.writes.count() > 0 {
             sometimes!("a transaction ended a span below cluster version 4");
         }
-        if self.span.writes.count() == 0 || !self.span.has_room(write.operation) {
+        if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
             self.propose_span(host);
-            (self.span.room, self.span.amplifying_writes) =
-                (self.raft.room_for_span(), self.accounting.tightest.amplifying_writes);
+            (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
+                (self.raft.room_for_span(), self.quota_accounting.strictest_limits.amplifying_writes);
         }
-        if !(may_join && self.span.has_room(write.operation)) {
-            return self.append_alone(write.to_entry_payload(COMMAND, at).into(), host);
+        if !(may_join && self.open_span.has_room(write.operation)) {
+            return self.append_outside_span(write.to_entry_payload(COMMAND, at).into(), host);
         }
-        self.span.writes.push(at, write);
+        self.open_span.writes.push(at, write);
         // Under the automatic quota of its memory, no member has tables.
         if self.map.has_tables() || self.raft.configuration().quota.is_some() {
-            self.span.amplifying_writes -= usize::from(write.operation.may_amplify_writes());
+            self.open_span.amplifying_writes_left -= usize::from(write.operation.may_amplify_writes());
         }
-        let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);
-        Ok(Position { index, term: self.soft.term })
+        let index = Index(self.raft.last_index().0 + self.open_span.writes.count() as u64);
+        Ok(Position { index, term: self.soft_state.term })
     }
 
     /// Appends an ordinary entry behind the writes that have their positions.
-    pub(super) fn append_alone(&mut self, payload: Bytes, host: &mut impl Host) -> Result<Position, Refusal> {
+    pub(super) fn append_outside_span(
+        &mut self,
+        payload: Bytes,
+        host: &mut impl Host,
+    ) -> Result<Position, Refusal> {
         self.propose_span(host);
-        self.find_place(payload.len(), host)?;
+        self.reserve_log_space(payload.len(), host)?;
         self.append_payload(payload)
     }
 
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
     pub(super) fn propose_span(&mut self, host: &mut impl Host) {
-        let writes = &mut self.span.writes;
+        let writes = &mut self.open_span.writes;
         let payload = match writes.single_write() {
             None if writes.count() == 0 => return,
             None => {
@@ -82,7 +86,7 @@ impl Replica {
         let proposed = self.append_payload(payload);
         debug_assert!(proposed.is_ok(), "the span had room: {proposed:?}");
         if proposed.is_err() {
-            self.waiting.lost_from(self.raft.last_index().next(), host);
+            self.pending.fail_writes_from(self.raft.last_index().next(), host);
         }
     }
 }

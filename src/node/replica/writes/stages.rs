@@ -10,11 +10,11 @@ use crate::raft::BatchNumber;
 
 /// Times are those of the host's monotonic clock.
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct Stages {
+pub(in crate::node::replica) struct WriteLatencies {
     /// Writes that are in no batch yet: their number, and the sum of their arrival times.
     proposed: (u32, Duration),
     /// Batches with entries that are not committed, oldest first. Bounded by what may be uncommitted.
-    batches: VecDeque<Sent>,
+    batches: VecDeque<SubmittedBatch>,
     writes: u64,
     propose: Duration,
     sync: Duration,
@@ -24,49 +24,60 @@ pub(in crate::node::replica) struct Stages {
 }
 
 #[derive(Debug)]
-struct Sent {
+struct SubmittedBatch {
     number: BatchNumber,
     through: Index,
     writes: u32,
-    at: Duration,
+    submitted_at: Duration,
     durable_at: Option<Duration>,
 }
 
-impl Stages {
+impl WriteLatencies {
     /// A write that `arrived` then has become an entry.
-    pub(super) fn proposed(&mut self, arrived: Duration) {
+    pub(super) fn on_proposed(&mut self, arrived: Duration) {
         let (writes, begun) = &mut self.proposed;
         *writes += 1;
         *begun += arrived;
     }
 
     /// Everything proposed is on its way to the disks, in a batch that ends at `through`.
-    pub(in crate::node::replica) fn sent(&mut self, number: BatchNumber, through: Index, now: Duration) {
+    pub(in crate::node::replica) fn on_submitted(
+        &mut self,
+        number: BatchNumber,
+        through: Index,
+        now: Duration,
+    ) {
         let (writes, begun) = std::mem::take(&mut self.proposed);
         if writes > 0 {
             self.propose += (now * writes).saturating_sub(begun);
-            self.batches.push_back(Sent { number, through, writes, at: now, durable_at: None });
+            self.batches.push_back(SubmittedBatch {
+                number,
+                through,
+                writes,
+                submitted_at: now,
+                durable_at: None,
+            });
         }
     }
 
     /// This node's own disk has everything up to this batch.
-    pub(in crate::node::replica) fn durable(&mut self, through: BatchNumber, now: Duration) {
+    pub(in crate::node::replica) fn on_durable(&mut self, through: BatchNumber, now: Duration) {
         let here = self.batches.iter_mut().take_while(|sent| sent.number <= through);
         here.for_each(|sent| _ = sent.durable_at.get_or_insert(now));
     }
 
     /// A quorum has everything up to this entry.
-    pub(in crate::node::replica) fn committed(&mut self, through: Index, now: Duration) {
+    pub(in crate::node::replica) fn on_committed(&mut self, through: Index, now: Duration) {
         let done = self.batches.iter().take_while(|sent| sent.through <= through).count();
         for sent in self.batches.drain(..done) {
             let durable_at = sent.durable_at.unwrap_or(now);
-            self.sync += durable_at.saturating_sub(sent.at) * sent.writes;
+            self.sync += durable_at.saturating_sub(sent.submitted_at) * sent.writes;
             self.replicate += now.saturating_sub(durable_at) * sent.writes;
         }
     }
 
     /// A batch of `writes` was applied, and then answered.
-    pub(in crate::node::replica) fn answered(&mut self, writes: usize, apply: Duration, reply: Duration) {
+    pub(in crate::node::replica) fn on_answered(&mut self, writes: usize, apply: Duration, reply: Duration) {
         let writes = u32::try_from(writes).unwrap_or(u32::MAX);
         self.writes += u64::from(writes);
         self.apply += apply * writes;
@@ -74,12 +85,12 @@ impl Stages {
     }
 
     /// Leadership has changed: stops tracking the writes in flight.
-    pub(in crate::node::replica) fn break_off(&mut self) {
+    pub(in crate::node::replica) fn forget_in_flight(&mut self) {
         (self.proposed, self.batches) = Default::default();
     }
 
     /// The number of writes, and each stage's sum in microseconds, by name.
-    pub(in crate::node::replica) fn named(&self) -> [(&'static str, u64); 6] {
+    pub(in crate::node::replica) fn counters(&self) -> [(&'static str, u64); 6] {
         let micros = |sum: Duration| u64::try_from(sum.as_micros()).unwrap_or(u64::MAX);
         [
             ("node_writes", self.writes),
@@ -98,24 +109,24 @@ mod tests {
 
     #[test]
     fn each_write_counts_for_as_long_as_it_was_at_a_stage() {
-        let (mut stages, us) = (Stages::default(), Duration::from_micros);
-        stages.proposed(us(100));
-        stages.proposed(us(110));
-        stages.sent(BatchNumber(1), Index(2), us(120));
-        stages.sent(BatchNumber(2), Index(2), us(121));
-        stages.proposed(us(130));
-        stages.sent(BatchNumber(3), Index(3), us(130));
-        stages.durable(BatchNumber(2), us(320));
-        stages.committed(Index(1), us(321));
+        let (mut stages, us) = (WriteLatencies::default(), Duration::from_micros);
+        stages.on_proposed(us(100));
+        stages.on_proposed(us(110));
+        stages.on_submitted(BatchNumber(1), Index(2), us(120));
+        stages.on_submitted(BatchNumber(2), Index(2), us(121));
+        stages.on_proposed(us(130));
+        stages.on_submitted(BatchNumber(3), Index(3), us(130));
+        stages.on_durable(BatchNumber(2), us(320));
+        stages.on_committed(Index(1), us(321));
         // A majority without this disk has both.
-        stages.committed(Index(3), us(330));
-        stages.answered(3, us(5), us(2));
-        let sums = stages.named().map(|(_, sum)| sum);
+        stages.on_committed(Index(3), us(330));
+        stages.on_answered(3, us(5), us(2));
+        let sums = stages.counters().map(|(_, sum)| sum);
         assert_eq!(sums, [3, 20 + 10, 2 * 200 + 200, 2 * 10, 15, 6]);
-        stages.proposed(us(400));
-        stages.break_off();
-        stages.sent(BatchNumber(4), Index(4), us(500));
-        stages.committed(Index(4), us(600));
-        assert_eq!(stages.named().map(|(_, sum)| sum), sums);
+        stages.on_proposed(us(400));
+        stages.forget_in_flight();
+        stages.on_submitted(BatchNumber(4), Index(4), us(500));
+        stages.on_committed(Index(4), us(600));
+        assert_eq!(stages.counters().map(|(_, sum)| sum), sums);
     }
 }

@@ -1,4 +1,4 @@
-//! Streams between two model disks, through [`Arrivals`].
+//! Streams between two model disks, through [`SnapshotReceiver`].
 
 use std::sync::Arc;
 
@@ -8,13 +8,13 @@ use raftmap_storage::types::{ClusterId, DiskId, NodeId, Position, SnapshotId, Te
 
 use super::*;
 use crate::kv::{Command, LogTime, Owner, Proposal, Request, RequestId, SessionId, Write};
-use crate::node::host::{Arrived, Input};
-use crate::node::snapshot::receive::Arrivals;
-use crate::node::snapshot::save::{Target, write, write_own};
+use crate::node::host::{Input, ReceivedSnapshot};
+use crate::node::snapshot::receive::SnapshotReceiver;
+use crate::node::snapshot::save::{SnapshotTarget, run_snapshot_job, write_snapshot};
 use crate::node::tables::jobs::TableEvent;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member as Seat};
-use crate::wire::peer::{Announcement, Offer};
+use crate::wire::peer::{SnapshotAnnouncement, TransferOffer};
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 const OWNER: Owner = Owner([1; 16]);
@@ -28,21 +28,21 @@ fn configuration() -> Configuration {
     configuration
 }
 
-struct Member {
+struct TestMember {
     fs: ModelFs,
     dir: Arc<TableDir<ModelFs>>,
-    arrivals: Arrivals<ModelFs>,
+    arrivals: SnapshotReceiver<ModelFs>,
     map: StateMachine,
 }
 
-impl Member {
+impl TestMember {
     fn new(id: u8) -> Self {
         let (fs, path) = (ModelFs::new(id.into()), Path::new("/d"));
         fs.create_dir_all(path).unwrap();
         let dir = Arc::new(
             TableDir::new(fs.clone(), path, DiskId([id; 16]), BlockCache::new(0)).with_block_bytes(64),
         );
-        let arrivals = Arrivals::new(fs.clone(), path.into(), CLUSTER).with_tables(dir.clone(), 0);
+        let arrivals = SnapshotReceiver::new(fs.clone(), path.into(), CLUSTER).with_tables(dir.clone(), 0);
         let mut member = Self { fs, dir, arrivals, map: StateMachine::new(Limits::default()) };
         member.apply(Request::Open { owner: OWNER });
         member
@@ -66,44 +66,51 @@ impl Member {
         self.apply(Request::Write { owner: OWNER, write: Write { id, command } });
     }
 
-    fn snapshot(&mut self) -> SnapshotId {
+    fn write_snapshot(&mut self) -> SnapshotId {
         self.map.freeze();
         let (target, mut id) =
-            (Target { fs: &self.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None }, None);
-        write_own(target, &self.dir, (self.map.image(), &configuration()), drop, |input| match input {
-            Input::Tables(TableEvent::Flushed(table)) => drop(self.map.replace_frozen(&table)),
-            Input::SnapshotWritten(written) => id = written.ok(),
-            other => panic!("{other:?}"),
-        });
+            (SnapshotTarget { fs: &self.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None }, None);
+        run_snapshot_job(
+            target,
+            &self.dir,
+            (self.map.image(), &configuration()),
+            drop,
+            |input| match input {
+                Input::Tables(TableEvent::Flushed(table)) => drop(self.map.replace_frozen(&table)),
+                Input::SnapshotWritten(written) => id = written.ok(),
+                other => panic!("{other:?}"),
+            },
+        );
         id.unwrap()
     }
 
     /// Takes a snapshot, and returns the offer and the stream of the changes after `base`.
-    fn offer(&mut self, base: u64) -> (Bytes, Outgoing) {
-        let snapshot = self.snapshot();
-        let stream = Outgoing::new(Changes::since(self.map.tables(), base).unwrap());
+    fn offer_changes(&mut self, base: u64) -> (Bytes, OutgoingStream) {
+        let snapshot = self.write_snapshot();
+        let stream = OutgoingStream::new(Changes::since(self.map.tables(), base).unwrap());
         stream.open(Reader::open(&self.fs, Path::new("/d"), &snapshot).unwrap(), || false).unwrap();
-        let announcement = Announcement { term: Term(1), snapshot, membership: configuration().membership() };
-        (Offer { announcement, changes_after: Some(stream.after()) }.encode().unwrap(), stream)
+        let announcement =
+            SnapshotAnnouncement { term: Term(1), snapshot, membership: configuration().membership() };
+        (TransferOffer { announcement, changes_after: Some(stream.base_index()) }.encode().unwrap(), stream)
     }
 
-    fn receive(&self, offer: &[u8], bytes: &[u8]) -> Result<Arrived, Refused> {
+    fn receive(&self, offer: &[u8], bytes: &[u8]) -> Result<ReceivedSnapshot, ReceiveError> {
         let mut arriving = self.arrivals.accept(NodeId(1), offer, bytes.len() as u64)?;
-        arriving.chunk(bytes)?;
+        arriving.write_chunk(bytes)?;
         arriving.finish()
     }
 }
 
-fn all_of(stream: &Outgoing) -> Bytes {
+fn read_whole_stream(stream: &OutgoingStream) -> Bytes {
     stream.read(0, stream.length().unwrap() as usize, || false).unwrap()
 }
 
 /// A leader and a member with the same three pairs in tables. The leader has then replaced one and deleted another.
-fn member_that_was_away() -> (Member, Member, u64) {
+fn leader_and_lagging_member() -> (TestMember, TestMember, u64) {
     let [mut leader, member] = [1, 2].map(|id| {
-        let mut member = Member::new(id);
+        let mut member = TestMember::new(id);
         ["a", "b", "c"].into_iter().for_each(|key| member.write(key, Some(2)));
-        member.snapshot();
+        member.write_snapshot();
         member
     });
     leader.write("c", Some(3));
@@ -114,26 +121,26 @@ fn member_that_was_away() -> (Member, Member, u64) {
 
 #[test]
 fn a_stream_of_changes_has_these_bytes_and_completes_the_members_tables() {
-    let (mut leader, member, base) = member_that_was_away();
-    let (offer, stream) = leader.offer(base);
-    let bytes = all_of(&stream);
-    let Arrived { mut map, snapshot, .. } = member.receive(&offer, &bytes).unwrap();
+    let (mut leader, member, base) = leader_and_lagging_member();
+    let (offer, stream) = leader.offer_changes(base);
+    let bytes = read_whole_stream(&stream);
+    let ReceivedSnapshot { mut map, snapshot, .. } = member.receive(&offer, &bytes).unwrap();
     let records =
         b"\x06\0\0\0\0\0\0\0\x01\0\0\0\xff\xff\xff\xffa\x05\0\0\0\0\0\0\0\x01\0\0\0\x03\0\0\0c\x04\x04\x04";
     assert_eq!(
         bytes[snapshot.length as usize..],
         [&records[..], &crc32fast::hash(records).to_le_bytes()].concat()
     );
-    assert!(map.can_stack_on_tables_of(&member.map) && !map.can_stack_on_tables_of(&Member::new(3).map));
+    assert!(map.can_stack_on_tables_of(&member.map) && !map.can_stack_on_tables_of(&TestMember::new(3).map));
     map.stack_on_tables_of(&member.map);
     assert_eq!(map.digest().unwrap(), leader.map.digest().unwrap());
 }
 
 #[test]
 fn a_stream_with_any_byte_changed_or_missing_publishes_no_table() {
-    let (mut leader, member, base) = member_that_was_away();
-    let (offer, stream) = leader.offer(base);
-    let (bytes, tables) = (all_of(&stream), member.dir.list().unwrap());
+    let (mut leader, member, base) = leader_and_lagging_member();
+    let (offer, stream) = leader.offer_changes(base);
+    let (bytes, tables) = (read_whole_stream(&stream), member.dir.list().unwrap());
     for at in 0..bytes.len() {
         let mut changed = bytes.to_vec();
         changed[at] ^= 1;
@@ -145,24 +152,24 @@ fn a_stream_with_any_byte_changed_or_missing_publishes_no_table() {
 
 #[test]
 fn changes_are_refused_by_a_member_that_lacks_the_tables_before_them() {
-    let (mut leader, _, base) = member_that_was_away();
-    let (offer, stream) = leader.offer(base);
-    let refused = Member::new(3).receive(&offer, &all_of(&stream)).unwrap_err();
-    assert!(refused.why.contains("begin above this node's tables"), "{refused:?}");
+    let (mut leader, _, base) = leader_and_lagging_member();
+    let (offer, stream) = leader.offer_changes(base);
+    let refused = TestMember::new(3).receive(&offer, &read_whole_stream(&stream)).unwrap_err();
+    assert!(refused.message.contains("begin above this node's tables"), "{refused:?}");
 }
 
 #[test]
 fn an_interrupted_stream_resumes_at_any_byte_after_its_sender_has_read_further() {
-    let (mut leader, member) = (Member::new(1), Member::new(2));
+    let (mut leader, member) = (TestMember::new(1), TestMember::new(2));
     (0..40).for_each(|number| leader.write(&format!("key {}", number * 7 % 30), Some(number)));
-    leader.snapshot();
+    leader.write_snapshot();
     leader.write("key 7", None);
-    let (offer, stream) = leader.offer(0);
+    let (offer, stream) = leader.offer_changes(0);
     let length = stream.length().unwrap();
     for offset in 0..length {
         let mut arriving = member.arrivals.accept(NodeId(1), &offer, length).unwrap();
         assert_eq!(arriving.offset(), offset);
-        arriving.chunk(&stream.read(offset, 1, || false).unwrap()).unwrap();
+        arriving.write_chunk(&stream.read(offset, 1, || false).unwrap()).unwrap();
         stream.read(offset + 1, (length - offset - 1).min(offset % 97) as usize, || false).unwrap();
     }
     let arrived = member.arrivals.accept(NodeId(1), &offer, length).unwrap().finish().unwrap();
@@ -171,41 +178,45 @@ fn an_interrupted_stream_resumes_at_any_byte_after_its_sender_has_read_further()
 
 #[test]
 fn an_interrupted_stream_frees_its_files_once_the_member_has_applied_as_much() {
-    let (mut leader, member, base) = member_that_was_away();
-    let ((offer, stream), files) = (leader.offer(base), member.fs.files());
+    let (mut leader, member, base) = leader_and_lagging_member();
+    let ((offer, stream), files) = (leader.offer_changes(base), member.fs.files());
     let mut arriving = member.arrivals.accept(NodeId(1), &offer, stream.length().unwrap()).unwrap();
-    arriving.chunk(&all_of(&stream)[..10]).unwrap();
+    arriving.write_chunk(&read_whole_stream(&stream)[..10]).unwrap();
     drop(arriving);
-    member.arrivals.drop_obsolete(leader.map.applied_index().prev());
+    member.arrivals.drop_obsolete_transfer(leader.map.applied_index().prev());
     assert_eq!(member.fs.files().len(), files.len() + 2);
-    member.arrivals.drop_obsolete(leader.map.applied_index());
+    member.arrivals.drop_obsolete_transfer(leader.map.applied_index());
     assert_eq!(member.fs.files(), files);
 }
 
 #[test]
 fn a_map_in_memory_does_not_take_the_file_of_a_late_stream_for_its_snapshot() {
     let [mut leader, member] = [1, 2].map(|id| {
-        let mut member = Member::new(id);
+        let mut member = TestMember::new(id);
         member.write("a", Some(2));
         member
     });
-    let (offer, stream) = leader.offer(0);
-    member.receive(&offer, &all_of(&stream)).unwrap();
+    let (offer, stream) = leader.offer_changes(0);
+    member.receive(&offer, &read_whole_stream(&stream)).unwrap();
     let (target, mut inputs) =
-        (Target { fs: &member.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None }, Vec::new());
-    write_own(target, &member.dir, (member.map.image(), &configuration()), drop, |input| inputs.push(input));
+        (SnapshotTarget { fs: &member.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None }, Vec::new());
+    run_snapshot_job(target, &member.dir, (member.map.image(), &configuration()), drop, |input| {
+        inputs.push(input)
+    });
     assert!(matches!(inputs[..], [Input::SnapshotWritten(Err(SnapshotError::Exists { .. }))]), "{inputs:?}");
 }
 
 #[test]
 fn a_member_with_tables_builds_a_table_from_a_snapshot_file_whatever_its_memory() {
-    let (mut leader, mut member, path) = (Member::new(1), Member::new(2), Path::new("/d"));
-    member.snapshot();
+    let (mut leader, mut member, path) = (TestMember::new(1), TestMember::new(2), Path::new("/d"));
+    member.write_snapshot();
     member.arrivals = member.arrivals.with_tables(member.dir.clone(), u64::MAX);
     leader.write("a", Some(2));
-    let snapshot = write(&leader.fs, path, CLUSTER, &leader.map.image(), &configuration(), None).unwrap();
+    let snapshot =
+        write_snapshot(&leader.fs, path, CLUSTER, &leader.map.image(), &configuration(), None).unwrap();
     let bytes = Reader::open(&leader.fs, path, &snapshot).unwrap().read_checked(0, snapshot.length as usize);
-    let announcement = Announcement { term: Term(1), snapshot, membership: configuration().membership() };
-    let offer = Offer { announcement, changes_after: None }.encode().unwrap();
+    let announcement =
+        SnapshotAnnouncement { term: Term(1), snapshot, membership: configuration().membership() };
+    let offer = TransferOffer { announcement, changes_after: None }.encode().unwrap();
     assert!(member.receive(&offer, &bytes.unwrap()).unwrap().map.has_tables());
 }

@@ -2,21 +2,21 @@
 
 use super::*;
 
-impl Large {
+impl TableCluster {
     /// Damages a value, and has a stale read find that.
     #[track_caller]
-    fn damage(&mut self, at: usize) {
-        self.flip(at, COLD);
-        let read = self.world.ask(at, Ask::Stale(Query::Get { key: COLD.into() }));
-        let job = self.take(at, is_read).expect("the value is not in the cache");
-        self.run(at, job);
-        assert!(matches!(self.world.answer(at, read), Some(Err(Refusal::NotLeader { .. }))));
+    fn damage_table(&mut self, at: usize) {
+        self.flip_value_bit(at, UNCACHED_KEY);
+        let read = self.cluster.send_request(at, RequestBody::Stale(Query::Get { key: UNCACHED_KEY.into() }));
+        let job = self.take_job(at, is_read_job).expect("the value is not in the cache");
+        self.run_job(at, job);
+        assert!(matches!(self.cluster.take_response(at, read), Some(Err(Refusal::NotLeader { .. }))));
         assert!(self.replica(at).awaits_repair());
     }
 
     #[track_caller]
     fn check_repaired(&mut self) {
-        self.pass_with_reports(20);
+        self.run_ticks_with_reports(20);
         let digests =
             [0, 1, 2].map(|at| (self.replica(at).damage(), self.replica(at).map().digest().unwrap()));
         assert_eq!(digests, [(None, digests[0].1); 3]);
@@ -29,125 +29,135 @@ impl Large {
 
 #[test]
 fn an_idle_follower_is_repaired_and_serves_nothing_until_then() {
-    let mut large = Large::three();
-    let [follower, _] = large.followers();
-    large.damage(follower);
-    let warm = || Ask::Stale(Query::Get { key: "z0017".into() });
-    assert!(matches!(large.world.call(follower, warm()), Err(Refusal::NotLeader { leader: Some(_) })));
-    large.pass_with_reports(20);
-    let transfer = large.transfer();
-    large.pass_with_reports(500);
-    assert!(large.take(large.leader, is_transfer).is_none(), "one transfer runs at a time");
-    large.run(large.leader, transfer);
-    large.check_repaired();
-    assert_eq!(large.replica(large.leader).raft().status().dropped, 0);
-    large.pass_with_reports(500);
-    assert!(large.take(large.leader, is_transfer).is_none());
+    let mut cluster = TableCluster::of_three();
+    let [follower, _] = cluster.followers();
+    cluster.damage_table(follower);
+    let warm = || RequestBody::Stale(Query::Get { key: "z0017".into() });
+    assert!(matches!(cluster.cluster.call(follower, warm()), Err(Refusal::NotLeader { leader: Some(_) })));
+    cluster.run_ticks_with_reports(20);
+    let transfer = cluster.take_transfer();
+    cluster.run_ticks_with_reports(500);
+    assert!(cluster.take_job(cluster.leader, is_transfer_job).is_none(), "one transfer runs at a time");
+    cluster.run_job(cluster.leader, transfer);
+    cluster.check_repaired();
+    assert_eq!(cluster.replica(cluster.leader).raft().status().dropped, 0);
+    cluster.run_ticks_with_reports(500);
+    assert!(cluster.take_job(cluster.leader, is_transfer_job).is_none());
 }
 
 #[test]
 fn two_damaged_members_go_on_acknowledging_and_keep_the_entries_after_their_snapshot() {
-    let mut large = Large::three();
-    let followers = large.followers();
-    followers.into_iter().for_each(|follower| large.damage(follower));
-    large.pass_with_reports(20);
-    let transfers = [large.transfer(), large.transfer()];
-    large.write(put("zz", "acknowledged during the transfer"));
-    large.pass_with_reports(10);
+    let mut cluster = TableCluster::of_three();
+    let followers = cluster.followers();
+    followers.into_iter().for_each(|follower| cluster.damage_table(follower));
+    cluster.run_ticks_with_reports(20);
+    let transfers = [cluster.take_transfer(), cluster.take_transfer()];
+    cluster.write(put("zz", "acknowledged during the transfer"));
+    cluster.run_ticks_with_reports(10);
     // Only the two followers have the entry now.
-    large.world.cut = vec![large.leader];
-    let held = |large: &Large| {
-        followers.map(|at| (large.replica(at).raft().last_index(), large.replica(at).raft().commit_index()))
+    cluster.cluster.partitioned = vec![cluster.leader];
+    let held = |cluster: &TableCluster| {
+        followers
+            .map(|at| (cluster.replica(at).raft().last_index(), cluster.replica(at).raft().commit_index()))
     };
-    let before = held(&large);
-    transfers.into_iter().for_each(|transfer| large.run(large.leader, transfer));
-    assert_eq!(held(&large), before);
-    large.pass_with_reports(300);
-    large.leader = large.world.leader();
-    assert_eq!(large.read("zz"), "acknowledged during the transfer");
+    let before = held(&cluster);
+    transfers.into_iter().for_each(|transfer| cluster.run_job(cluster.leader, transfer));
+    assert_eq!(held(&cluster), before);
+    cluster.run_ticks_with_reports(300);
+    cluster.leader = cluster.cluster.leader();
+    assert_eq!(cluster.read("zz"), "acknowledged during the transfer");
 }
 
 #[test]
 fn a_snapshot_below_the_applied_index_repairs_nothing() {
-    let adjust = |config| ReplicaConfig { tables: sizes(), scrub_period: Some(Duration::MAX), ..config };
-    let mut large = Large::of(members::founded_as(MAX_RAFT_STATE, [Version::V4; 3], adjust));
-    let [follower, _] = large.followers();
-    large.damage(follower);
-    large.pass_with_reports(20);
-    let transfer = large.transfer();
+    let adjust =
+        |config| ReplicaConfig { tables: small_table_sizes(), scrub_period: Some(Duration::MAX), ..config };
+    let mut cluster =
+        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let [follower, _] = cluster.followers();
+    cluster.damage_table(follower);
+    cluster.run_ticks_with_reports(20);
+    let transfer = cluster.take_transfer();
     // The block can be read for a while.
-    large.flip(follower, COLD);
-    large.write(put("zz", "seen"));
-    large.pass_with_reports(150);
-    let applied = large.replica(follower).map().applied();
-    assert_eq!(applied, large.replica(large.leader).map().applied());
-    large.damage(follower);
-    large.run(large.leader, transfer);
+    cluster.flip_value_bit(follower, UNCACHED_KEY);
+    cluster.write(put("zz", "seen"));
+    cluster.run_ticks_with_reports(150);
+    let applied = cluster.replica(follower).map().applied();
+    assert_eq!(applied, cluster.replica(cluster.leader).map().applied());
+    cluster.damage_table(follower);
+    cluster.run_job(cluster.leader, transfer);
     assert_eq!(
-        (large.replica(follower).map().applied(), large.replica(follower).awaits_repair()),
+        (cluster.replica(follower).map().applied(), cluster.replica(follower).awaits_repair()),
         (applied, true)
     );
-    large.pass_with_reports(20);
-    let transfer = large.transfer();
-    large.run(large.leader, transfer);
-    large.check_repaired();
+    cluster.run_ticks_with_reports(20);
+    let transfer = cluster.take_transfer();
+    cluster.run_job(cluster.leader, transfer);
+    cluster.check_repaired();
 }
 
 #[test]
 fn a_damaged_member_applies_nothing_so_that_a_slow_transfer_can_end() {
-    let mut large = Large::three();
-    let [follower, _] = large.followers();
-    large.damage(follower);
-    large.pass_with_reports(20);
-    let transfer = large.transfer();
-    large.write(put("zz", "needs no block"));
-    large.pass_with_reports(20);
-    large.run(large.leader, transfer);
-    large.check_repaired();
+    let mut cluster = TableCluster::of_three();
+    let [follower, _] = cluster.followers();
+    cluster.damage_table(follower);
+    cluster.run_ticks_with_reports(20);
+    let transfer = cluster.take_transfer();
+    cluster.write(put("zz", "needs no block"));
+    cluster.run_ticks_with_reports(20);
+    cluster.run_job(cluster.leader, transfer);
+    cluster.check_repaired();
 }
 
 #[test]
 fn a_leader_whose_write_meets_damage_gives_way_and_is_repaired() {
-    let mut large = Large::three();
-    let (old, [damaged, healthy]) = (large.leader, large.followers());
-    large.damage(damaged);
-    large.flip(old, "k07");
-    let write = large.ask_to(Command::Append { key: "k07".into(), value: "!".into() });
-    large.pass_with_reports(30);
-    assert_eq!(large.answer(write), Some(Err(Refusal::Lost)));
-    large.leader = large.world.leader();
-    assert_eq!(large.leader, healthy);
-    while let Some(transfer) = large.take(healthy, is_transfer) {
-        large.run(healthy, transfer);
+    let mut cluster = TableCluster::of_three();
+    let (old, [damaged, healthy]) = (cluster.leader, cluster.followers());
+    cluster.damage_table(damaged);
+    cluster.flip_value_bit(old, "k07");
+    let write = cluster.send_write(Command::Append { key: "k07".into(), value: "!".into() });
+    cluster.run_ticks_with_reports(30);
+    assert_eq!(cluster.take_response(write), Some(Err(Refusal::Lost)));
+    cluster.leader = cluster.cluster.leader();
+    assert_eq!(cluster.leader, healthy);
+    while let Some(transfer) = cluster.take_job(healthy, is_transfer_job) {
+        cluster.run_job(healthy, transfer);
     }
-    large.check_repaired();
-    assert_eq!(large.read("k07"), format!("{OLD}!"));
+    cluster.check_repaired();
+    assert_eq!(cluster.read("k07"), format!("{OLD_VALUE}!"));
 }
 
 #[test]
 fn a_damaged_member_that_alone_has_the_latest_write_is_elected_and_passes_it_on() {
-    let mut large = Large::three();
-    let (old, [damaged, healthy]) = (large.leader, large.followers());
-    large.world.cut = vec![healthy];
-    large.write(put("zz", "on two disks"));
-    large.world.cut = vec![old];
-    large.damage(damaged);
-    large.pass_with_reports(600);
-    large.leader = large.world.leader();
-    let read = large.ask_for("zz");
-    large.pass_with_reports(1);
-    assert_eq!((large.leader, large.answer(read).map(value).as_deref()), (healthy, Some("on two disks")));
+    let mut cluster = TableCluster::of_three();
+    let (old, [damaged, healthy]) = (cluster.leader, cluster.followers());
+    cluster.cluster.partitioned = vec![healthy];
+    cluster.write(put("zz", "on two disks"));
+    cluster.cluster.partitioned = vec![old];
+    cluster.damage_table(damaged);
+    cluster.run_ticks_with_reports(600);
+    cluster.leader = cluster.cluster.leader();
+    let read = cluster.send_get("zz");
+    cluster.run_ticks_with_reports(1);
+    assert_eq!(
+        (cluster.leader, cluster.take_response(read).map(value_of).as_deref()),
+        (healthy, Some("on two disks"))
+    );
 }
 
 #[test]
 fn members_that_are_all_damaged_refuse_clients_and_say_why() {
-    let mut large = Large::three();
-    [large.followers()[0], large.followers()[1], large.leader].into_iter().for_each(|at| large.damage(at));
-    large.pass_with_reports(300);
+    let mut cluster = TableCluster::of_three();
+    [cluster.followers()[0], cluster.followers()[1], cluster.leader]
+        .into_iter()
+        .for_each(|at| cluster.damage_table(at));
+    cluster.run_ticks_with_reports(300);
     for at in 0..3 {
-        assert!(large.take(at, is_transfer).is_none());
-        assert!(matches!(large.world.call(at, Ask::Open), Err(Refusal::NotLeader { .. })));
-        let Ok(Answer::NodeInfo(info)) = large.world.call(at, Ask::NodeInfo) else { panic!("it answers") };
+        assert!(cluster.take_job(at, is_transfer_job).is_none());
+        assert!(matches!(cluster.cluster.call(at, RequestBody::Open), Err(Refusal::NotLeader { .. })));
+        let Ok(ResponseBody::NodeInfo(info)) = cluster.cluster.call(at, RequestBody::NodeInfo) else {
+            panic!("it answers")
+        };
         let why = info.waits_for.unwrap();
         assert!(why.starts_with("/d/table-") && why.ends_with("restore a backup"), "{why}");
     }
@@ -155,47 +165,53 @@ fn members_that_are_all_damaged_refuse_clients_and_say_why() {
 
 #[test]
 fn a_damaged_voter_counts_as_failed_and_is_not_made_the_leader() {
-    let mut large = Large::three();
-    let [follower, _] = large.followers();
-    let tolerates = |large: &mut Large| match large.world.call(large.leader, Ask::Members) {
-        Ok(Answer::Members(members)) => members.tolerates,
-        other => panic!("{other:?}"),
-    };
-    large.damage(follower);
-    large.pass_with_reports(20);
-    assert_eq!(tolerates(&mut large), Some(0));
-    let refused =
-        large.world.call(large.leader, Ask::AdminRequest(AdminRequest::Lead(Some(member(follower).id))));
+    let mut cluster = TableCluster::of_three();
+    let [follower, _] = cluster.followers();
+    let tolerates =
+        |cluster: &mut TableCluster| match cluster.cluster.call(cluster.leader, RequestBody::Members) {
+            Ok(ResponseBody::Members(members)) => members.tolerates,
+            other => panic!("{other:?}"),
+        };
+    cluster.damage_table(follower);
+    cluster.run_ticks_with_reports(20);
+    assert_eq!(tolerates(&mut cluster), Some(0));
+    let refused = cluster
+        .cluster
+        .call(cluster.leader, RequestBody::AdminRequest(AdminRequest::Lead(Some(member_at(follower).id))));
     assert!(format!("{refused:?}").contains("has a damaged table"), "{refused:?}");
-    let transfer = large.transfer();
-    large.run(large.leader, transfer);
-    large.check_repaired();
-    assert_eq!(tolerates(&mut large), Some(1));
+    let transfer = cluster.take_transfer();
+    cluster.run_job(cluster.leader, transfer);
+    cluster.check_repaired();
+    assert_eq!(tolerates(&mut cluster), Some(1));
 }
 
 #[test]
 fn a_merge_that_meets_damage_begins_a_repair() {
-    let adjust = |config| ReplicaConfig { tables: TableSizes { slack_bytes: 0, ..sizes() }, ..config };
-    let mut large = Large::of(members::founded_as(MAX_RAFT_STATE, [Version::V4; 3], adjust));
-    let [follower, _] = large.followers();
-    large.flip(follower, "k07");
+    let adjust =
+        |config| ReplicaConfig { tables: TableSizes { slack_bytes: 0, ..small_table_sizes() }, ..config };
+    let mut cluster =
+        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let [follower, _] = cluster.followers();
+    cluster.flip_value_bit(follower, "k07");
     for _ in 0..4 {
-        large.write(put("zz", &"x".repeat(2 * TREE_BYTES)));
-        large.pass_with_reports(5);
+        cluster.write(put("zz", &"x".repeat(2 * TREE_BYTES)));
+        cluster.run_ticks_with_reports(5);
     }
-    assert!(large.replica(follower).awaits_repair());
-    large.pass_with_reports(20);
-    let transfer = large.transfer();
-    large.run(large.leader, transfer);
-    large.check_repaired();
+    assert!(cluster.replica(follower).awaits_repair());
+    cluster.run_ticks_with_reports(20);
+    let transfer = cluster.take_transfer();
+    cluster.run_job(cluster.leader, transfer);
+    cluster.check_repaired();
 }
 
 #[test]
 fn a_damaged_member_says_that_its_disk_has_no_room_for_the_repair() {
-    let mut large = Large::three();
-    let [follower, _] = large.followers();
-    large.damage(follower);
-    large.world.nodes[follower].0.found_tables(Some(TREE_BYTES as u64), false);
-    let Ok(Answer::NodeInfo(info)) = large.world.call(follower, Ask::NodeInfo) else { panic!("it answers") };
+    let mut cluster = TableCluster::of_three();
+    let [follower, _] = cluster.followers();
+    cluster.damage_table(follower);
+    cluster.cluster.nodes[follower].0.set_initial_table_state(Some(TREE_BYTES as u64), false);
+    let Ok(ResponseBody::NodeInfo(info)) = cluster.cluster.call(follower, RequestBody::NodeInfo) else {
+        panic!("it answers")
+    };
     assert!(info.waits_for.unwrap().ends_with("free some space, or replace this member"));
 }

@@ -15,8 +15,8 @@ use std::time::Duration;
 use raftmap::Address;
 use raftmap::admin::init_addresses;
 use raftmap::storage::types::NodeId;
-use raftmap::wire::client::{Answer, Refusal, Response};
-use raftmap::wire::cluster::Init;
+use raftmap::wire::client::{Refusal, Response, ResponseBody};
+use raftmap::wire::cluster::InitRequest;
 
 use super::mistakes::PeerFlagChoice;
 use super::{BootstrapLayout, Mistake};
@@ -136,17 +136,18 @@ impl World {
     }
 
     /// Whether `init` sends its request. If it refuses, the operator corrects the command lines.
-    pub(super) fn passes_address_check(&mut self, places: &[usize], request: &Init) -> bool {
+    pub(super) fn passes_address_check(&mut self, places: &[usize], request: &InitRequest) -> bool {
         if !self.has_wrong_addresses() || self.ledger.addresses.init_skips_address_check {
             return true;
         }
         let replica =
             |at: usize| Some(&self.nodes[at].process.as_ref().filter(|_| self.is_responsive(at))?.replica);
-        let reported = |at: &usize| Some((self.nodes[*at].config.id, replica(*at)?.membership().addresses()));
+        let reported =
+            |at: &usize| Some((self.nodes[*at].config.id, replica(*at)?.membership().address_report()));
         let reported = places.iter().filter_map(reported).collect();
         let found = init_addresses::addresses_to_dial(request, &reported).into_iter().filter_map(|address| {
             let there = replica(node_index_of(address.socket()?))?;
-            Some((address, there.membership().info(there.raft())))
+            Some((address, there.membership().cluster_info(there.raft())))
         });
         match init_addresses::check_reported_addresses(request, &reported, &found.collect()) {
             Ok(None) => {}
@@ -204,7 +205,7 @@ impl World {
                     *given = wrong;
                 }
             }
-            Ok(Answer::Members(members)) => {
+            Ok(ResponseBody::Members(members)) => {
                 for member in &members.members {
                     let given = member.address.as_ref().and_then(Address::socket);
                     given

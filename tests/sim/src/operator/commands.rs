@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap::admin::init_plan::{self, InitStep};
 use raftmap::restore::{AcceptLostWrites, look_on};
 use raftmap::storage::model::ModelFs;
-use raftmap::wire::client::{Answer, Ask, Response};
+use raftmap::wire::client::{RequestBody, Response, ResponseBody};
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
 
 use super::mistakes::PeerFlagChoice;
@@ -34,7 +34,7 @@ pub enum OperatorCommand {
     /// `init` looks at these machines, unless it was killed by now.
     Inspect { machines: Vec<usize>, killed: Option<Duration> },
     /// Its request arrives.
-    Request(OperatorInit, raftmap::wire::cluster::Init),
+    Request(OperatorInit, raftmap::wire::cluster::InitRequest),
     /// The machine has been asked to bootstrap.
     Requested(usize, OperatorInit),
     /// The script asks for `tolerates`.
@@ -65,7 +65,7 @@ impl World {
                     self.submit_admin_request(
                         AdminRequester::Operator(OperatorCommand::Requested(at, init.clone())),
                         at,
-                        Ask::Init(request.clone()),
+                        RequestBody::Init(request.clone()),
                     )
                 });
             }
@@ -76,13 +76,13 @@ impl World {
 
     pub fn on_operator_response(&mut self, command: OperatorCommand, response: &Response) {
         match (command, &response.body) {
-            (OperatorCommand::Requested(at, init), Ok(Answer::Granted)) => {
+            (OperatorCommand::Requested(at, init), Ok(ResponseBody::Granted)) => {
                 self.nodes[at].volume.init = Some(init)
             }
-            (OperatorCommand::Polled { until, leader, existing }, Ok(Answer::Members(members))) => {
+            (OperatorCommand::Polled { until, leader, existing }, Ok(ResponseBody::Members(members))) => {
                 self.on_fault_tolerance_response(until, leader, &existing, members)
             }
-            (OperatorCommand::Probe(at), Ok(Answer::Opened { .. })) => self.note_served(at),
+            (OperatorCommand::Probe(at), Ok(ResponseBody::Opened { .. })) => self.note_served(at),
             _ => {}
         }
     }
@@ -137,7 +137,7 @@ impl World {
                 .as_ref()
                 .filter(|_| self.is_responsive(*at))
                 .map(|process| &process.replica);
-            let info = replica.map(|replica| replica.membership().info(replica.raft()));
+            let info = replica.map(|replica| replica.membership().cluster_info(replica.raft()));
             (
                 self.nodes[*at].config.id,
                 (node_address(*at).into(), info.ok_or_else(|| "no answer".to_owned())),
@@ -254,7 +254,7 @@ impl World {
             self.submit_admin_request(
                 AdminRequester::Operator(OperatorCommand::Polled { until, leader, existing }),
                 leader,
-                Ask::Members,
+                RequestBody::Members,
             );
         }
         self.schedule_command(POLL_INTERVAL * 3, OperatorCommand::Poll { until });
@@ -331,7 +331,7 @@ impl World {
                 existing,
             }),
             leader,
-            Ask::Members,
+            RequestBody::Members,
         );
     }
 }

@@ -19,7 +19,7 @@ use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{AppendOutcome, Body, Outbound};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
-use raftmap::wire::client::{Answer, Response};
+use raftmap::wire::client::{Response, ResponseBody};
 
 use super::commands::OperatorInit;
 use super::liveness::LivenessPhase;
@@ -400,10 +400,10 @@ impl World {
     pub fn record_client_response(&mut self, node_index: usize, connection: u64, response: &Response) {
         let (node, id) = (self.nodes[node_index].id(), self.nodes[node_index].volume.cluster);
         self.ledger.responses.insert((connection, response.id), id);
-        if matches!(response.body, Ok(Answer::Got { .. })) {
+        if matches!(response.body, Ok(ResponseBody::Got { .. })) {
             self.record_participation(node_index);
         }
-        let Ok(Answer::Written { index, .. }) = &response.body else { return };
+        let Ok(ResponseBody::Written { index, .. }) = &response.body else { return };
         let Some(id) = id else { panic!("node {node} acknowledges a write before its cluster has an id") };
         self.check_not_fenced(node_index);
         self.check_restored_node_may_acknowledge(node_index, id);

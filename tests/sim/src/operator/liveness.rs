@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap::ClusterUuid;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::wire::client::Ask;
+use raftmap::wire::client::RequestBody;
 
 use super::{OperatorCommand, OperatorStep};
 use crate::members::AdminRequester;
@@ -93,7 +93,11 @@ impl World {
             None => self.wipe_and_deploy_final_cluster(),
         }
         for at in (0..self.nodes.len()).filter(|at| self.is_leader(*at)).collect::<Vec<_>>() {
-            self.submit_admin_request(AdminRequester::Operator(OperatorCommand::Probe(at)), at, Ask::Open);
+            self.submit_admin_request(
+                AdminRequester::Operator(OperatorCommand::Probe(at)),
+                at,
+                RequestBody::Open,
+            );
         }
         self.schedule_after(LIVENESS_CHECK_INTERVAL, Event::Operator(OperatorStep::CheckLiveness));
     }

@@ -76,7 +76,7 @@ impl World {
         let applied = replica.map().applied_index();
         let configuration = replica.raft().configuration_at(applied).filter(|_| applied.0 > 1)?;
         disk.create_dir_all(dir).expect("the disk is well");
-        let write = || save::write(&disk, dir, CLUSTER, &replica.map().image(), configuration, None);
+        let write = || save::write_snapshot(&disk, dir, CLUSTER, &replica.map().image(), configuration, None);
         let backup = self.nodes[node_index].without_disk_faults(write);
         Some(RestoreSource(disk, dir.join(file_name(backup.expect("the disk is well").position))))
     }
@@ -282,7 +282,7 @@ impl World {
             let other = &self.nodes[other];
             let sibling = other.volume.cluster.filter(|other| self.are_siblings(id, *other));
             let Some((sibling, theirs)) = sibling.zip(other.process.as_ref()) else { continue };
-            let serves = theirs.replica.membership().not_serving(theirs.replica.raft()).is_none();
+            let serves = theirs.replica.membership().not_serving_reason(theirs.replica.raft()).is_none();
             assert!(
                 !(serves
                     && has_dialled(&process.fencing.handshakes, sibling)

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::membership::{Contact, Whereabouts, check_repair};
+use raftmap::node::membership::{MemberLocation, PeerHandshake, check_may_quarantine};
 use raftmap::raft::Body;
 use raftmap::raft::membership::configuration::LOST_DISK;
 use raftmap::storage::types::{Index, Term};
@@ -53,11 +53,11 @@ struct RefusedCopy {
 
 impl World {
     /// The node at `node_index` has read the handshake of the node at `other`.
-    pub fn update_fencing_expectation(&mut self, node_index: usize, other: usize, contact: &Contact) {
+    pub fn update_fencing_expectation(&mut self, node_index: usize, other: usize, contact: &PeerHandshake) {
         if !self.has_operator() {
             return;
         }
-        let has_dialled = contact.dialled.is_some();
+        let has_dialled = contact.dialled_address.is_some();
         self.record_handshake(node_index, other, has_dialled);
         let (node, peer) = (&self.nodes[node_index], &self.nodes[other]);
         let (Some(process), Some(theirs)) = (&node.process, &peer.process) else { return };
@@ -136,8 +136,12 @@ impl World {
         if let Some(whom) =
             whom.filter(|_| process.fencing.must_be_fenced.is_none() && process.fencing.refused_by.is_none())
         {
-            let verdict =
-                process.replica.membership().admission().judge(contact).map_err(|refusal| refusal.cause);
+            let verdict = process
+                .replica
+                .membership()
+                .admission()
+                .check_new_connection(contact)
+                .map_err(|refusal| refusal.cause);
             let (now, node_index, other) = (self.now, node_address(node_index), node_address(other));
             self.admin_requests
                 .log
@@ -332,15 +336,15 @@ impl World {
         let node = &self.nodes[node_index];
         let (disk, own) = (node.disk.kill(), disk_of(&node.disk, node.dir()));
         let here = node_address(node_index).into();
-        let found = Whereabouts { disk: own, address: Some(&here), cluster_id: node.volume.quarantined };
+        let found = MemberLocation { disk: own, address: Some(&here), cluster_id: node.volume.quarantined };
         let confirms = |leader: &usize| {
             let Some(process) = &self.nodes[*leader].process else { return false };
             let (configuration, cluster_id) =
                 (process.replica.raft().configuration(), process.replica.membership().cluster_id());
             let address = configuration.member(node.id()).and_then(|member| member.address.as_ref());
-            let listed = Whereabouts { disk: configuration.disk_of(node.id()), address, cluster_id };
-            let agrees =
-                configuration.cluster_version.has_dynamic_membership() && check_repair(found, listed).is_ok();
+            let listed = MemberLocation { disk: configuration.disk_of(node.id()), address, cluster_id };
+            let agrees = configuration.cluster_version.has_dynamic_membership()
+                && check_may_quarantine(found, listed).is_ok();
             self.is_leader(*leader)
                 && self.is_responsive(*leader)
                 && agrees
