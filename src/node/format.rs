@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_raised_before_the_entry_is_written_and_at_the_next_open() {
+    fn the_directory_format_is_raised_before_a_new_cluster_version_is_logged_and_at_the_next_open() {
         let fs = ModelFs::new(1);
         let (mut wal, mut before) = (open(&fs).wal, Vec::new());
         for version in [Version::V2, Version::V3, Version::V4] {
@@ -92,7 +92,7 @@ mod tests {
 
     /// A restore writes its snapshot in the same way.
     #[test]
-    fn a_snapshot_raises_the_format_of_its_writer_and_its_receiver() {
+    fn a_snapshot_raises_the_directory_format_of_its_writer_and_its_receiver() {
         for version in [Version::V2, Version::V3, Version::V4] {
             let (writer, receiver, dir) = (ModelFs::new(1), ModelFs::new(2), Path::new(DIR));
             let (theirs, ours) = (open(&writer).wal, open(&receiver).wal);

@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn every_option_is_checked_against_its_neighbours() {
+    fn invalid_or_conflicting_node_options_are_refused() {
         assert!(options().validate().is_ok());
         check_invalid(options().max_protocol(0), "protocol 0 is not supported: use 1 to 4");
         check_invalid(options().max_protocol(5), "protocol 5");
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_where_it_is_reached() {
+    fn the_advertised_address_defaults_to_the_peer_entry_and_then_the_listen_address() {
         let advertised = |options: NodeOptions| options.advertised_address().to_string();
         assert_eq!(advertised(options()), "0.0.0.0:7001");
         let listed = options().peers([(3, address("a:1")), (4, address("b:1"))]);
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_begins_no_cluster() {
+    fn a_node_with_join_addresses_has_no_initial_members() {
         assert_eq!(options().initial_members(), Some([NodeId(4)].into()));
         assert_eq!(options().join([address("a:1")]).initial_members(), None);
     }

@@ -1,5 +1,5 @@
 //! Replicas side by side in one thread: real cores, maps and waiting rooms; messages, syncs and snapshots
-//! pass through this file's hands.
+//! pass through this file's helpers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -52,10 +52,10 @@ const CLIENT: ClientId = ClientId(1);
 const OWNER: Owner = Owner([1; 16]);
 const TICK: Duration = Duration::from_millis(10);
 
-/// What one replica did.
+/// The effects of one replica.
 #[derive(Default)]
 pub(super) struct RecordingHost {
-    /// From which disk it speaks; any, unless a test is about that.
+    /// The disk id in its messages: any disk, unless a test sets one.
     disk: DiskId,
     sent: VecDeque<Outbound>,
     /// Given to the disk and not durable yet.
@@ -201,7 +201,7 @@ impl TestCluster {
         replica.raft().check_invariants();
     }
 
-    /// Syncs and messages, until nothing moves.
+    /// Completes syncs and delivers messages, until none is left.
     fn run_until_idle(&mut self) {
         loop {
             let mut moved = false;
@@ -247,10 +247,10 @@ impl TestCluster {
         let leads = |at: &usize| {
             !self.partitioned.contains(at) && self.nodes[*at].0.soft_state().role == RoleKind::Leader
         };
-        (0..self.nodes.len()).find(leads).expect("somebody leads")
+        (0..self.nodes.len()).find(leads).expect("a node leads")
     }
 
-    /// Sends a request to a node and returns its id; nothing moves yet.
+    /// Sends a request to a node and returns its id. No sync ends, and no message is delivered.
     fn send_request(&mut self, at: usize, body: RequestBody) -> u64 {
         let id = self.next_request_id;
         self.next_request_id += 1;
@@ -269,7 +269,7 @@ impl TestCluster {
     fn call(&mut self, at: usize, body: RequestBody) -> Result<ResponseBody, Refusal> {
         let id = self.send_request(at, body);
         self.run_until_idle();
-        self.take_response(at, id).expect("it is answered")
+        self.take_response(at, id).expect("the request has a response")
     }
 
     #[track_caller]
@@ -396,7 +396,7 @@ fn append_request(session: SessionId, sequence: u64, value: &'static str) -> Req
     RequestBody::Write(Write { id: RequestId { session, sequence, acked_below: 1 }, command })
 }
 
-/// The member at this place of a world, on whatever disk.
+/// The member at this index of a cluster, with any disk id.
 fn member_at(at: usize) -> Incarnation {
     Incarnation { id: NodeId(at as u64 + 1), disk: ANY_DISK }
 }
@@ -415,7 +415,7 @@ fn value_of(response: Result<ResponseBody, Refusal>) -> String {
     }
 }
 
-/// Node 1 of three, whose disk had a log up to 5, and what node 2 says to it as the leader of term 2.
+/// Node 1 of three, whose disk had a log up to 5, and a constructor of messages from node 2, the leader of term 2.
 fn restarted_follower() -> (Replica, RecordingHost, impl Fn(Body) -> Input) {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let replica = replica_with_log((5, 0), 1, &membership, Limits::default(), None);

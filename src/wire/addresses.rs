@@ -47,7 +47,7 @@ pub enum AddressFault {
     OtherNode(u64),
     /// A node with the same id answers there, which has another data directory or belongs to another cluster.
     SameId,
-    /// Nobody answers there, although the node runs.
+    /// No node answers there, although the node runs.
     NoAnswer,
     /// It is a loopback address, and other members are on other machines.
     Loopback,

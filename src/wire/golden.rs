@@ -79,7 +79,7 @@ fn sample_append() -> Body {
 }
 
 #[test]
-fn messages() {
+fn raft_messages_have_their_golden_bytes() {
     check_message(Body::PreVote { last: Position::new(9, 2) }, "0400000003000902");
     check_message(Body::PreVoteReply { granted: true }, "03000000030101");
     check_message(Body::Vote { last: Position::new(9, 2), transfer: false }, "050000000302090200");
@@ -106,7 +106,7 @@ fn messages() {
 }
 
 #[test]
-fn large_payloads_leave_uncopied_and_in_their_place() {
+fn large_entry_payloads_are_encoded_in_order_without_a_copy() {
     let payloads = [3, 5_000, 6_000, 0, 7].map(|length| Bytes::from(vec![length as u8; length]));
     let entries: Vec<Entry> = (8..)
         .zip(&payloads)
@@ -126,7 +126,7 @@ fn large_payloads_leave_uncopied_and_in_their_place() {
 }
 
 #[test]
-fn an_entry_that_was_damaged_on_the_way_is_refused() {
+fn an_entry_with_a_wrong_checksum_fails_to_decode() {
     let bytes =
         peer::encode(&Message { term: Term(3), body: sample_append() }).expect("encodes").expect("is sent");
     let mut damaged = bytes.to_vec();
@@ -136,7 +136,7 @@ fn an_entry_that_was_damaged_on_the_way_is_refused() {
 }
 
 #[test]
-fn what_stays_in_a_node_is_not_sent() {
+fn an_install_snapshot_message_has_no_wire_encoding() {
     let snapshot = SnapshotId { position: Position::new(1, 1), length: 1, digest: [0; 32] };
     let body =
         Body::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&BTreeSet::new())) };
@@ -159,7 +159,7 @@ fn sample_hello() -> Hello {
 }
 
 #[test]
-fn hello_and_announcement() {
+fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
     let hello = sample_hello();
     let bytes = hello.encode().expect("encodes");
     assert_eq!(
@@ -191,7 +191,7 @@ fn hello_and_announcement() {
 
 /// Without an extension a handshake is the hello that released versions read, and an extension stands behind that.
 #[test]
-fn handshakes() {
+fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
     let check = |extension: Option<HandshakeExtension>, golden: &str| {
         let (handshake, plain) =
             (Handshake { hello: sample_hello(), extension }, sample_hello().encode().expect("encodes"));
@@ -245,7 +245,7 @@ fn sample_extension() -> HandshakeExtension {
 }
 
 #[test]
-fn write_batches() {
+fn write_batches_and_their_responses_have_their_golden_bytes() {
     let commands = [Command::Put { key: "k".into(), value: "v".into() }, Command::Delete { key: "d".into() }];
     let first = RequestId { session: SessionId(7), sequence: 2, acked_below: 1 };
     let batch = crate::kv::WriteBatch::from_commands(first, &commands).expect("two commands");
@@ -263,7 +263,7 @@ fn write_batches() {
 }
 
 #[test]
-fn turns() {
+fn turn_requests_and_responses_have_their_golden_bytes() {
     use super::turn::{TurnId, TurnKeys, TurnRequest};
     use crate::kv::{Keys, Transact, Transaction, WantedKey};
 
@@ -287,7 +287,7 @@ fn turns() {
 }
 
 #[test]
-fn addresses() {
+fn address_requests_and_responses_have_their_golden_bytes() {
     use super::addresses::{AddressFault, NodeAddresses, WrongAddress};
 
     check_request(RequestBody::Addresses, "0513");
@@ -306,7 +306,7 @@ fn addresses() {
 }
 
 #[test]
-fn quotas() {
+fn quota_messages_have_their_golden_bytes_and_are_downgraded_for_older_clients() {
     check_request(RequestBody::Quota, "0511");
     check_request(RequestBody::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");
     check_request(RequestBody::AdminRequest(AdminRequest::Quota(None)), "050b0500");
@@ -336,7 +336,7 @@ fn quotas() {
 }
 
 #[test]
-fn notes() {
+fn notes_between_peers_have_their_golden_bytes() {
     let check = |note: PeerNote, golden: &str| {
         let bytes = note.encode().expect("encodes");
         assert_eq!(hex(&bytes), golden);
@@ -366,7 +366,7 @@ fn notes() {
 }
 
 #[test]
-fn cluster_info_and_init() {
+fn cluster_info_and_init_messages_have_their_golden_bytes() {
     let (disk, on) = (DiskId([0xd3; 16]), "d3".repeat(16));
     check_request(RequestBody::ClusterInfo, "050f");
     let member = InitialMember {
@@ -405,7 +405,7 @@ fn cluster_info_and_init() {
 }
 
 #[test]
-fn hellos_of_clients_and_their_answers() {
+fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     let id = ReportedClusterId::Id(ClusterUuid::from_bytes([0xab; 16]));
     let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster, timing: None };
     let timing = Some(super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
@@ -442,7 +442,7 @@ fn hellos_of_clients_and_their_answers() {
 }
 
 #[test]
-fn requests() {
+fn client_requests_have_their_golden_bytes() {
     check_request(RequestBody::Open, "0500");
     check_request(RequestBody::Close { session: SessionId(7) }, "050107");
     let command = Command::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") };
@@ -489,7 +489,7 @@ fn requests() {
 }
 
 #[test]
-fn responses() {
+fn client_responses_have_their_golden_bytes() {
     let index = Index(9);
     check_response(Ok(ResponseBody::Opened { session: SessionId(7) }), "05000007");
     check_response(Ok(ResponseBody::Closed), "050001");
@@ -539,7 +539,7 @@ fn responses() {
 }
 
 #[test]
-fn transactions_and_reads_of_one_state() {
+fn transactions_and_atomic_reads_have_their_golden_bytes() {
     let transaction = Transaction::new().when(Condition::at("k", 9)).put("k", "v");
     let transact =
         Transact { id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 }, transaction };
@@ -570,7 +570,7 @@ fn transactions_and_reads_of_one_state() {
 }
 
 #[test]
-fn what_a_node_tells_about_itself() {
+fn node_info_messages_have_their_golden_bytes() {
     check_request(RequestBody::NodeInfo, "050e");
     let limits =
         crate::kv::Limits { key_bytes: 1, value_bytes: 2, sessions: 3, session_ttl_ms: 4, window: 5 };
@@ -590,7 +590,7 @@ fn what_a_node_tells_about_itself() {
 }
 
 #[test]
-fn members_and_wishes_about_them() {
+fn member_lists_and_admin_errors_have_their_golden_bytes() {
     let disk = Some(DiskId([0xd3; 16]));
     let address = Some("a:1".parse().expect("an address"));
     let member =
@@ -630,7 +630,7 @@ fn members_and_wishes_about_them() {
 }
 
 #[test]
-fn following_and_reads_on_any_member() {
+fn watch_and_ttl_messages_have_their_golden_bytes() {
     let watch = WatchRequest {
         keys: Keys::prefix("p"),
         after: 7,
@@ -695,7 +695,7 @@ fn sample_status() -> NodeStatus {
 }
 
 #[test]
-fn read_snapshots() {
+fn read_snapshot_messages_have_their_golden_bytes() {
     let id = ReadSnapshotId { index: Index(6), token: 7 };
     let scan = || Scan { keys: Keys::prefix("p"), after: Some("q".into()), limit: 9 };
     for (request, golden) in [

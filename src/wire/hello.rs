@@ -227,12 +227,12 @@ mod tests {
     fn check_refused(change: impl FnOnce(&mut Hello), text: &[&str]) {
         let mut theirs = hello();
         change(&mut theirs);
-        let refusal = hello().check_compatible(&theirs, NodeId(2)).expect_err("it differs");
+        let refusal = hello().check_compatible(&theirs, NodeId(2)).expect_err("the hello differs");
         assert!(text.iter().all(|word| refusal.contains(word)), "{refusal}");
     }
 
     #[test]
-    fn protocol_4_is_confirmed_by_this_text() {
+    fn a_hello_of_protocol_4_ends_its_settings_text_with_a_fixed_suffix() {
         let log = Configuration::first(&[].into());
         let of =
             |protocol_max| Hello { protocol_max, ..hello().with_no_lead(true) }.with_log_state(&log, &log);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn no_lead_is_announced_by_this_text() {
+    fn a_hello_announces_no_lead_by_a_fixed_suffix_of_its_settings_text() {
         let plain = hello().with_no_lead(false);
         let announced = Hello::decode(&plain.clone().with_no_lead(true).encode().unwrap()).unwrap();
         assert_eq!(announced.settings_text, "nodes 1 2; keeps no leadership");
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_differs_is_told_how() {
+    fn an_incompatible_hello_is_refused_with_the_values_of_both_sides() {
         assert_eq!(hello().check_compatible(&hello(), NodeId(2)), Ok(()));
         check_refused(|theirs| theirs.node = NodeId(3), &["certificate of node 2", "hello of node 3"]);
         check_refused(|theirs| theirs.protocol_min = Version(3), &["1 to 2", "supports 3 to"]);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn by_which_disk_the_other_is_known_rides_beside_the_abilities() {
+    fn the_receivers_disk_id_is_set_in_a_hello_without_changing_other_feature_bits() {
         let able = Hello { features: 5, ..hello() };
         assert_eq!(able.receiver_disk(), None);
         let knowing = able.clone().with_receiver_disk(Some(DiskId([0xAB; 16])));
@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(knowing.with_receiver_disk(None), able);
     }
 
-    /// A log of level 2 that began with these bytes.
+    /// A log at cluster version 2 that began with these bytes.
     fn hello_with_origin(hello: Hello, origin: u8) -> Hello {
         let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
         let configuration = Configuration { cluster_version: Version::V2, origin: [origin; 32], ..first };
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn protocol_2_says_whether_the_log_has_begun_and_where() {
+    fn a_hello_of_protocol_2_shows_whether_the_log_is_empty_and_its_origin() {
         let (none, first) = (Configuration::first(&[].into()), Configuration::first(&[NodeId(1)].into()));
         let old = Hello { protocol_max: Version::V1, ..hello() };
         assert!(old.has_log() && !old.remembers_peers());
@@ -292,7 +292,7 @@ mod tests {
         assert_eq!((begun.features, begun.protocol_min.0, begun.has_log()), (0xABAB_ABAB_0000_0001, 1, true));
         let named = hello_with_origin(old, 7);
         assert_eq!((named.features, named.protocol_min.0, named.protocol_max.0), (0x0007_0707, 2, 2));
-        assert_eq!(hello_with_origin(hello(), 0).features, 3, "an origin of zeros is one");
+        assert_eq!(hello_with_origin(hello(), 0).features, 3, "an origin of zeros is still an origin");
         let refusal = named.check_compatible(&held_back, NodeId(2)).unwrap_err();
         assert!(
             refusal.contains("upgrade the older one, or raise its `NodeOptions::max_protocol`"),
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_member_that_still_speaks_ours_is_welcome() {
+    fn the_hello_of_a_newer_member_with_a_common_protocol_is_accepted() {
         let theirs =
             Hello { protocol_min: Version::V2, protocol_max: Version(9), features: 1 << 60, ..hello() };
         assert_eq!(hello().check_compatible(&theirs, NodeId(2)), Ok(()));

@@ -50,7 +50,7 @@ mod tests {
     use crate::wire::client::{Request, RequestBody, decode_request, decode_response};
 
     #[test]
-    fn a_pack_has_its_golden_bytes_and_is_no_other_message() {
+    fn a_pack_has_its_golden_bytes_and_does_not_decode_as_a_single_message() {
         let requests =
             [(7, RequestBody::Open), (300, RequestBody::Status)].map(|(id, body)| Request { id, body });
         let (mut frame, mut one) = (PACK_PREFIX.to_vec(), Vec::new());
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pack_that_is_cut_or_too_long_ends_with_an_error() {
+    fn decoding_a_truncated_or_oversized_pack_ends_with_an_error() {
         let sound =
             |frame: &[u8]| split_messages(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>();
         assert_eq!(sound(&[0, 250, 1, 1, 0, 9, 2, 0, 9]), [true, false]);

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_ready_only_with_a_seat_a_confirmed_leader_and_all_writes() {
+    fn a_node_is_ready_only_as_a_member_with_a_confirmed_leader_and_all_writes_applied() {
         let of = |change: fn(&mut NodeReport), committed| {
             let mut report = voter_report();
             change(&mut report);

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_hangs_is_asked_once_and_holds_up_no_caller() {
+    fn a_hanging_free_space_measurement_is_started_once_and_blocks_no_caller() {
         let (free, (response, disk)) = (FreeSpace::new(None), sync_channel(0));
         free.latest.set(Measurement { at: Instant::now() - MEASUREMENT_INTERVAL, bytes: Some(7) });
         assert_eq!(free.free_bytes(move || disk.recv().ok()), Some(7));

@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_lane_has_its_bound_and_a_drain_makes_room() {
+    fn each_inbox_lane_refuses_inputs_at_its_limit_until_the_inbox_is_drained() {
         let (inbox, bounds) = (Inbox::default(), InboxLimits::default());
         assert!(inbox.push(Lane::Peer(bounds.peer_bytes), Input::Tick).is_ok());
         assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(PushError::Full));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn one_large_append_always_has_its_place_and_requests_are_counted_too() {
+    fn an_empty_inbox_takes_an_oversized_append_and_limits_the_number_of_requests() {
         let inbox =
             Inbox::new(InboxLimits { peer_bytes: 10, urgent_bytes: 10, clients: 2, client_bytes: 100 });
         assert!(inbox.push(Lane::Peer(11), Input::Tick).is_ok());
@@ -292,21 +292,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_waits_hears_of_an_input_of_the_end_and_of_the_time() {
+    async fn a_wait_on_the_inbox_ends_at_an_input_at_the_timeout_and_at_the_close() {
         let (inbox, long) = (Inbox::default(), Duration::from_secs(60));
         let started = tokio::time::Instant::now();
         tokio::join!(inbox.wait(long), async { inbox.push(Lane::Internal, Input::Tick) }).1.expect("open");
         inbox.wait(long).await;
         assert_eq!((inbox.drain().map(|inputs| inputs.len()), started.elapsed()), (Some(1), Duration::ZERO));
         inbox.wait(long).await;
-        assert!(started.elapsed() >= long, "nothing came");
+        assert!(started.elapsed() >= long, "the wait has timed out");
         tokio::join!(inbox.wait(long), async { inbox.close() });
         inbox.wait(long).await;
         assert!(started.elapsed() < long * 2 && inbox.drain().is_none());
     }
 
     #[test]
-    fn closed_means_no_more_in_but_all_out() {
+    fn a_closed_inbox_refuses_new_inputs_and_still_drains_queued_inputs() {
         let inbox = Inbox::default();
         assert!(inbox.push(Lane::Internal, Input::Tick).is_ok());
         inbox.close();

@@ -205,7 +205,7 @@ mod tests {
     const REMOVED: NodeId = NodeId(7);
 
     #[test]
-    fn an_ordinary_client_may_change_neither_members_nor_keys_nor_the_quota() {
+    fn an_ordinary_client_may_not_change_members_revoke_keys_or_set_the_quota() {
         let id = NodeId(2);
         let admin_requests = [
             AdminRequest::Remove(id),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_joins_under_its_own_id_alone() {
+    fn only_a_nodes_own_certificate_may_request_its_join() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
         let (address, wanted_role) = ("a:1".parse().unwrap(), WantedRole::Copy);
         let join = RequestBody::AdminRequest(AdminRequest::Join(Joiner {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_snapshot_shows_a_restricted_client_its_own_prefix_alone() {
+    fn a_restricted_client_may_read_only_its_own_prefix_from_a_read_snapshot() {
         use crate::kv::{ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, WantedKey};
         let (role, id) =
             (Role::Client("app?v=1&read=a/".into()), ReadSnapshotId { index: Index(1), token: 1 });
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn each_condition_and_step_of_a_batched_transaction_needs_its_right() {
+    fn each_condition_and_step_of_a_batched_transaction_needs_permission_for_its_keys() {
         use crate::kv::{RequestId, SessionId, WriteBatch};
         let (role, new) = (Role::Client("app?v=1&write=a/".into()), Transaction::new);
         let first = RequestId { session: SessionId(1), sequence: 1, acked_below: 1 };

@@ -111,7 +111,7 @@ mod tests {
     use crate::node::membership::files::tests::{DISK, check_golden_file};
 
     #[test]
-    fn clock_has_these_bytes() {
+    fn the_clock_file_has_its_golden_bytes() {
         let anchor = ClockAnchor { term: Term(3), log_time: LogTime(9), wall_ms: 1 << 40 };
         let numbers = "030000000000000009000000000000000000000000010000";
         let golden = format!("52414654434c434b01000000{}{numbers}", "d1".repeat(16));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_has_these_bytes() {
+    fn the_leases_file_has_its_golden_bytes() {
         let leased = vec![(Bytes::from("a"), LogTime(7)), (Bytes::from("bc"), LogTime(256))];
         let body = "0900000000000000070000000000000001000000610001000000000000020000006263";
         let golden = format!("524146544c45415301000000{}{body}", "d1".repeat(16));

@@ -262,9 +262,9 @@ mod tests {
         ]
     }
 
-    /// A sync for the other two would be told of a failure that the log has to hear of.
+    /// A directory sync for the other two could consume an I/O error that the log writer must see.
     #[test]
-    fn files_are_read_back_and_the_directory_is_synced_for_cluster_and_fenced_alone() {
+    fn state_files_are_read_back_and_only_the_cluster_and_fenced_files_sync_the_directory() {
         let fs = ModelFs::new(1);
         let (files, _wal) = open(&fs);
         for (name, file) in sample_files() {
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_another_data_directory_do_not_count_and_a_corrupt_cluster_does() {
+    fn state_files_of_another_data_directory_are_ignored_and_a_corrupt_cluster_file_is_not() {
         let (fs, dir, other) = (ModelFs::new(1), Path::new(DIR), DiskId([8; 16]));
         let (files, _wal) = open(&fs);
         fs.put(&dir.join(CLUSTER), sample_record().encode(other));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_written_into_a_directory_that_was_put_in_place_of_ours() {
+    fn no_state_file_is_written_after_the_data_directory_was_swapped() {
         let (fs, theirs) = (ModelFs::new(1), ModelFs::new(2));
         let (files, _wal) = open(&fs);
         drop(open(&theirs));

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_keep_pace_and_a_pause_swallows_them() {
+    fn a_few_late_ticks_are_caught_up_and_those_of_a_long_pause_are_skipped() {
         assert_eq!(ticks_due(TICK, TICK / 2), (0, TICK));
         assert_eq!(ticks_due(TICK, TICK), (1, TICK * 2));
         assert_eq!(ticks_due(TICK, TICK * 3 + TICK / 2), (3, TICK * 4));

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_is_done_in_order_across_the_end_of_a_thread() {
+    fn a_worker_keeps_its_queue_order_when_its_idle_thread_ends_and_restarts() {
         let (done, results) = channel();
         let run = move |item| done.send((item, std::thread::current().id())).unwrap();
         let (sender, end) = start("test", ThreadPolicy::OnDemand, run).unwrap();
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_drops_what_the_worker_owns_and_is_reported() {
+    fn a_panic_in_a_worker_drops_its_closure_and_is_reported_by_join() {
         for threading in [ThreadPolicy::Permanent, ThreadPolicy::OnDemand] {
             let (done, results) = channel();
             let run = move |item| done.send(if item == 2 { panic!("planted") } else { item }).unwrap();

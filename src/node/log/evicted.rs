@@ -252,7 +252,7 @@ mod tests {
         }
     }
 
-    /// Asks, has it read, and asks again.
+    /// Requests the entries, runs the read job, and requests them again.
     fn read(
         evicted: &mut EvictedLog,
         from: u64,
@@ -260,13 +260,13 @@ mod tests {
         bytes_max: usize,
     ) -> Result<Vec<Entry>, ReadError> {
         let request = |evicted: &mut EvictedLog| evicted.read(Index(from), Index(through), bytes_max);
-        assert!(request(evicted)?.is_none(), "nobody has read it yet");
+        assert!(request(evicted)?.is_none(), "the read has not run yet");
         for read_job in evicted.take_jobs() {
             if let Some(Input::EvictedRead(entries)) = read_job.run() {
                 evicted.on_read_finished(entries).map_err(|unreadable| unreadable.error)?;
             }
         }
-        Ok(request(evicted)?.expect("it is here"))
+        Ok(request(evicted)?.expect("the read has finished"))
     }
 
     fn read_terms(evicted: &mut EvictedLog, from: u64, through: u64) -> Vec<u64> {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_read_across_segments_and_within_the_bytes() {
+    fn evicted_entries_are_read_across_segments_up_to_the_byte_limit() {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_replaced_later_is_not_read() {
+    fn a_read_of_evicted_entries_skips_entries_that_a_truncation_replaced() {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=130, 1), ..Batch::default() });
@@ -308,9 +308,9 @@ mod tests {
         assert_eq!(read_terms(&mut evicted, 301, 310), vec![2; 10]);
     }
 
-    /// Two members behind and the map ask, and ask again, while one read after another is done.
+    /// Two lagging members and the map repeat their requests while the reads run one at a time.
     #[test]
-    fn each_range_is_read_once_in_its_turn_whatever_is_forgotten_meanwhile() {
+    fn queued_reads_of_evicted_entries_run_once_each_in_order_despite_compaction() {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
@@ -331,15 +331,15 @@ mod tests {
             assert_eq!(request(&mut evicted, turn), Some(vec![turn]));
         }
         assert_eq!(evicted.take_jobs().count(), 0, "each is read once");
-        // What comes after a cut may be what was cut.
+        // A read that ends after a truncation may hold truncated entries.
         assert_eq!(request(&mut evicted, 301), None);
         let Some(SegmentJob::Read(reading)) = evicted.take_jobs().next() else { panic!("nothing to read") };
         evicted.on_log_truncated();
         evicted.on_read_finished(reading.run()).expect("can be read");
         assert_eq!(request(&mut evicted, 301), None);
-        // So may what cannot be read.
+        // A read that fails after a truncation may have failed on truncated entries.
         assert_eq!(evicted.take_jobs().count(), 1);
         evicted.on_log_truncated();
-        evicted.on_read_finished(Err(ReadError::store("damaged"))).expect("nobody needs it");
+        evicted.on_read_finished(Err(ReadError::store("damaged"))).expect("the entries were truncated");
     }
 }

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_window_forgets_the_oldest() {
+    fn sync_latency_percentiles_cover_only_the_latest_syncs() {
         let mut times = SyncTimes::default();
         assert_eq!(times.p50_and_p99_us(), (0, 0));
         (0..WINDOW_SYNCS as u64).for_each(|_| times.record(Duration::from_secs(1)));

@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_that_nobody_took_let_go_of_the_directory() {
+    fn dropping_the_log_threads_unlocks_the_data_directory() {
         let fs = ModelFs::new(1);
         let open = || {
             let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };

@@ -165,7 +165,7 @@ impl<F: Fs> LogWriter<F> {
         WriterOutput { report, chore, step: self.next_step(now) }
     }
 
-    /// Whether the requested step has ended. The report includes the news of space, since a turn has only one.
+    /// Whether the requested step has ended. The report includes the state of the disk's space, since a poll has only one.
     fn report_reclaim(&mut self) -> Option<Input> {
         let outcome = self.wal.reclaimed()?;
         self.no_space = self.wal.no_space();

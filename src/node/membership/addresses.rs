@@ -7,7 +7,7 @@
 //! |------------------------|--------------------------------------|------------------------------------------------|
 //! | the member             | yes                                  | yes                                            |
 //! | not known yet          | if it is in the configuration        | not yet                                        |
-//! | nobody                 | the same, while the member is away   | only the leader's own, if it has no better one |
+//! | no node                | the same, while the member is away   | only the leader's own, if it has no better one |
 //! | another node           | no                                   | no                                             |
 //!
 //! In place of a wrong address, clients get the one from which the member is connected.
@@ -26,7 +26,7 @@ use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, MEM
 use crate::raft::membership::request::{AdminError, Joiner};
 use crate::wire::addresses::{AddressFault, NodeAddresses, WrongAddress};
 
-/// Ticks between two looks at the addresses, and until a probe that nobody has answered is repeated for the first time.
+/// Ticks between two checks of the addresses, and until an unanswered probe is repeated for the first time.
 const CHECK_INTERVAL_TICKS: u64 = 100;
 /// Ticks until any other probe is repeated. A node also waits so long after its start before it probes an absent member.
 const PROBE_INTERVAL_TICKS: u64 = 1_000;
@@ -35,7 +35,7 @@ const FAILED_PROBES_MAX: u32 = 2;
 /// Addresses whose probes are remembered. At the limit, the one that is due first is forgotten.
 const PROBES_MAX: usize = 8 * MEMBERS_MAX;
 
-/// Who has answered a probe.
+/// The node that has answered a probe, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
     /// A node that accepts this node's certificate.
@@ -45,7 +45,7 @@ pub enum ProbeResult {
         /// Its cluster id, if it has one and tells it.
         cluster_id: Option<ClusterUuid>,
     },
-    /// Nobody, for this reason.
+    /// No node has answered, for this reason.
     Unreachable(String),
 }
 
@@ -56,7 +56,7 @@ pub(super) struct AddressBook {
     listen: Option<SocketAddr>,
     probes: BTreeMap<Address, Probe>,
     next_check_tick: u64,
-    /// As of the latest look.
+    /// As of the latest check.
     wrong: Vec<WrongAddress>,
 }
 
@@ -69,7 +69,7 @@ struct Probe {
     due_tick: u64,
 }
 
-/// That a node is at an address.
+/// The claim that a node is at an address.
 #[derive(Clone, Copy, Debug)]
 struct AddressClaim<'a> {
     id: NodeId,
@@ -91,7 +91,7 @@ enum Liveness<'a> {
 enum AddressVerdict {
     Confirmed,
     Pending,
-    /// Nobody answers, which proves nothing: the member may be down, or this node may be behind NAT and unable to reach itself.
+    /// No node answers, which proves nothing: the member may be down, or this node may be behind NAT and unable to reach itself.
     Inconclusive,
     Wrong(AddressFault),
 }
@@ -160,7 +160,7 @@ impl Membership {
         self.check_addresses(host);
     }
 
-    /// A peer has connected. It may have moved, also to an address at which nobody answered before.
+    /// A peer has connected. It may have moved, also to an address at which no node answered before.
     pub fn reprobe_peer(&mut self, peer: NodeId, host: &mut impl MembershipEffects) {
         let of_peer = self.address_claims().into_iter().filter(|claim| claim.id == peer);
         for address in of_peer.map(|claim| claim.address.clone()).collect::<Vec<_>>() {
@@ -323,7 +323,7 @@ impl Membership {
 
 /// What clients and the configuration get.
 impl Membership {
-    /// Where clients are sent for a member. `listed` is its address in the configuration, and `told` that on the command line.
+    /// Where clients are sent for a member. `listed` is its address in the configuration, and `configured` that on the command line.
     pub fn address_for_clients(
         &self,
         member: Incarnation,

@@ -136,7 +136,7 @@ pub struct Admission {
     pub(super) peers: PeerTable,
     /// Bytes of memory that this node may use, if it knows of a limit.
     pub(super) memory: Option<u64>,
-    /// The addresses that are dialled whoever is there: `--join`, and `--peers` if the log at the start was a restored one.
+    /// The addresses that are dialled whichever node is there: `--join`, and `--peers` if the log at the start was a restored one.
     pub(super) seed_addresses: Arc<[Address]>,
     pub(super) dialled_clusters: DialledClusters,
     /// The content of `LINEAGE`, brought up to date with the applied entries.

@@ -29,7 +29,7 @@ pub enum PeerEvent {
     Refused(PeerHandshake, HandshakeRefusal),
     /// This node has dialled a peer that it would admit. A connection may follow.
     Dialled(PeerHandshake),
-    /// Somebody has answered at this address after `--join`. The event for its handshake, if there was one, came before.
+    /// A node has answered at this address after `--join`. The event for its handshake, if there was one, came before.
     SeedAnswered(Address),
     /// A node with this node's own id has answered at this address after `--join`.
     SeedAnsweredWithOwnId(Address),

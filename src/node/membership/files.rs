@@ -245,7 +245,7 @@ pub(in crate::node) mod tests {
     }
 
     #[test]
-    fn cluster_has_these_bytes() {
+    fn the_cluster_file_has_its_golden_bytes() {
         let member = InitialMember {
             incarnation: Incarnation { id: NodeId(2), disk: DISK },
             address: "a:1".parse().unwrap(),
@@ -261,14 +261,14 @@ pub(in crate::node) mod tests {
     }
 
     #[test]
-    fn commit_has_these_bytes() {
+    fn the_commit_file_has_its_golden_bytes() {
         let golden =
             format!("52414654434f4d4d01000000{}090000000000000003000000000000000d0c0b0a", "d1".repeat(16));
         check_golden_file(&encode_commit(DISK, MARK), &golden, decode_commit, (DISK, MARK));
     }
 
     #[test]
-    fn scrub_has_these_bytes() {
+    fn the_scrub_file_has_its_golden_bytes() {
         let location =
             |first| TableOffset { table: TableName { after: first, through: first + 1 }, offset: first + 2 };
         let (head, disk) = ("524146545343524201000000", "d1".repeat(16));
@@ -286,7 +286,7 @@ pub(in crate::node) mod tests {
     }
 
     #[test]
-    fn peers_has_these_bytes() {
+    fn the_peers_file_has_its_golden_bytes() {
         let peers = PeerStarts::from([
             (NodeId(1), PeerStart { disk: DISK, boot: 7, memory: Some(1 << 32), disk_space: None }),
             (NodeId(3), PeerStart { disk: DiskId([0xD3; 16]), boot: 1, memory: None, disk_space: None }),
@@ -303,7 +303,7 @@ pub(in crate::node) mod tests {
     }
 
     #[test]
-    fn fenced_is_text_and_counts_for_its_own_data_directory_or_in_doubt() {
+    fn the_fenced_file_is_text_and_is_ignored_only_if_it_names_another_data_directory() {
         let bytes = encode_fenced(DISK, "why");
         let golden = format!("raftmap fenced 1, data directory {}\nwhy\n", "d1".repeat(16));
         assert_eq!(bytes, golden.as_bytes());

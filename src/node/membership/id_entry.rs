@@ -48,7 +48,7 @@ mod tests {
     use crate::kv::Limits;
 
     #[test]
-    fn only_the_first_command_of_a_log_gives_an_id() {
+    fn only_the_first_command_of_a_log_sets_the_cluster_id() {
         let (mut map, id) = (StateMachine::new(Limits::default()), ClusterUuid::from_bytes([7; 16]));
         let mut body = Vec::new();
         cluster_id_proposal(id).encode_into(&mut body, map.limits()).unwrap();

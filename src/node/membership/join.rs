@@ -378,7 +378,7 @@ mod tests {
     use crate::wire::members::MemberStatus;
 
     #[test]
-    fn a_new_disk_is_told_whose_place_it_takes() {
+    fn the_join_message_of_a_new_data_directory_names_the_replaced_disk() {
         let check = |disk, heard_ms, message: &str| {
             let member = MemberStatus { id: 3, disk, heard_ms, ..MemberStatus::default() };
             let members = Members { members: vec![member], ..Members::default() };
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_on_is_logged_now_and_then() {
+    fn join_progress_is_logged_at_most_once_per_interval_unless_its_topic_changes() {
         let mut join = JoinState::new(WantedRole::Copy, false);
         let mut log = |now, topic, message: &str| {
             join.log_progress(now, topic, message.into());

@@ -22,7 +22,7 @@ impl Membership {
             .map(|peer| peer.id)
     }
 
-    /// The bytes that a peer's disk has for tables, as it has last told them.
+    /// The bytes that a peer's disk has for tables, as it has last reported them.
     pub fn disk_space_of(&self, peer: NodeId) -> Option<u64> {
         self.admission.peers.get(peer)?.last_start?.disk_space
     }
@@ -32,7 +32,7 @@ impl Membership {
         self.voter_memory_limits().min()
     }
 
-    /// The memory of each voter that has a limit, as it has last told it. One that is down must fit when it returns.
+    /// The memory of each voter that has a limit, as it has last reported it. One that is down must fit when it returns.
     pub fn voter_memory_limits(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let admission = &self.admission;
         // Release 0.3.0 reports any number that it is given, also one in which no member runs, unless this one does.
@@ -42,7 +42,7 @@ impl Membership {
         admission.log.newest.voters().filter_map(move |voter| Some((of(voter)?, voter.id)))
     }
 
-    /// The memory limit of this node or of a peer, as it has last told it.
+    /// The memory limit of this node or of a peer, as it has last reported it.
     pub fn memory_limit_of(&self, node: NodeId) -> Option<u64> {
         if node == self.node_id() {
             self.own_memory_limit()

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_majority_keeps_keys_that_are_believed() {
+    fn revoking_a_key_is_refused_if_the_leader_or_a_majority_needs_the_key() {
         let ids = [1, 2, 3];
         let mut configuration = Configuration::first(&ids.map(NodeId).into());
         let mut keys: BTreeMap<u64, Fingerprint> =
@@ -49,15 +49,15 @@ mod tests {
         };
         assert!(may(1, &configuration, &keys).unwrap_err().contains("the leader uses"));
         assert_eq!(may(3, &configuration, &keys), Ok(()));
-        assert_eq!(may(9, &configuration, &keys), Ok(()), "a client's");
+        assert_eq!(may(9, &configuration, &keys), Ok(()), "a client's key");
         configuration.revoked.insert([3; 32]);
         assert!(may(2, &configuration, &keys).unwrap_err().contains("no majority"));
-        assert_eq!(may(3, &configuration, &keys), Ok(()), "it is true already");
+        assert_eq!(may(3, &configuration, &keys), Ok(()), "the key is already revoked");
         assert_eq!(may(9, &configuration, &keys), Ok(()));
-        // It has a new one.
+        // Node 3 has a new key.
         keys.insert(3, Fingerprint([4; 32]));
         assert_eq!(may(2, &configuration, &keys), Ok(()));
-        // Nobody knows what it would come back with.
+        // The key of a disconnected member is unknown.
         keys.remove(&3);
         assert!(may(2, &configuration, &keys).is_err());
     }

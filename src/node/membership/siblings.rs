@@ -261,7 +261,7 @@ impl Membership {
         }
     }
 
-    /// Somebody has answered at this address.
+    /// A node has answered at this address.
     pub(super) fn on_seed_answered(&mut self, address: &Address) {
         self.siblings.unanswered.remove(address);
         self.siblings.same_id_addresses.remove(address);

@@ -49,7 +49,7 @@ fn moved_address(id: u64) -> Address {
     address(1000 + id)
 }
 
-/// A configuration of level 2 with these voters on these data directories.
+/// A configuration at cluster version 2 with these voters on these data directories.
 fn configuration_with_disks(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Configuration {
     let member = |&(id, on): &(u64, u8)| {
         (NodeId(id), Member { disk: disk(on), role: Role::Voter, address: Some(address(id)) })
@@ -78,7 +78,7 @@ pub(in crate::node) struct NodeSetup {
     joins: bool,
     /// Stands for the hash of its bootstrap entry.
     bootstrap_hash_byte: u8,
-    /// Without members the log is empty. At level 1 this is the bootstrap entry, otherwise a snapshot at `snapshot`.
+    /// Without members the log is empty. At cluster version 1 this is the bootstrap entry, otherwise a snapshot at `snapshot`.
     committed: Configuration,
     snapshot: Position,
     /// The entry after that.
@@ -262,7 +262,7 @@ impl NodeSetup {
     }
 }
 
-/// What a node has asked of its host.
+/// The effects that a node has requested from its host.
 #[derive(Default)]
 struct RecordingHost {
     files: Vec<StateFile>,
@@ -343,7 +343,7 @@ impl TestNode {
         verdict.inspect_err(|refusal| assert!(refusal.message.len() <= 300, "{refusal:?}"))
     }
 
-    /// A peer calls. Returns why it is refused.
+    /// A peer connects to this node. Returns why the peer is refused.
     fn accept(&mut self, peer: &TestNode) -> Option<RefusalCause> {
         self.accept_seen_at(self.admission().local.process.address.clone(), peer)
     }

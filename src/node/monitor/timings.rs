@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_latency_counts_from_the_first_bound_that_it_does_not_exceed() {
+    fn a_latency_is_counted_in_the_first_histogram_bucket_whose_bound_covers_it() {
         let histogram = Histogram::default();
         [0, 64, 65, 128, 129, 9_000_000]
             .map(Duration::from_micros)

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_with_the_leader_and_never_goes_back_within_a_reign() {
+    fn log_time_follows_the_leaders_clock_and_never_goes_back_within_a_term() {
         let mut clock = LogClock::new(LogTime(1_000));
         clock.restart_at(Duration::from_secs(50), LogTime(1_000));
         assert_eq!(clock.log_time_at(Duration::from_millis(50_250)), LogTime(1_250));
@@ -153,7 +153,7 @@ mod tests {
 
     /// Fifty-five idle minutes, a second under another leader who writes, and this one again.
     #[test]
-    fn what_an_idle_reign_counted_does_not_come_back_at_once() {
+    fn unwritten_log_time_of_an_earlier_term_is_discarded_at_reelection() {
         let (mut clock, idle) = (LogClock::new(LogTime(1_000)), 55 * 60);
         clock.restart_at(Duration::ZERO, LogTime(1_000));
         assert_eq!(
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_stood_still_ages_nothing() {
+    fn a_long_pause_of_the_leaders_process_advances_log_time_by_one_second() {
         let mut clock = LogClock::new(LogTime(0));
         clock.restart_at(Duration::from_secs(10), LogTime(0));
         assert_eq!(clock.log_time_at(Duration::from_millis(10_500)), LogTime(500));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_without_a_leader_does_not_count() {
+    fn log_time_does_not_advance_while_there_is_no_leader() {
         let mut clock = LogClock::new(LogTime(7));
         clock.restart_at(Duration::from_secs(86_400), LogTime(7));
         assert_eq!(clock.log_time_at(Duration::from_secs(86_400)), LogTime(7));

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn successors_take_turns_and_repeated_transfers_back_off() {
+    fn a_no_lead_voter_rotates_its_transfer_targets_and_backs_off() {
         let (mut no_lead, able) = (NoLeadTransfers::default(), [NodeId(1), NodeId(2)]);
         let mut due = |second| {
             let now = FIRST_TRANSFER_DELAY + Duration::from_secs(second);

@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn another_terms_entry_at_the_place_answers_nobody_but_says_lost() {
+    fn a_pending_write_is_refused_as_lost_if_another_terms_entry_takes_its_index() {
         let (mut waiting, mut host) = (PendingRequests::new(2), RecordingHost::default());
         waiting.add_write(Position::new(5, 2), None, unbatched_origin(1, 10));
         assert_eq!(waiting.take_requesters_at(Duration::ZERO, Position::new(5, 3), &mut host).count(), 0);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_below_a_snapshot_or_above_a_cut_has_lost_its_place() {
+    fn pending_writes_below_a_snapshot_or_above_a_truncation_are_refused_as_lost() {
         let (mut waiting, mut host) = (PendingRequests::new(9), RecordingHost::default());
         (1..=6)
             .for_each(|index| waiting.add_write(Position::new(index, 1), None, unbatched_origin(1, index)));
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_asks_again_waits_at_the_same_place_and_gets_the_same_answer() {
+    fn a_retry_of_a_pending_write_waits_for_the_same_entry_and_gets_the_same_response() {
         let (mut waiting, mut host) = (PendingRequests::new(9), RecordingHost::default());
         let write = |sequence| (SessionId(7), sequence, Owner([1; 16]), Fingerprint(5));
         waiting.add_write(Position::new(1, 1), Some(write(1)), unbatched_origin(1, 10));
@@ -390,13 +390,13 @@ mod tests {
         assert!(waiting.attach_retry(&write(1), requester(2, 20)));
         assert!(waiting.attach_retry(&write(2), requester(2, 21)));
         let other = (SessionId(7), 1, Owner([2; 16]), Fingerprint(5));
-        assert!(!waiting.attach_retry(&other, requester(3, 30)), "another's");
+        assert!(!waiting.attach_retry(&other, requester(3, 30)), "another owner");
         let other = (SessionId(7), 1, Owner([1; 16]), Fingerprint(6));
         assert!(!waiting.attach_retry(&other, requester(3, 31)), "another command");
         assert_eq!(waiting.count(), 4);
         let requesters = waiting.take_requesters_at(Duration::ZERO, Position::new(1, 1), &mut host);
         assert!(requesters.eq([requester(1, 10), requester(2, 20)]));
-        assert!(!waiting.attach_retry(&write(1), requester(1, 12)), "that one is over");
+        assert!(!waiting.attach_retry(&write(1), requester(1, 12)), "that write is applied");
         waiting.fail_writes_from(Index(2), &mut host);
         assert_eq!(host.replies.iter().map(|response| response.id).collect::<Vec<_>>(), [11, 21]);
         assert_eq!(waiting.count(), 0);

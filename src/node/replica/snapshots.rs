@@ -361,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_that_nobody_means_to_reach_is_one() {
+    fn the_snapshot_threshold_rises_during_a_transfer_and_does_not_overflow() {
         assert_eq!(
             [snapshot_threshold_bytes(8_000, false), snapshot_threshold_bytes(8_000, true)],
             [6_000, 12_000]

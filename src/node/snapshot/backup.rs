@@ -202,14 +202,14 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_are_the_whole_content_and_the_latest_comes_again() {
+    fn the_parts_of_a_backup_add_up_to_the_image_and_the_latest_part_can_be_retried() {
         let image = sample_map().image();
         let mut parts = ImageParts::new(image.chunks());
         let mut content = Vec::new();
         loop {
             let offset = content.len() as u64;
             let part = parts.part_at(offset).unwrap();
-            assert_eq!(parts.part_at(offset).unwrap(), part, "its answer was lost");
+            assert_eq!(parts.part_at(offset).unwrap(), part, "a retry gets the same part");
             let Ok(ResponseBody::Part { bytes, last }) = part else { panic!("{part:?}") };
             assert!(bytes.len() < 2 * IMAGE_PART_BYTES + 100_000);
             content.extend_from_slice(&bytes);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_goes_with_its_client() {
+    fn a_backup_image_is_released_when_its_client_disconnects() {
         let (shared, image, (sender, responses)) =
             (Arc::<SharedState>::default(), sample_map().image(), channel());
         let mut images = BackupImages::new(shared.clone(), ClusterId([1; 16]));

@@ -292,7 +292,7 @@ mod tests {
     use crate::wire::cluster::CommitMark;
 
     #[test]
-    fn only_the_latest_content_of_each_file_waits_for_a_slow_disk() {
+    fn only_the_latest_content_of_each_state_file_is_queued_for_a_slow_disk() {
         let (shared, (wake, woken)) = (Arc::<SharedState>::default(), std::sync::mpsc::channel());
         let (file_tasks, _) =
             worker::start("reader", ThreadPolicy::OnDemand, move |_| wake.send(()).unwrap()).unwrap();

@@ -148,7 +148,7 @@ mod tests {
     use crate::kv::Limits;
 
     #[test]
-    fn a_thread_gives_the_same_map_and_the_same_errors() {
+    fn loading_a_snapshot_on_a_thread_gives_the_same_map_and_errors_as_inline() {
         let map = StateMachine::new(Limits::default());
         let whole: Vec<u8> = map.image().chunks().flat_map(Result::unwrap).collect();
         let build = |length, content: &[u8]| {

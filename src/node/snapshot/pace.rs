@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_request_gives_one_pause_in_proportion_to_its_step() {
+    fn each_pause_request_delays_a_snapshot_write_once_in_proportion_to_its_last_step() {
         let (request, began) = (PauseRequest::default(), Instant::now());
         let mut pace = WriteThrottle::new(&request, began);
         let mut pause = |bytes, at| pace.pause_after(bytes, began + Duration::from_millis(at)).as_millis();

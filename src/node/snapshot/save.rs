@@ -134,7 +134,7 @@ mod tests {
     use crate::raft::membership::configuration::{Member, Role};
 
     #[test]
-    fn a_snapshot_says_who_counted() {
+    fn a_snapshot_file_preserves_the_cluster_configuration_and_the_map() {
         let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
         fs.create_dir_all(dir).unwrap();
         let first = Configuration::first(&[NodeId(1), NodeId(2)].into());

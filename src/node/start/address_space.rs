@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_mapped_and_what_threads_will_reserve_is_not_usable() {
+    fn usable_address_space_excludes_existing_mappings_stacks_and_arenas() {
         let left = |extra_arenas, address_space: Option<u64>, data: Option<u64>| {
             let process = ProcessMappings { address_space: 50 << 20, data: 10 << 20, extra_arenas };
             let [address_space, data] = [address_space, data].map(|limit| limit.map(|limit| limit << 20));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_arenas_is_read_as_glibc_reads_it() {
+    fn the_arena_limit_is_parsed_from_the_environment_as_glibc_does() {
         let arenas =
             |tunables: &str, variable: &str| arenas_max(Some(tunables.into()), Some(variable.into()));
         assert_eq!([arenas("", "2"), arenas("a=1:glibc.malloc.arena_max=3", "2")], [2, 3]);

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_of_ram_and_all_enclosing_cgroups_counts() {
+    fn the_memory_limit_is_the_smallest_of_ram_and_all_enclosing_cgroups() {
         check("", &[], 8_192);
         check("0::/a/b\n", &[("/sys/fs/cgroup/a/b/memory.max", "max\n")], 8_192);
         check(

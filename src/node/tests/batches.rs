@@ -46,7 +46,7 @@ fn the_writes_of_a_batch_have_their_own_versions_and_are_executed_once() {
 }
 
 #[test]
-fn a_write_that_is_refused_does_not_stop_the_others() {
+fn a_refused_write_does_not_stop_the_other_writes_of_its_batch() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -75,7 +75,7 @@ fn a_refusal_of_the_whole_batch_reaches_each_write() {
 }
 
 #[test]
-fn each_write_of_a_batch_counts_against_the_inbox() {
+fn each_write_of_a_batch_counts_against_the_inbox_limit() {
     let inbox = Inbox::new(InboxLimits { clients: 3, ..InboxLimits::default() });
     let push = |values| {
         submit_request(&inbox, CLIENT, OWNER, Request { id: 1, body: append_batch(SessionId(1), values) }, 1)
@@ -150,7 +150,7 @@ fn batched_transactions_keep_their_outcomes_and_share_a_span_from_cluster_versio
 }
 
 #[test]
-fn a_batched_transaction_is_refused_alone_for_a_limit_and_for_the_quota() {
+fn a_transaction_over_a_limit_or_the_quota_is_refused_without_the_rest_of_its_batch() {
     let (mut cluster, leader, first) = cluster_at_version(Version::V4);
     cluster.nodes.iter_mut().for_each(|node| node.1.memory = Some(6_000));
     cluster.run_ticks(300);

@@ -1,28 +1,28 @@
-//! What clients are told, and when.
+//! The responses to clients, and when they are sent.
 
 use super::*;
 use crate::kv::{KEY_BYTES_MAX, Keys, Reply, Scan, Transact, Transaction};
 use crate::raft::membership::request::AdminError;
 
 #[test]
-fn a_write_is_answered_when_a_majority_has_it_and_not_before() {
+fn a_write_is_acknowledged_only_once_a_majority_has_synced_its_entry() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
     cluster.stalled_disks = vec![0, 1, 2];
     let id = cluster.send_request(leader, append_request(session, 1, "a"));
     cluster.run_until_idle();
-    assert_eq!(cluster.take_response(leader, id), None, "nobody has synced it");
+    assert_eq!(cluster.take_response(leader, id), None, "no node has synced the entry");
     cluster.stalled_disks = (0..3).filter(|at| *at != leader).collect();
     cluster.run_until_idle();
-    assert_eq!(cluster.take_response(leader, id), None, "one of three has synced it");
+    assert_eq!(cluster.take_response(leader, id), None, "one node of three has synced the entry");
     cluster.stalled_disks.pop();
     cluster.run_until_idle();
     assert!(matches!(cluster.take_response(leader, id), Some(Ok(ResponseBody::Written { .. }))));
 }
 
 #[test]
-fn a_number_asked_twice_is_executed_once_also_under_the_next_leader() {
+fn a_retried_write_is_executed_once_even_after_a_leader_change() {
     let mut cluster = TestCluster::of_three();
     let first = cluster.leader();
     let session = cluster.open_session(first);
@@ -40,22 +40,22 @@ fn a_number_asked_twice_is_executed_once_also_under_the_next_leader() {
     assert_eq!(value_of(cluster.call(second, RequestBody::Read(get_query()))), "a");
 }
 
-/// A program's memory was copied, and both go on in one session.
+/// A process was cloned, and both copies use the same session.
 #[test]
-fn two_writes_under_one_number_are_not_taken_for_one() {
+fn a_different_write_with_a_used_sequence_number_is_refused() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
     let ids = ["one", "other"].map(|value| cluster.send_request(leader, append_request(session, 1, value)));
     cluster.run_until_idle();
-    let [one, other] = ids.map(|id| cluster.take_response(leader, id).expect("it is answered"));
+    let [one, other] = ids.map(|id| cluster.take_response(leader, id).expect("the request has a response"));
     assert!(matches!(one, Ok(ResponseBody::Written { .. })), "{one:?}");
     assert_eq!(other, Err(Refusal::SessionExpired));
 }
 
 /// Members of 0.1.0 could not read such an entry.
 #[test]
-fn a_transaction_is_refused_as_long_as_a_member_does_not_know_it() {
+fn a_transaction_is_refused_while_a_member_is_too_old_for_transactions() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -73,7 +73,7 @@ fn a_transaction_is_refused_as_long_as_a_member_does_not_know_it() {
 }
 
 #[test]
-fn replies_name_the_command_they_answer() {
+fn put_compare_and_put_and_delete_each_get_their_own_kind_of_reply() {
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let session = cluster.open_session(0);
     let key = Bytes::from_static(b"k");
@@ -98,7 +98,7 @@ fn replies_name_the_command_they_answer() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_gives_up_and_says_that_it_does_not_know() {
+fn a_partitioned_leader_steps_down_and_reports_its_pending_write_as_lost() {
     let mut cluster = TestCluster::of_three();
     let first = cluster.leader();
     let session = cluster.open_session(first);
@@ -120,7 +120,7 @@ fn a_leader_that_is_cut_off_gives_up_and_says_that_it_does_not_know() {
 }
 
 #[test]
-fn a_follower_points_to_the_leader_and_reads_stale_by_name() {
+fn a_follower_redirects_to_the_leader_and_serves_only_stale_reads() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
@@ -132,21 +132,21 @@ fn a_follower_points_to_the_leader_and_reads_stale_by_name() {
 }
 
 #[test]
-fn a_read_waits_for_a_round_that_began_after_it() {
+fn a_linearizable_read_waits_for_a_heartbeat_round_that_began_after_its_arrival() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let others: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
     cluster.partitioned = others;
     let id = cluster.send_request(leader, RequestBody::Read(get_query()));
     cluster.run_until_idle();
-    assert_eq!(cluster.take_response(leader, id), None, "nobody has confirmed the leader");
+    assert_eq!(cluster.take_response(leader, id), None, "no follower has confirmed the leader");
     cluster.partitioned.clear();
     cluster.run_ticks(10);
     assert_eq!(value_of(cluster.take_response(leader, id).expect("confirmed by the next heartbeats")), "");
 }
 
 #[test]
-fn a_read_of_a_key_that_nobody_can_have_does_not_wait() {
+fn a_read_of_an_oversized_key_is_refused_at_once() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let key = Bytes::from(vec![0; KEY_BYTES_MAX as usize + 1]);
@@ -158,7 +158,7 @@ fn a_read_of_a_key_that_nobody_can_have_does_not_wait() {
 }
 
 #[test]
-fn the_waiting_room_is_bounded() {
+fn pending_writes_and_pending_reads_are_refused_as_busy_at_separate_limits() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -177,7 +177,7 @@ fn the_waiting_room_is_bounded() {
 }
 
 #[test]
-fn a_replica_with_much_to_answer_or_to_apply_hears_and_ticks_in_between() {
+fn a_replica_answers_many_expensive_reads_in_several_bounded_steps() {
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let (now, (replica, host)) = (cluster.now, &mut cluster.nodes[0]);
     let scan = Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: 0 };
@@ -205,7 +205,7 @@ fn idle_sessions_expire_by_log_time_without_any_write() {
 }
 
 #[test]
-fn a_leader_says_how_the_members_do_and_a_follower_who_they_are() {
+fn a_leader_reports_the_members_with_their_health_and_a_follower_without() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;

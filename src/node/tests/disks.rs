@@ -6,7 +6,7 @@ use super::members::{bootstrapped_cluster, cluster_with_log_bound};
 use super::*;
 
 #[test]
-fn without_space_writes_are_refused_and_reads_go_on() {
+fn on_a_full_disk_writes_are_refused_and_reads_are_served() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -29,7 +29,7 @@ fn is_unmet(response: &Result<ResponseBody, Refusal>) -> bool {
 }
 
 #[test]
-fn a_full_disk_tells_what_was_executed_and_takes_a_void_for_what_was_not() {
+fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_void_writes() {
     let mut cluster = bootstrapped_cluster();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -55,7 +55,7 @@ fn a_full_disk_tells_what_was_executed_and_takes_a_void_for_what_was_not() {
 }
 
 #[test]
-fn a_log_at_its_bound_takes_a_void_if_no_snapshot_fits() {
+fn a_full_log_accepts_a_void_write_if_the_disk_has_no_space_for_a_snapshot() {
     let mut cluster = cluster_with_log_bound(Some(2_000));
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -76,7 +76,7 @@ fn a_log_at_its_bound_takes_a_void_if_no_snapshot_fits() {
 }
 
 #[test]
-fn a_sole_node_that_stops_waits_for_its_disk_to_answer_the_writes_in_its_log() {
+fn a_stopping_sole_node_waits_until_its_pending_writes_are_durable() {
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let session = cluster.open_session(0);
     cluster.stalled_disks = vec![0];
@@ -119,9 +119,9 @@ fn a_follower_without_space_takes_no_entries_and_still_votes() {
     );
 }
 
-/// Nobody can use a session then.
+/// No client can use a session on a full disk.
 #[test]
-fn a_full_disk_ages_no_session() {
+fn sessions_do_not_expire_while_the_leaders_disk_is_full() {
     let limits = Limits { session_ttl_ms: 5_000, ..Limits::default() };
     let mut cluster = TestCluster::new(3, limits, None);
     let leader = cluster.leader();
@@ -133,7 +133,7 @@ fn a_full_disk_ages_no_session() {
 }
 
 #[test]
-fn a_full_disk_is_reason_enough_for_a_snapshot_that_frees_a_segment() {
+fn a_full_disk_triggers_an_early_snapshot_to_free_a_segment() {
     let mut cluster = TestCluster::new(1, Limits::default(), Some(4_000));
     let session = cluster.open_session(0);
     for sequence in 1..=10 {
@@ -167,9 +167,9 @@ fn a_snapshot_that_fails_is_tried_again_after_a_pause() {
     assert_eq!(cluster.nodes[0].1.jobs.len(), 2);
 }
 
-/// There may be room for more log all the same; but the log has reached its bound and cannot let anything go.
+/// The disk may have room for more log, but the log has reached its bound and cannot be compacted.
 #[test]
-fn a_disk_without_room_for_a_snapshot_is_a_full_disk() {
+fn a_disk_without_space_for_a_snapshot_is_reported_as_full() {
     let mut cluster = TestCluster::new(1, Limits::default(), Some(1_000));
     let session = cluster.open_session(0);
     let mut last = Ok(ResponseBody::Closed);
@@ -190,14 +190,14 @@ fn a_disk_without_room_for_a_snapshot_is_a_full_disk() {
 }
 
 #[test]
-fn a_disk_that_has_room_again_is_known_to_have_it() {
+fn a_snapshot_that_found_no_space_is_retried_although_the_log_is_short() {
     let mut cluster = TestCluster::new(1, Limits::default(), Some(1_000));
     let session = cluster.open_session(0);
     cluster.step(0, Input::NoSpace(true));
     for sequence in 1..=6 {
         let _refused = cluster.call(0, append_request(session, sequence, "0123456789"));
     }
-    assert_eq!(cluster.nodes[0].1.jobs.len(), 1, "it pays early on a full disk");
+    assert_eq!(cluster.nodes[0].1.jobs.len(), 1, "a full disk makes a snapshot due early");
     cluster.step(0, Input::SnapshotWritten(Err(no_space_error())));
     cluster.step(0, Input::NoSpace(false));
     assert!(cluster.nodes[0].0.status().no_space);
@@ -206,7 +206,7 @@ fn a_disk_that_has_room_again_is_known_to_have_it() {
 }
 
 #[test]
-fn what_waits_for_a_hanging_disk_is_bounded() {
+fn the_responses_that_a_follower_queues_behind_a_hanging_sync_are_bounded() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;

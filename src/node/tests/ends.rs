@@ -1,4 +1,4 @@
-//! How a replica ends: everybody who waits is answered.
+//! The end of a replica: every pending request gets a response.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::node::io::inbox::{Lane, PushError};
 use crate::node::shared::SharedState;
 
 #[test]
-fn stopping_answers_everyone() {
+fn a_stopping_replica_responds_to_all_pending_requests() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -23,7 +23,7 @@ fn stopping_answers_everyone() {
 }
 
 #[tokio::test]
-async fn a_fault_ends_the_task_and_answers_everyone() {
+async fn a_storage_fault_ends_the_replicas_task_and_refuses_all_queued_requests() {
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let session = cluster.open_session(0);
     let (replica, host) = cluster.nodes.pop().expect("one node");
@@ -37,14 +37,14 @@ async fn a_fault_ends_the_task_and_answers_everyone() {
     let host = host.expect("it has run once");
     let fault = ended.expect_err("it cannot go on");
     assert!(fault.to_string().contains("broken"));
-    let result = host.replies.iter().find(|response| response.id == 77).expect("it is answered");
+    let result = host.replies.iter().find(|response| response.id == 77).expect("the request has a response");
     assert_eq!(result.body, Err(Refusal::Stopping), "it was never proposed");
     assert_eq!(inbox.push(Lane::Internal, Input::Tick), Err(PushError::Closed));
 }
 
-/// The transport says that it is dead, be it for a panic: the replica's task ends with everybody answered.
+/// The transport reports its failure, such as a panic: the replica's task responds to all requests, and ends.
 #[tokio::test]
-async fn a_dead_network_ends_the_task_too_and_is_why() {
+async fn a_network_failure_ends_the_replicas_task_and_becomes_the_stop_reason() {
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let session = cluster.open_session(0);
     let (replica, host) = cluster.nodes.pop().expect("one node");
@@ -55,14 +55,14 @@ async fn a_dead_network_ends_the_task_too_and_is_why() {
     shared.stop_with_fault(StopReason::Network("another one did, for that".into()));
     let (ended, host) = ReplicaDriver::new(replica, host, shared.clone()).run().await;
     let host = host.expect("it has run once");
-    ended.expect("it ends as if asked to");
+    ended.expect("the task ends without an error of its own");
     assert!(host.replies.iter().any(|response| response.id == 77), "{:?}", host.replies);
     let fault = shared.fault().expect("it has a reason");
     assert!(matches!(&fault, StopReason::Network(why) if why == "a task panicked"), "{fault}");
     assert_eq!(shared.inbox.push(Lane::Internal, Input::Tick), Err(PushError::Closed));
 }
 
-/// An entry's answer is given where it is applied, and this client panics there.
+/// The response is sent while the entry is applied, and this client's sink panics.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     struct Panics;

@@ -1,4 +1,4 @@
-//! What members tell those who follow, and reads on any member. Numbers are those of others' bug reports.
+//! Watch requests, and reads on any member. The numbers refer to bug reports of other projects.
 
 use super::*;
 use crate::kv::{Keys, LoadedThrough, WatchRequest, WatchResponse};
@@ -15,9 +15,9 @@ fn watch_response_of(response: Option<Result<ResponseBody, Refusal>>) -> WatchRe
     *watch_response
 }
 
-/// consul#3890: woken by others' changes. cn-infra#265: keys that rest for longer than history goes back.
+/// consul#3890: woken by changes of other keys. cn-infra#265: keys that stay unchanged for longer than the history reaches.
 #[test]
-fn a_question_is_woken_by_its_own_keys_alone_and_outlasts_history() {
+fn a_watch_request_is_woken_only_by_its_own_keys_and_outlasts_the_change_history() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -35,7 +35,7 @@ fn a_question_is_woken_by_its_own_keys_alone_and_outlasts_history() {
         watch_response_of(cluster.take_response(leader, far)),
         WatchResponse::without_changes(session.0..session.0 + 200)
     );
-    // cilium#3011, etcd#9386: who comes too late is told so, and goes on.
+    // cilium#3011, etcd#9386: a watch from before the history learns of the gap, and continues.
     let late = watch_response_of(Some(cluster.call(leader, watch_request("k", session.0))));
     assert!(
         late.after > session.0
@@ -45,7 +45,7 @@ fn a_question_is_woken_by_its_own_keys_alone_and_outlasts_history() {
 
 /// etcd#7593, etcd#8980.
 #[test]
-fn nobody_waits_at_a_member_that_is_cut_off() {
+fn a_partitioned_member_refuses_watch_requests() {
     let mut cluster = TestCluster::of_three();
     let follower = (cluster.leader() + 1) % 3;
     let id = cluster.send_request(follower, watch_request("k", 1));
@@ -56,7 +56,7 @@ fn nobody_waits_at_a_member_that_is_cut_off() {
 }
 
 #[test]
-fn nobody_waits_at_a_follower_whose_disk_is_full() {
+fn a_follower_with_a_full_disk_redirects_watch_requests_to_the_leader() {
     let mut cluster = TestCluster::of_three();
     let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);
     let after = cluster.open_session(leader).0;
@@ -67,9 +67,9 @@ fn nobody_waits_at_a_follower_whose_disk_is_full() {
     assert!(matches!(cluster.take_response(follower, id), Some(Err(Refusal::NotLeader { leader: Some(_) }))));
 }
 
-/// etcd#16839, openobserve#13676: what waits is bounded, and goes by itself.
+/// etcd#16839, openobserve#13676: parked requests are bounded, and time out.
 #[test]
-fn questions_that_wait_are_bounded_in_bytes() {
+fn parked_watch_requests_are_bounded_in_bytes() {
     let mut cluster = TestCluster::of_three();
     let (leader, long) = (cluster.leader(), "x".repeat(60_000));
     for _ in 0..2 {
@@ -83,7 +83,7 @@ fn questions_that_wait_are_bounded_in_bytes() {
 }
 
 #[test]
-fn a_member_that_is_behind_a_client_points_to_the_leader() {
+fn a_follower_behind_the_clients_minimum_index_redirects_the_read_to_the_leader() {
     let mut cluster = TestCluster::of_three();
     let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);
     let session = cluster.open_session(leader);
@@ -95,7 +95,7 @@ fn a_member_that_is_behind_a_client_points_to_the_leader() {
     ));
     cluster.run_ticks(5);
     assert_eq!(value_of(cluster.call(follower, own(session.0 + 1))), "a");
-    // etcd#16028: an index of another log keeps nobody waiting.
+    // etcd#16028: an index of another log does not make the read wait.
     assert_eq!(value_of(cluster.call(leader, own(u64::MAX))), "a");
     assert_eq!(
         watch_response_of(Some(cluster.call(leader, watch_request("k", u64::MAX)))).after,
@@ -104,7 +104,7 @@ fn a_member_that_is_behind_a_client_points_to_the_leader() {
 }
 
 #[test]
-fn a_minority_of_followers_may_wait_for_their_disks() {
+fn only_a_minority_of_followers_may_block_on_an_inline_sync() {
     for (voters, silent) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)] {
         let cluster = TestCluster::new(voters, Limits::default(), None);
         let may = |at: &usize| cluster.nodes[*at].0.raft().is_spare_follower();

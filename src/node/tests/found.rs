@@ -1,4 +1,4 @@
-//! What a replica found on its disk at its start: who may read it, and what is to be read back.
+//! The log that a replica has recovered at its start: when reads see it, and how evicted entries are read back.
 
 use raftmap_storage::types::SnapshotId;
 
@@ -13,14 +13,14 @@ fn stale_read_input(id: u64) -> Input {
 
 /// Only a leader can say which entries on the disk are committed. Without them some writes are missing.
 #[test]
-fn a_stale_read_after_a_start_waits_for_what_this_disk_has() {
+fn a_stale_read_after_a_restart_waits_until_the_recovered_log_is_applied() {
     let now = Duration::ZERO;
     for (shown, end) in [(Position::new(5, 1), 5), (Position::new(3, 1), 4)] {
         let (mut replica, mut host, from_leader) = restarted_follower();
         replica.step(now, stale_read_input(1), &mut host);
         let _wholly = replica.advance(now, &mut host).expect("no disk");
         assert_eq!(host.replies, []);
-        // The leader has all of it, or has never had the end of it.
+        // The leader has the whole log, or has never had its end.
         let entries = (shown.index.0 + 1..=end).map(|index| Entry::new(Position::new(index, 2), no_op()));
         let commit = Index(end);
         replica.step(
@@ -37,7 +37,7 @@ fn a_stale_read_after_a_start_waits_for_what_this_disk_has() {
 }
 
 #[test]
-fn a_stale_read_after_a_start_without_a_leader_is_refused_and_not_kept() {
+fn a_stale_read_after_a_restart_is_refused_if_no_leader_appears() {
     let (mut replica, mut host, _) = restarted_follower();
     let mut now = Duration::ZERO;
     replica.step(now, stale_read_input(1), &mut host);
@@ -53,9 +53,9 @@ fn a_stale_read_after_a_start_without_a_leader_is_refused_and_not_kept() {
     assert_eq!(replica.held_counts().pending_requests, 0);
 }
 
-/// It cannot campaign, so its role never says that nobody leads.
+/// It cannot campaign, so its role never shows that there is no leader.
 #[test]
-fn a_stale_read_after_a_start_on_a_hung_disk_is_refused_too() {
+fn a_stale_read_after_a_restart_is_refused_if_a_hanging_disk_prevents_an_election() {
     let (mut replica, mut host, from_leader) = restarted_follower();
     let now = Duration::ZERO;
     replica.step(now, from_leader(Body::Vote { last: Position::new(5, 1), transfer: false }), &mut host);
@@ -97,7 +97,7 @@ fn finish_evicted_read(cluster: &mut TestCluster, entries: Result<std::ops::Rang
 }
 
 #[test]
-fn who_needs_an_old_entry_that_cannot_be_read_gets_the_snapshot() {
+fn a_follower_that_needs_an_unreadable_old_entry_is_sent_the_snapshot() {
     let mut cluster = leader_of_a_sealed_log();
     finish_evicted_read(&mut cluster, Ok(2..=4)); // for the second node
     finish_evicted_read(&mut cluster, Ok(1..=4)); // for the map
@@ -114,7 +114,7 @@ fn who_needs_an_old_entry_that_cannot_be_read_gets_the_snapshot() {
 }
 
 #[test]
-fn an_entry_that_no_snapshot_holds_must_be_readable() {
+fn an_unreadable_entry_that_no_snapshot_covers_stops_the_node() {
     let mut cluster = leader_of_a_sealed_log();
     let (replica, host) = &mut cluster.nodes[0];
     replica.step(cluster.now, Input::EvictedRead(Err(ReadError::store("a bad sector"))), host);
@@ -124,7 +124,7 @@ fn an_entry_that_no_snapshot_holds_must_be_readable() {
 
 /// Two of three directories were emptied, and their nodes elect each other.
 #[test]
-fn a_leader_without_what_is_committed_here_stops_this_node() {
+fn a_node_is_fenced_if_a_leader_contradicts_its_committed_entries() {
     let (mut replica, mut host, from_leader) = restarted_follower();
     let entry = |index, term| Entry::new(Position::new(index, term), no_op());
     let append = |prev, entries| Body::Append(Append { number: 1, prev, commit: Index(5), entries });

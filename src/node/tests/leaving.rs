@@ -56,7 +56,7 @@ impl TestCluster {
 }
 
 #[test]
-fn the_others_serve_whoever_stops_at_whichever_step() {
+fn the_cluster_stays_available_if_any_member_shuts_down_during_a_promotion() {
     for stops in 0..3 {
         for slow in 0..3 {
             for is_joint in [false, true] {
@@ -80,7 +80,7 @@ fn the_others_serve_whoever_stops_at_whichever_step() {
 }
 
 #[test]
-fn a_change_that_cannot_end_holds_up_no_stop_for_long() {
+fn a_stuck_membership_change_delays_a_shutdown_only_for_a_bounded_time() {
     let (mut cluster, [leader, follower, _]) = cluster_promoting_a_joiner();
     cluster.stalled_disks = vec![follower];
     cluster.run_until_joint(leader);
@@ -88,7 +88,7 @@ fn a_change_that_cannot_end_holds_up_no_stop_for_long() {
 }
 
 #[test]
-fn a_new_voter_is_counted_once_the_old_ones_are_not_needed() {
+fn a_new_voter_is_listed_as_a_voter_only_after_joint_consensus_has_ended() {
     let (mut cluster, [leader, follower, joiner]) = cluster_promoting_a_joiner();
     let voters = |cluster: &mut TestCluster, at| {
         let id = cluster.send_request(at, RequestBody::Members);

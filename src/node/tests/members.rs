@@ -54,7 +54,7 @@ impl TestCluster {
         for job in std::mem::take(&mut self.nodes[at].1.jobs) {
             match job {
                 Job::WriteSnapshot { image, configuration } => {
-                    assert_eq!(configuration.cluster_version, Version::V2, "no other fills an empty log");
+                    assert_eq!(configuration.cluster_version, Version::V2, "only such a snapshot can start an empty log");
                     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
                     self.nodes[at].1.last_snapshot = Some((image, configuration));
                     self.step(at, Input::SnapshotWritten(Ok(snapshot)));
@@ -112,25 +112,25 @@ pub(super) fn cluster_with_config(
         .collect();
     let mut cluster = TestCluster::unstarted(nodes);
     cluster.run_ticks(100);
-    assert!(cluster.nodes.iter().all(|(replica, _)| !replica.raft().has_begun()), "nobody has said hello");
+    assert!(cluster.nodes.iter().all(|(replica, _)| !replica.raft().has_begun()), "no handshake has happened");
     (0..3).for_each(|at| cluster.connect_to_all(at));
     cluster.run_ticks(200);
     cluster
 }
 
 #[test]
-fn founders_that_have_met_begin_and_name_their_disks() {
+fn connected_initial_members_bootstrap_and_record_their_disk_ids() {
     let cluster = bootstrapped_cluster();
     let incarnations: Vec<Incarnation> = (0..3).map(|at| cluster.incarnation(at)).collect();
     for (replica, host) in &cluster.nodes {
         assert!(replica.raft().configuration().voters().eq(incarnations.iter().copied()));
-        assert_eq!(host.reconnects, 1, "others met an empty disk, which nobody remembers");
+        assert_eq!(host.reconnects, 1, "peers do not remember an empty disk, so the handshakes are repeated");
     }
 }
 
 /// Its cluster may allow more than the defaults that it has until then.
 #[test]
-fn an_empty_node_calls_no_write_too_large() {
+fn a_node_with_an_empty_log_redirects_a_large_write_instead_of_applying_default_limits() {
     let mut cluster = TestCluster::unstarted(vec![empty_node(1, 1)]);
     let (session, key, value) = (SessionId(1), Bytes::from(vec![b'k'; 5_000]), Bytes::new());
     let transaction = Transaction::new().put(key.clone(), "");
@@ -149,7 +149,7 @@ fn an_empty_node_calls_no_write_too_large() {
 }
 
 #[test]
-fn members_that_all_know_of_transactions_carry_them_out() {
+fn a_transaction_is_executed_once_on_all_members_at_cluster_version_2() {
     let mut cluster = bootstrapped_cluster();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -178,7 +178,7 @@ fn members_that_all_know_of_transactions_carry_them_out() {
 }
 
 #[test]
-fn a_node_on_another_disk_is_filled_and_votes_again() {
+fn a_member_with_a_new_disk_gets_a_snapshot_and_votes_again() {
     let mut cluster = bootstrapped_cluster();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -198,7 +198,7 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
     assert!(matches!(refusal, Err(Refusal::AdminRequest(AdminError::Taken { .. }))), "{refusal:?}");
     cluster.run_ticks(1_000);
     let refusal = cluster.call(lost, RequestBody::Stale(get_query()));
-    assert!(matches!(refusal, Err(Refusal::NotLeader { .. })), "it knows of nothing yet: {refusal:?}");
+    assert!(matches!(refusal, Err(Refusal::NotLeader { .. })), "its log is still empty: {refusal:?}");
     let mut rounds = 0;
     while !cluster.nodes[leader].0.raft().configuration().has_vote(cluster.incarnation(lost)) {
         let _under_way = cluster.call(leader, join.clone());
@@ -213,7 +213,7 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
     let response = cluster.take_response(lost, watch);
     assert!(
         matches!(response, Some(Err(Refusal::NotLeader { .. }))),
-        "a snapshot tells no changes: {response:?}"
+        "a snapshot has no history of changes: {response:?}"
     );
     assert_eq!(
         cluster.nodes[leader].0.raft().snapshot_index(),
@@ -223,7 +223,7 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
 }
 
 #[test]
-fn an_image_has_no_configuration_that_may_still_be_cut() {
+fn an_image_of_the_map_has_no_uncommitted_configuration() {
     let mut cluster = bootstrapped_cluster();
     let leader = cluster.leader();
     cluster.stalled_disks = vec![0, 1, 2];
@@ -236,7 +236,7 @@ fn an_image_has_no_configuration_that_may_still_be_cut() {
 
 /// etcd#15247, etcd#12528: renewals that a leader keeps to itself. redis#187: replicas that expire by themselves.
 #[test]
-fn a_life_is_renewed_and_ended_by_entries_alone() {
+fn a_ttl_is_renewed_and_expired_only_by_committed_entries() {
     let mut cluster = bootstrapped_cluster();
     let (leader, ttl) = (cluster.leader(), Duration::from_secs(1));
     let session = cluster.open_session(leader);
@@ -253,10 +253,10 @@ fn a_life_is_renewed_and_ended_by_entries_alone() {
     assert_eq!(cluster.take_response(leader, renewal), None, "no disk has it");
     (cluster.stalled_disks, cluster.partitioned) = (Vec::new(), vec![0, 1, 2]);
     cluster.run_ticks(1_000);
-    assert_eq!(copies(&cluster), 3, "an outage ends nothing");
+    assert_eq!(copies(&cluster), 3, "no TTL expires during an outage");
     cluster.partitioned.clear();
     cluster.run_ticks(80);
-    assert_eq!(copies(&cluster), 3, "as much is left as before");
+    assert_eq!(copies(&cluster), 3, "the remaining TTL is unchanged");
     cluster.run_ticks(150);
     assert_eq!(copies(&cluster), 0);
 }

@@ -62,7 +62,7 @@ impl TestCluster {
 }
 
 #[test]
-fn a_full_table_of_sessions_is_emptied_and_leased_keys_go() {
+fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() {
     let mut cluster = sole_voter(Limits::default());
     let session = cluster.open_session(0);
     cluster.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
@@ -89,7 +89,7 @@ fn a_full_table_of_sessions_is_emptied_and_leased_keys_go() {
 }
 
 #[test]
-fn a_run_without_leftovers_writes_nothing() {
+fn a_private_map_without_old_sessions_or_leases_writes_no_entry_at_its_open() {
     let mut cluster = sole_voter(Limits::default());
     let before = cluster.map().applied();
     cluster.begin_next_run(None);
@@ -98,7 +98,7 @@ fn a_run_without_leftovers_writes_nothing() {
 }
 
 #[test]
-fn reads_and_writes_wait_for_the_cleanup_and_a_full_disk_holds_up_no_read() {
+fn requests_wait_for_a_private_maps_startup_cleanup_except_reads_on_a_full_disk() {
     let mut cluster = sole_voter(Limits::default());
     let session = cluster.open_session(0);
     cluster.commit(session, Transaction::new().put_for("k", "held", HOUR).with_lease_mark());
@@ -116,13 +116,13 @@ fn reads_and_writes_wait_for_the_cleanup_and_a_full_disk_holds_up_no_read() {
     );
     cluster.stalled_disks.clear();
     cluster.run_until_idle();
-    assert_eq!(value_of(cluster.take_response(0, read).expect("it is answered")), "");
+    assert_eq!(value_of(cluster.take_response(0, read).expect("the request has a response")), "");
     cluster.open_session(0);
     assert_eq!(cluster.map().sessions_len(), 1);
 }
 
 #[test]
-fn an_idle_map_writes_nothing_needs_no_tick_and_keeps_its_session() {
+fn an_idle_private_map_writes_no_entry_needs_no_tick_and_keeps_its_session() {
     for wall_ms in [None, Some(1 << 40)] {
         let mut cluster = private_map(wall_ms);
         let session = cluster.open_session(0);
@@ -138,7 +138,7 @@ fn an_idle_map_writes_nothing_needs_no_tick_and_keeps_its_session() {
 }
 
 #[test]
-fn a_ttl_runs_while_the_map_sleeps_and_the_session_outlives_it() {
+fn a_key_of_an_idle_private_map_expires_on_time_and_its_session_stays() {
     for wall_ms in [None, Some(1 << 40)] {
         let mut cluster = private_map(wall_ms);
         let session = cluster.open_session(0);
@@ -158,7 +158,7 @@ fn a_ttl_runs_while_the_map_sleeps_and_the_session_outlives_it() {
 }
 
 #[test]
-fn a_pause_ends_no_lease() {
+fn a_pause_of_a_private_maps_process_expires_no_lease() {
     let mut cluster = private_map(None);
     let session = cluster.open_session(0);
     cluster.commit(session, Transaction::new().put_for("k", "", Duration::from_secs(3)).with_lease_mark());
@@ -198,7 +198,7 @@ fn a_leap_of_the_wall_clock_by_years_does_not_fill_the_log_with_renewals() {
 }
 
 #[test]
-fn many_runs_add_no_drift_and_each_begins_without_the_expired_keys() {
+fn wall_clock_ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
     let mut cluster = private_map(Some(1 << 40));
     let session = cluster.open_session(0);
     for thousand in 0..3 {

@@ -147,7 +147,7 @@ fn at_the_quota_only_writes_that_grow_the_map_are_refused() {
 }
 
 #[test]
-fn writes_that_are_not_applied_yet_count() {
+fn unapplied_writes_count_against_the_quota() {
     let mut writer = QuotaFixture::with_quota(1_000);
     let (first, second) = (writer.put_request("a", 500), writer.put_request("b", 500));
     writer.world.send_request(writer.leader, first);
@@ -157,7 +157,7 @@ fn writes_that_are_not_applied_yet_count() {
 }
 
 #[test]
-fn the_automatic_quota_follows_the_smallest_voter() {
+fn the_automatic_quota_follows_the_voter_with_the_least_memory() {
     assert_eq!([300 << 20, 2 << 30].map(automatic_quota), [50 << 20, 512 << 20]);
     for smallest in 0..3 {
         let memory = |least| [0, 1, 2].map(|at| if at == smallest { least } else { 60_000 });
@@ -166,7 +166,7 @@ fn the_automatic_quota_follows_the_smallest_voter() {
         let set_by = QuotaSource::Member { id: smallest as u64 + 1, memory: 6_000 };
         assert_eq!(writer.put("a", 1_000), Err(Refusal::AtQuota { used: 0, quota: 1_000, set_by }));
         writer.world.set_memory_limits(memory(12_000));
-        assert_eq!(writer.quota_limit(), Some(2_000), "it has got more");
+        assert_eq!(writer.quota_limit(), Some(2_000), "the voter has more memory now");
     }
 }
 
@@ -188,11 +188,11 @@ fn a_quota_that_is_set_is_replicated_and_can_be_lifted() {
 
 /// As after an upgrade from a version without a quota.
 #[test]
-fn a_map_that_is_found_far_beyond_the_automatic_quota_may_grow_to_twice_that() {
+fn the_automatic_quota_is_doubled_for_a_map_that_already_far_exceeds_it() {
     let mut writer = QuotaFixture::with_quota(5_000);
     writer.put("a", 1_400).unwrap();
     writer.world.set_memory_limits([6_000; 3]);
-    writer.put("b", 100).expect("it goes on");
+    writer.put("b", 100).expect("the node still serves");
     assert!(matches!(writer.put("c", 500), Err(Refusal::AtQuota { quota: 2_000, .. })));
     writer.put("a", 0).unwrap();
     writer.world.run_ticks(2);
@@ -201,14 +201,14 @@ fn a_map_that_is_found_far_beyond_the_automatic_quota_may_grow_to_twice_that() {
 
 /// Release 0.3.0 reports a `--memory` without its unit.
 #[test]
-fn a_memory_in_which_no_member_runs_sets_no_quota() {
+fn an_implausibly_small_memory_limit_of_a_peer_does_not_lower_the_quota() {
     let absurd = (cluster_at_version_3().leader() + 1) % 3;
     let writer = QuotaFixture::with_memory([0, 1, 2].map(|at| if at == absurd { 4_096 } else { 300 << 20 }));
     assert_eq!(writer.quota_limit(), Some(50 << 20));
 }
 
 #[test]
-fn far_beyond_the_quota_a_transaction_that_does_not_grow_the_map_on_balance_is_taken() {
+fn far_beyond_the_quota_a_transaction_without_net_growth_is_accepted() {
     let (mut writer, large) = (QuotaFixture::over_quota(1), vec![0; 10_000]);
     writer.commit(Transaction::new().put("cleaned", "0").delete("old/0")).expect("it records its progress");
     writer.commit(Transaction::new().delete("old/1").put("new/1", &large)).expect("a rename");
@@ -241,7 +241,7 @@ fn a_large_write_whose_condition_fails_is_answered_at_the_quota_unless_an_earlie
 }
 
 #[test]
-fn two_writes_never_count_on_the_same_freed_bytes() {
+fn two_pending_writes_at_the_quota_cannot_both_use_the_same_freed_bytes() {
     let (mut writer, large) = (QuotaFixture::over_quota(1), vec![0; 10_000]);
     let (used, rename) = (writer.used_bytes(), |from, to| Transaction::new().delete(from).put(to, &large));
     let first = writer.transaction_request(rename("old/0", "new/0"));
@@ -262,7 +262,7 @@ fn two_writes_never_count_on_the_same_freed_bytes() {
 }
 
 #[test]
-fn claims_elections_and_locks_each_have_room_beyond_the_quota_and_a_bound() {
+fn claims_elections_and_locks_each_have_a_bounded_headroom_beyond_the_quota() {
     // Far below the map's size, and just below it.
     for quota in [1, 60_000, 100_000] {
         let (mut writer, name) = (QuotaFixture::over_quota(quota), format!("{}/", "n".repeat(200)));
@@ -287,7 +287,7 @@ fn claims_elections_and_locks_each_have_room_beyond_the_quota_and_a_bound() {
 }
 
 #[test]
-fn no_quota_is_set_while_a_member_keeps_the_way_back_to_0_2_open() {
+fn setting_a_quota_is_refused_while_a_member_is_limited_to_the_protocol_of_release_0_2() {
     for limited in 0..3 {
         let mut cluster = cluster_with_protocols(
             None,
@@ -356,14 +356,14 @@ fn the_quota_follows_the_smallest_disk_and_is_never_less_than_memory_allows() {
 }
 
 #[test]
-fn a_quarter_of_the_disk_is_the_quota_beside_a_voter_that_could_have_so_much_in_memory() {
+fn the_quota_is_a_quarter_of_the_disk_if_a_voter_could_hold_the_map_in_memory() {
     let mut cluster = cluster_with_disks([Version::V4; 3], [768; 3]).world;
     cluster.set_memory_limits([96 * MIB, 96 * MIB, 2_048 * MIB]);
     assert_eq!(distinct_quotas(&cluster)[0].0, Some(768 * MIB / 4));
 }
 
 #[test]
-fn a_map_that_has_grown_beyond_memory_within_its_quota_does_not_double_it() {
+fn the_disk_quota_is_not_doubled_when_the_map_outgrows_a_voters_memory() {
     let mut writer = cluster_with_disks([Version::V4; 3], [768; 3]);
     let mut memory = [6_000; 3];
     memory[writer.leader] = 15 * MIB;
@@ -410,7 +410,7 @@ fn a_leader_with_much_memory_keeps_the_ttls_within_the_memory_of_a_follower_with
 }
 
 #[test]
-fn values_are_refused_while_no_quorum_has_room_for_its_merges() {
+fn puts_are_refused_and_deletes_accepted_while_no_quorum_has_space_for_merges() {
     let mut writer = cluster_with_disks([Version::V4; 3], [768; 3]);
     let mut memory = [6_000; 3];
     memory[writer.leader] = 15 * MIB;

@@ -30,7 +30,7 @@ fn last_index(cluster: &TestCluster, at: usize) -> Index {
 }
 
 #[test]
-fn writes_that_arrive_during_a_round_share_the_next_and_keep_their_own_versions() {
+fn writes_that_arrive_during_a_replication_round_share_the_next_round_and_keep_own_versions() {
     let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
     let ids = [2, 3, 4].map(|sequence| cluster.send_request(leader, append_request(session, sequence, "b")));
     cluster.run_until_idle();
@@ -44,7 +44,7 @@ fn writes_that_arrive_during_a_round_share_the_next_and_keep_their_own_versions(
 }
 
 #[test]
-fn a_round_that_hangs_does_not_delay_the_next_for_long() {
+fn a_hanging_replication_round_delays_the_next_round_only_briefly() {
     let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
     cluster.send_request(leader, append_request(session, 2, "b"));
     cluster.run_ticks(3);
@@ -52,14 +52,14 @@ fn a_round_that_hangs_does_not_delay_the_next_for_long() {
 }
 
 #[test]
-fn a_full_round_does_not_wait() {
+fn a_full_replication_round_is_proposed_without_waiting_for_the_previous_round() {
     let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
     cluster.send_request(leader, append_request(session, 2, "b".repeat(512 << 10).leak()));
     assert!(last_index(&cluster, leader) > first);
 }
 
 #[test]
-fn a_large_batch_does_not_wait_and_a_small_one_does() {
+fn only_a_large_write_batch_is_proposed_without_waiting_for_the_running_round() {
     for (writes, proposed) in [(15, 0), (16, 16)] {
         let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
         let commands = vec![Command::Delete { key: "k".into() }; writes];
@@ -73,7 +73,7 @@ fn a_large_batch_does_not_wait_and_a_small_one_does() {
 }
 
 #[test]
-fn rounds_overlap_while_all_are_slow() {
+fn replication_rounds_overlap_while_all_rounds_are_slow() {
     let (mut cluster, leader, session, _) = cluster_with_round_in_progress();
     for sequence in 2..=20 {
         cluster.now += Duration::from_millis(6);

@@ -1,4 +1,4 @@
-//! When a replica takes a snapshot, and which of those that arrive it takes over.
+//! When a replica takes a snapshot, and which received snapshots it installs.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, Status};
 
 #[test]
-fn a_log_near_its_bound_is_snapshotted_and_at_it_writes_wait() {
+fn a_snapshot_starts_near_the_log_bound_and_writes_are_refused_until_it_compacts_the_log() {
     let mut cluster = TestCluster::new(1, Limits::default(), Some(1_000));
     let session = cluster.open_session(0);
     let mut sequence = 0;
@@ -70,9 +70,9 @@ fn members_begin_their_first_large_snapshots_a_third_of_a_cycle_apart() {
     assert_eq!(begun, [Some(96), Some(64), Some(32)]);
 }
 
-/// Each snapshot writes the whole map: what that costs a disk is how often it is done.
+/// Each snapshot writes the whole map, so their frequency determines the disk's load.
 #[test]
-fn a_large_map_is_written_the_less_often_the_larger_it_is() {
+fn a_log_bound_that_grows_with_the_map_makes_snapshots_less_frequent() {
     const BOUND: u64 = 1_000;
     const MAP: u64 = 20 * BOUND;
     let (limits, membership) = (Limits::default(), Membership { voters: [NodeId(1)].into() });
@@ -121,7 +121,7 @@ fn a_large_map_is_written_the_less_often_the_larger_it_is() {
 }
 
 #[test]
-fn a_log_that_grows_by_other_frames_than_entries_is_snapshotted_too() {
+fn log_growth_without_new_entries_also_triggers_a_snapshot() {
     let mut cluster = TestCluster::new(1, Limits::default(), Some(1 << 20));
     cluster.open_session(0);
     let grown = SyncReport { log_bytes: 1 << 20, ..SyncReport::default() };
@@ -129,10 +129,10 @@ fn a_log_that_grows_by_other_frames_than_entries_is_snapshotted_too() {
     assert!(matches!(cluster.nodes[0].1.jobs.as_slice(), [Job::WriteSnapshot { .. }]));
 }
 
-/// What is committed by the others' disks is applied before this one has it; the next moment in which it has
-/// everything may never come.
+/// Entries that the followers' disks have committed are applied before this disk has them. Under load it may never have
+/// all applied entries.
 #[test]
-fn a_snapshot_is_taken_at_once_and_written_when_this_disk_has_what_is_in_it() {
+fn a_snapshot_is_taken_at_once_and_written_once_its_entries_are_durable_locally() {
     let mut cluster = TestCluster::new(3, Limits::default(), Some(4_000));
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -155,7 +155,7 @@ fn a_snapshot_is_taken_at_once_and_written_when_this_disk_has_what_is_in_it() {
     assert!(image.applied().index <= taken, "{} was taken when the disk had caught up", image.applied());
 }
 
-/// Where there is always more to apply, the moment in which all of it is done never comes.
+/// Under load there may always be more to apply.
 #[test]
 fn a_snapshot_begins_while_there_is_still_more_to_apply() {
     let mut cluster = TestCluster::new(3, Limits::default(), Some(200_000));
@@ -180,7 +180,7 @@ fn a_snapshot_begins_while_there_is_still_more_to_apply() {
 }
 
 #[test]
-fn no_second_snapshot_begins_before_the_first_one_has_dropped_its_log() {
+fn no_second_snapshot_begins_before_the_first_has_compacted_the_log() {
     let mut cluster = TestCluster::new(1, Limits::default(), Some(1_000));
     let session = cluster.open_session(0);
     let mut sequence = 1;
@@ -195,7 +195,7 @@ fn no_second_snapshot_begins_before_the_first_one_has_dropped_its_log() {
 }
 
 #[test]
-fn no_newer_snapshot_is_taken_while_one_is_on_its_way_and_the_log_has_room() {
+fn the_next_snapshot_is_postponed_during_a_transfer_while_the_log_has_room() {
     let mut cluster = TestCluster::new(3, Limits::default(), Some(8_000));
     let leader = cluster.leader();
     let away = (leader + 1) % 3;
@@ -230,9 +230,9 @@ fn no_newer_snapshot_is_taken_while_one_is_on_its_way_and_the_log_has_room() {
     publish(&mut cluster, leader);
 }
 
-/// Whoever is further behind than some rounds of the log's bound gets a snapshot.
+/// A follower that lags by more than a multiple of the log's bound gets a snapshot.
 #[test]
-fn what_is_kept_for_those_behind_is_bounded_by_the_logs_bound() {
+fn the_in_memory_log_tail_is_bounded_in_proportion_to_the_log_bound() {
     let tail = |bound| crate::node::start::sizes::NodeSizes::new(bound, 1_000).tail_bytes;
     assert_eq!(
         [Some(1_000), Some(1 << 30), Some(u64::MAX), None].map(tail),
@@ -255,7 +255,7 @@ fn received_snapshot_input(from: usize, term: Term, index: u64, limits: Limits) 
 }
 
 #[test]
-fn of_two_snapshots_that_arrive_together_the_newer_counts() {
+fn of_two_snapshots_received_together_the_newer_is_installed() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
@@ -264,15 +264,15 @@ fn of_two_snapshots_that_arrive_together_the_newer_counts() {
     let (replica, host) = &mut cluster.nodes[follower];
     replica.step(now, received_snapshot_input(leader, term, 120, Limits::default()), host);
     replica.step(now, received_snapshot_input(leader, term, 100, Limits::default()), host);
-    assert_eq!(replica.advance(now, host).expect("the older one is let go"), AdvanceOutcome::Done);
+    assert_eq!(replica.advance(now, host).expect("the older snapshot is discarded"), AdvanceOutcome::Done);
     assert_eq!(replica.map().applied().index, Index(120));
-    // Letting go of a large map takes long: that is for another thread.
+    // Dropping a large map is slow, so a job does it.
     assert!(matches!(host.jobs.as_slice(), [Job::DropMap { .. }, Job::DropMap { .. }]), "{:?}", host.jobs);
 }
 
-/// What it holds is committed: no election takes that back, and a large one would have to be sent anew.
+/// A snapshot holds only committed entries, which no election undoes. A large one is costly to send again.
 #[test]
-fn a_snapshot_that_was_under_way_during_an_election_counts() {
+fn a_snapshot_from_the_previous_terms_leader_is_installed_after_an_election() {
     let (mut replica, mut host, from_leader) = restarted_follower();
     for input in [
         from_leader(Body::Heartbeat { commit: Index(0), round: 0 }),
@@ -303,7 +303,7 @@ fn a_snapshot_beyond_the_commit_index_and_of_an_earlier_term_stops_the_node() {
 }
 
 #[test]
-fn a_snapshot_that_arrives_while_nobody_leads_waits_for_the_next_leader() {
+fn a_snapshot_received_without_a_leader_is_installed_under_the_next_leader() {
     let (mut replica, mut host, from_leader) = restarted_follower();
     let mut hear = |input| {
         replica.step(Duration::ZERO, input, &mut host);
@@ -321,7 +321,7 @@ fn a_snapshot_that_arrives_while_nobody_leads_waits_for_the_next_leader() {
 }
 
 #[test]
-fn a_snapshot_with_other_limits_is_not_taken() {
+fn a_received_snapshot_with_other_limits_is_not_installed() {
     let mut cluster = TestCluster::of_three();
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
@@ -333,7 +333,7 @@ fn a_snapshot_with_other_limits_is_not_taken() {
 
 /// Where nothing commits without the follower that waits, no later snapshot could ever be taken.
 #[test]
-fn a_spoiled_snapshot_is_written_again_though_nothing_was_applied_since() {
+fn a_damaged_snapshot_file_is_rewritten_even_without_new_entries() {
     let mut cluster = TestCluster::new(3, Limits::default(), Some(8_000));
     let leader = cluster.leader();
     let session = cluster.open_session(leader);

@@ -56,7 +56,7 @@ impl JobContext for NoReadAhead {
     fn read_ahead(&self, _map: &StateMachine, _keys: Vec<Vec<u8>>) {}
 }
 
-/// A world whose maps have 16 keys in one table, and empty trees.
+/// A cluster whose maps have 16 keys in one table, and empty trees.
 struct TableCluster {
     cluster: TestCluster,
     disks: Vec<(ModelFs, TableDir<ModelFs>)>,
@@ -143,14 +143,14 @@ impl TableCluster {
         if let Some(batch) = self.take_job(self.leader, is_apply_job) {
             self.run_job(self.leader, batch);
         }
-        self.take_response(request).expect("it is answered").expect("it is written");
+        self.take_response(request).expect("the request has a response").expect("it is written");
     }
 
     /// A read that ends without any job.
     #[track_caller]
     fn read(&mut self, key: &'static str) -> String {
         let request = self.send_get(key);
-        value_of(self.take_response(request).expect("it is answered"))
+        value_of(self.take_response(request).expect("the request has a response"))
     }
 
     /// Writes a key above all others, which needs no lookup.
@@ -303,7 +303,7 @@ fn a_cold_read_that_hangs_delays_no_heartbeat_no_commit_and_no_other_read() {
 }
 
 #[test]
-fn a_batch_that_hangs_delays_no_read_on_a_node_that_is_alone() {
+fn a_hanging_apply_job_delays_no_read_on_a_sole_node() {
     let mut cluster = TableCluster::sole_node(small_table_sizes());
     let write = cluster.send_write(put(UNCACHED_KEY, "new"));
     let hanging = cluster.take_job(0, is_apply_job).expect("the key's block is not in the cache");
@@ -323,14 +323,14 @@ fn a_batch_that_hangs_delays_no_read_on_a_node_that_is_alone() {
 }
 
 #[test]
-fn a_node_that_is_left_alone_shows_no_less_than_the_removed_members_did() {
+fn the_last_member_serves_no_older_value_than_the_removed_members_had_applied() {
     let mut cluster = TableCluster::of_three();
     let (leader, others) = (cluster.leader, [1, 2].map(|after| (cluster.leader + after) % 3));
     cluster.send_write(put(UNCACHED_KEY, "new"));
     let hanging = cluster.take_job(leader, is_apply_job).expect("the key's block is not in the cache");
     cluster.run_ticks_and_jobs(10);
     assert_eq!(cluster.replica(others[0]).map().get(UNCACHED_KEY.as_bytes()).unwrap().unwrap().value, "new");
-    // An operator asks until it is so.
+    // An operator repeats the request until it is granted.
     for other in others.into_iter().flat_map(|other| [other; 4]) {
         cluster
             .cluster
@@ -346,7 +346,7 @@ fn a_node_that_is_left_alone_shows_no_less_than_the_removed_members_did() {
 }
 
 #[test]
-fn a_leader_whose_batch_hangs_steps_down_after_a_while() {
+fn a_leader_whose_apply_job_hangs_steps_down_after_a_timeout() {
     let mut cluster = TableCluster::of_three();
     let (old, write) = (cluster.leader, cluster.send_write(put(UNCACHED_KEY, "new")));
     let hanging = cluster.take_job(old, is_apply_job).expect("the key's block is not in the cache");
@@ -370,7 +370,7 @@ fn a_leader_whose_batch_hangs_steps_down_after_a_while() {
 }
 
 #[test]
-fn a_batch_that_fails_changes_nothing_and_is_tried_again() {
+fn a_failed_apply_job_leaves_the_map_unchanged_and_is_retried() {
     let mut cluster = TableCluster::sole_node(small_table_sizes());
     let before = cluster.replica(0).map().digest().unwrap();
     let write = cluster.send_write(Command::Append { key: UNCACHED_KEY.into(), value: "!".into() });
@@ -463,7 +463,7 @@ fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
         assert_eq!(
             cluster.replica(0).ticks_until_next_action(),
             TableCluster::sole_node(small_table_sizes()).replica(0).ticks_until_next_action(),
-            "it rests again"
+            "the node is idle again"
         );
     }
 }
@@ -487,7 +487,7 @@ fn an_idle_node_merges_once_its_disk_has_room_again() {
 }
 
 #[test]
-fn a_snapshot_overtakes_a_batch_that_is_out() {
+fn the_result_of_an_apply_job_is_discarded_after_a_snapshot_has_replaced_the_map() {
     let mut cluster = TableCluster::of_three();
     let (leader, follower) = (cluster.leader, (cluster.leader + 1) % 3);
     cluster.write(put(UNCACHED_KEY, "early"));
@@ -510,7 +510,7 @@ fn a_snapshot_overtakes_a_batch_that_is_out() {
 }
 
 #[test]
-fn a_node_that_stops_answers_the_reads_that_are_out_and_those_that_wait_for_a_reader() {
+fn a_stopping_node_refuses_its_running_and_queued_cold_reads() {
     let mut cluster = TableCluster::sole_node(TableSizes { readers: 1, ..small_table_sizes() });
     let reads = [cluster.send_get(UNCACHED_KEY), cluster.send_get("k07")];
     let out = cluster.take_job(0, is_read_job).expect("the value is not in the cache");
@@ -522,7 +522,7 @@ fn a_node_that_stops_answers_the_reads_that_are_out_and_those_that_wait_for_a_re
 }
 
 #[test]
-fn a_span_holds_few_appends() {
+fn with_tables_a_log_entry_holds_at_most_16_appends() {
     let mut cluster = TableCluster::of_three();
     let appends = vec![Command::Append { key: UNCACHED_KEY.into(), value: "!".into() }; 40];
     let first = RequestId { session: cluster.session, sequence: cluster.sequence + 1, acked_below: 1 };
@@ -610,7 +610,7 @@ fn a_snapshot_file_that_finds_no_room_is_tried_again_without_another_table() {
 }
 
 #[test]
-fn a_node_that_is_asked_to_stop_does_not_wait_for_a_batch_that_fails() {
+fn a_stopping_node_does_not_wait_for_a_failing_apply_job() {
     let mut cluster = TableCluster::sole_node(small_table_sizes());
     cluster.send_write(put(UNCACHED_KEY, "new"));
     let batch = cluster.take_job(0, is_apply_job).expect("the key's block is not in the cache");
@@ -623,7 +623,7 @@ fn a_node_that_is_asked_to_stop_does_not_wait_for_a_batch_that_fails() {
 }
 
 #[test]
-fn a_span_holds_few_clears() {
+fn with_tables_a_log_entry_holds_at_most_16_range_deletes() {
     let mut cluster = TableCluster::of_three();
     let clears = vec![crate::kv::Transaction::new().clear(crate::kv::Keys::prefix("k")); 20];
     let first = RequestId { session: cluster.session, sequence: cluster.sequence + 1, acked_below: 1 };
@@ -635,7 +635,7 @@ fn a_span_holds_few_clears() {
 }
 
 #[test]
-fn a_small_write_slows_a_running_merge_and_a_large_one_does_not() {
+fn a_small_write_throttles_a_running_merge_and_a_large_write_does_not() {
     let mut cluster = TableCluster::sole_node(TableSizes {
         tables_max: 2,
         tree_bytes: 3 * TREE_BYTES as u64,
@@ -666,7 +666,7 @@ fn a_map_with_tables_that_would_fit_in_memory_may_have_ttls_on_most_keys() {
         let request =
             cluster.cluster.send_request(cluster.leader, RequestBody::Transact(Transact { id, transaction }));
         cluster.run_ticks_and_jobs(2);
-        match cluster.take_response(request).expect("it is answered") {
+        match cluster.take_response(request).expect("the request has a response") {
             Err(Refusal::AtQuota { .. }) => false,
             response => response.map(|_| true).unwrap(),
         }

@@ -5,7 +5,7 @@ use super::*;
 /// Ticks after which a leader answers at the latest.
 const TIMEOUT_TICKS: u32 = 20;
 
-/// Three voters at level 1, the leader and one follower.
+/// Three voters at cluster version 1, the leader and one follower.
 fn cluster_with_leader_and_follower() -> (TestCluster, usize, usize) {
     let cluster = TestCluster::of_three();
     let leader = cluster.leader();
@@ -21,7 +21,7 @@ fn tolerates_of(response: Option<Result<ResponseBody, Refusal>>) -> Option<u32> 
 }
 
 #[test]
-fn a_voter_that_has_just_died_is_not_counted() {
+fn a_voter_that_has_just_died_does_not_count_towards_fault_tolerance() {
     let (mut cluster, leader, follower) = cluster_with_leader_and_follower();
     assert_eq!(tolerates_of(Some(cluster.call(leader, RequestBody::Members))), Some(1), "no tick is needed");
     cluster.partitioned = vec![follower];
@@ -37,7 +37,7 @@ fn a_voter_that_has_just_died_is_not_counted() {
 }
 
 #[test]
-fn a_request_does_not_join_a_check_that_began_before_it() {
+fn a_member_list_request_does_not_reuse_a_voter_check_that_began_earlier() {
     let (mut cluster, leader, follower) = cluster_with_leader_and_follower();
     let other = (leader + 2) % 3;
     cluster.partitioned = vec![other];
@@ -51,7 +51,7 @@ fn a_request_does_not_join_a_check_that_began_before_it() {
 }
 
 #[test]
-fn a_slow_disk_counts_once_it_holds_what_was_committed_at_the_request() {
+fn a_slow_voter_counts_towards_fault_tolerance_once_it_has_synced_all_earlier_commits() {
     for is_leaders in [false, true] {
         let (mut cluster, leader, follower) = cluster_with_leader_and_follower();
         let slow = if is_leaders { leader } else { follower };
@@ -75,9 +75,9 @@ fn a_slow_disk_counts_once_it_holds_what_was_committed_at_the_request() {
     }
 }
 
-/// A level 1 configuration names no disks, and an emptied member of 0.1.0 answers heartbeats from a new log.
+/// A configuration of cluster version 1 names no disks, and an emptied member of 0.1.0 answers heartbeats from a new log.
 #[test]
-fn a_voter_that_reconnects_is_counted_only_with_its_log() {
+fn a_voter_that_reconnects_with_a_wiped_log_does_not_count_towards_fault_tolerance() {
     for is_emptied in [false, true] {
         let (mut cluster, leader, follower) = cluster_with_leader_and_follower();
         cluster.open_session(leader);
@@ -97,7 +97,7 @@ fn a_voter_that_reconnects_is_counted_only_with_its_log() {
 }
 
 #[test]
-fn requests_share_a_round_and_are_bounded() {
+fn member_list_requests_share_one_heartbeat_round_and_are_bounded() {
     let (mut cluster, leader, _) = cluster_with_leader_and_follower();
     let ids: Vec<u64> = (0..9).map(|_| cluster.send_request(leader, RequestBody::Members)).collect();
     assert_eq!(cluster.nodes[leader].1.sent.len(), 2, "one heartbeat for each follower");
@@ -109,7 +109,7 @@ fn requests_share_a_round_and_are_bounded() {
 }
 
 #[test]
-fn each_request_gets_one_answer_when_the_leader_steps_down_or_stops() {
+fn each_member_list_request_gets_one_response_when_the_leader_steps_down_or_stops() {
     for stops in [false, true] {
         let (mut cluster, leader, follower) = cluster_with_leader_and_follower();
         let running_and_queued = [

@@ -82,7 +82,7 @@ impl LeaderFixture {
 }
 
 #[test]
-fn turns_follow_their_order_of_arrival_and_held_writes_go_between_them() {
+fn turns_on_one_key_are_granted_in_arrival_order_with_held_writes_between_them() {
     let mut leader = LeaderFixture::new();
     let [first, second, third] = [1, 2, 3].map(|ticket| leader.request_turn(ticket, &["n"], &[]));
     let plain = leader.write(Transaction::new().add("n", 10));
@@ -97,7 +97,7 @@ fn turns_follow_their_order_of_arrival_and_held_writes_go_between_them() {
 }
 
 #[test]
-fn other_keys_and_renewals_do_not_wait_for_a_turn() {
+fn writes_to_other_keys_and_ttl_renewals_do_not_wait_for_a_transactions_turn() {
     let mut leader = LeaderFixture::new();
     leader.request_turn(1, &["n"], &[Keys::prefix("queue/")]);
     let other = leader.request_turn(2, &["m"], &[]);
@@ -127,7 +127,7 @@ fn other_keys_and_renewals_do_not_wait_for_a_turn() {
 }
 
 #[test]
-fn a_holder_that_stalls_loses_its_turn_and_waiters_that_are_gone_get_none() {
+fn a_stalled_client_loses_its_turn_and_clients_that_stopped_polling_are_skipped() {
     let mut leader = LeaderFixture::new();
     let stalled = leader.request_turn(1, &["n"], &[]);
     (2..100).for_each(|ticket| _ = leader.request_turn(ticket, &["n"], &[]));
@@ -145,7 +145,7 @@ fn a_holder_that_stalls_loses_its_turn_and_waiters_that_are_gone_get_none() {
 }
 
 #[test]
-fn a_turn_on_two_keys_is_not_overtaken_by_later_turns_on_one() {
+fn a_queued_turn_on_two_keys_is_not_overtaken_by_a_later_turn_on_one_of_the_keys() {
     let mut leader = LeaderFixture::new();
     leader.request_turn(1, &["m"], &[]);
     let (both, later) = (leader.request_turn(2, &["n", "m"], &[]), leader.request_turn(3, &["n"], &[]));
@@ -155,7 +155,7 @@ fn a_turn_on_two_keys_is_not_overtaken_by_later_turns_on_one() {
 }
 
 #[test]
-fn a_leader_that_steps_down_or_has_too_many_turns_refuses_what_waits() {
+fn a_leader_refuses_excess_turns_and_refuses_queued_turns_and_writes_when_it_steps_down() {
     let mut leader = LeaderFixture::new();
     let takes: Vec<u64> = (0..1_025).map(|ticket| leader.request_turn(ticket, &["n"], &[])).collect();
     assert_eq!(leader.take_response(takes[1_024]), Some(Err(Refusal::Busy)));

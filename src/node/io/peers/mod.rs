@@ -128,7 +128,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
             Event::Frame { peer, kind: KIND_NOTE, payload, .. } => {
                 let note = PeerNote::decode(&payload).map_err(|error| error.to_string())?;
                 let input = Input::Connection(PeerEvent::Note(NodeId(peer), note));
-                // The error closes the connection. The next handshake repeats everything that notes have said.
+                // The error closes the connection. The next handshake repeats the content of all notes.
                 self.shared
                     .inbox
                     .push(Lane::Urgent(payload.len()), input)

@@ -1,4 +1,4 @@
-//! What members are let in, and what becomes of their snapshots.
+//! Handshakes and messages from members, and incoming snapshots.
 
 use std::path::PathBuf;
 
@@ -23,7 +23,7 @@ use std::path::Path;
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 
-/// A snapshot file of node 2, and what node 1 hears about it.
+/// Node 2's offer of a snapshot to node 1, and the file's bytes.
 fn offered_snapshot() -> (SnapshotOffer, Bytes) {
     let (fs, dir) = (ModelFs::new(2), Path::new("/theirs"));
     fs.create_dir_all(dir).unwrap();
@@ -56,9 +56,9 @@ fn receive_snapshot(input: &PeerInput<ModelFs>, offer: &SnapshotOffer, body: &By
     writer.finish()
 }
 
-/// An answer of a disk that was replaced must not count for the one that came in its place.
+/// A response from a replaced data directory must not count for its replacement.
 #[tokio::test]
-async fn a_message_comes_from_the_disk_of_its_connection() {
+async fn a_peer_message_carries_the_disk_id_from_the_handshake_of_its_connection() {
     let input = peer_input(&ModelFs::new(7));
     let address = ([127, 0, 0, 1], 7002).into();
     let mut incarnations = Vec::new();
@@ -91,9 +91,9 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
     assert_eq!(inputs.iter().map(|input| format!("{input:?}")).collect::<Vec<_>>(), incarnations);
 }
 
-/// It would be sent the same one again and again until the upgrade is over.
+/// The node would be sent the same snapshot repeatedly until the upgrade is over.
 #[tokio::test]
-async fn an_empty_disk_takes_no_snapshot_from_a_member_of_protocol_1() {
+async fn an_empty_node_refuses_a_snapshot_from_a_member_of_protocol_1() {
     let (offer, _) = offered_snapshot();
     let input = peer_input(&ModelFs::new(9));
     input.shared.set_admission(&NodeSetup::empty(1).admission());
@@ -107,7 +107,7 @@ async fn an_empty_disk_takes_no_snapshot_from_a_member_of_protocol_1() {
 
 /// Only the replica can fence the node, and no connection follows that would tell it.
 #[test]
-fn the_replica_hears_of_a_handshake_that_the_network_refuses() {
+fn a_refused_handshake_is_reported_to_the_replica() {
     let input = peer_input(&ModelFs::new(10));
     let hello = NodeSetup::at_version_1(2).admission().hello_for(NodeId(1)).encode().unwrap();
     assert_eq!(input.check_hello(2, &hello), Ok(()));
@@ -121,7 +121,7 @@ fn the_replica_hears_of_a_handshake_that_the_network_refuses() {
 }
 
 #[test]
-fn a_transfer_that_ran_out_of_space_begins_anew() {
+fn a_snapshot_transfer_that_ran_out_of_space_restarts_from_the_beginning() {
     let (offer, body) = offered_snapshot();
     let fs = ModelFs::new(3);
     let input = peer_input(&fs);
@@ -137,9 +137,9 @@ fn a_transfer_that_ran_out_of_space_begins_anew() {
     );
 }
 
-/// Found out at the end, it would be tried again and again, and fill the disk each time.
+/// If the lack of space were found only at the end, each retry would fill the disk.
 #[test]
-fn a_snapshot_larger_than_the_room_for_it_is_refused_before_it_comes() {
+fn a_snapshot_larger_than_the_free_space_is_refused_before_its_transfer() {
     let (offer, _) = offered_snapshot();
     let fs = ModelFs::new(3);
     let input = peer_input(&fs);
@@ -149,9 +149,9 @@ fn a_snapshot_larger_than_the_room_for_it_is_refused_before_it_comes() {
     }
 }
 
-/// Where the log has no room, a part that cannot become whole is in its way.
+/// A partial file that cannot be completed takes space that the log needs.
 #[test]
-fn what_came_of_a_snapshot_does_not_stay_on_a_full_disk() {
+fn a_partly_received_snapshot_is_deleted_on_a_full_disk() {
     let (offer, body) = offered_snapshot();
     let fs = ModelFs::new(3);
     let input = peer_input(&fs);
@@ -171,7 +171,7 @@ fn what_came_of_a_snapshot_does_not_stay_on_a_full_disk() {
 }
 
 #[test]
-fn a_transfer_that_broke_off_goes_on_where_it_stopped() {
+fn an_interrupted_snapshot_transfer_resumes_at_its_offset() {
     let (offer, body) = offered_snapshot();
     let temporary =
         |fs: &ModelFs| fs.files().iter().filter(|path| path.to_string_lossy().contains("tmp-")).count();
@@ -182,7 +182,7 @@ fn a_transfer_that_broke_off_goes_on_where_it_stopped() {
         let mut writer = accept.writer;
         writer.chunk(body.slice(..at)).unwrap();
         drop(writer);
-        assert_eq!(temporary(&fs), 1, "cut at {at}: what came is kept");
+        assert_eq!(temporary(&fs), 1, "cut at {at}: the received bytes are kept");
         assert_eq!(input.snapshot(offer.clone()).unwrap().offset, at as u64);
         receive_snapshot(&input, &offer, &body).unwrap();
         assert_eq!(temporary(&fs), 0, "cut at {at}: a file is left");
@@ -190,9 +190,9 @@ fn a_transfer_that_broke_off_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn a_disk_that_fails_under_a_transfer_stops_the_node() {
+fn a_disk_failure_while_receiving_a_snapshot_stops_the_node() {
     let (offer, body) = offered_snapshot();
-    // Among the bytes, and when all are there: before a byte has come, nothing is in doubt.
+    // During the transfer and at its end. Before the first byte, no content is in doubt.
     for (on, effect) in [
         (model::Op::WriteAt, model::Effect::Eio),
         (model::Op::SyncData, model::Effect::SyncDropped),
@@ -209,7 +209,7 @@ fn a_disk_that_fails_under_a_transfer_stops_the_node() {
 }
 
 #[test]
-fn a_snapshot_of_another_cluster_is_not_read() {
+fn a_received_snapshot_of_another_cluster_is_refused() {
     let (offer, body) = offered_snapshot();
     let fs = ModelFs::new(6);
     let mut input = peer_input(&fs);
@@ -220,7 +220,7 @@ fn a_snapshot_of_another_cluster_is_not_read() {
 
 /// One frame that could never be sent would stop a leader for good.
 #[test]
-fn the_largest_of_everything_fits_its_frame() {
+fn the_largest_request_response_and_append_fit_the_frame_limits() {
     let frames = raftmap_net::Limits::default();
     let limits = Limits { key_bytes: KEY_BYTES_MAX, value_bytes: VALUE_BYTES_MAX, ..Limits::default() };
     limits.validate().unwrap();

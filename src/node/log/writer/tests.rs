@@ -1,4 +1,4 @@
-//! The log writer by hand: one order, one turn and one sync at a time, on a model disk.
+//! The log writer without threads: one command, one poll and one sync at a time, on a model disk.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ struct WriterFixture {
 }
 
 impl WriterFixture {
-    /// The next such sync fails, and what it should have written is gone.
+    /// The next sync of this kind fails, and loses its unsynced data.
     fn fail_next_sync(&self, op: Op) {
         self.fs.fail(model::Fault { on: Some(op), after: 0, effect: Effect::SyncDropped, lasting: false });
     }
@@ -49,7 +49,7 @@ impl WriterFixture {
         Self { fs, writer: LogWriter::new(wal), now: Duration::ZERO, batches: 0, entries: 0 }
     }
 
-    /// One whose spare is made and whose witness is synced.
+    /// A writer whose spare segment exists, and whose last sync marker is durable.
     fn idle() -> Self {
         let mut fixture = Self::new();
         fixture.submit_hard_state(1);
@@ -108,7 +108,7 @@ impl WriterFixture {
         self.send_command(WriterCommand::ChoreDone(chore.run()));
     }
 
-    /// Turns until there is nothing to be done at this time.
+    /// Polls until no work is due at the current time.
     fn run_until_idle(&mut self) {
         loop {
             let WriterOutput { chore, step, .. } = self.poll();
@@ -122,7 +122,7 @@ impl WriterFixture {
         }
     }
 
-    /// Its spare is in use and there is room for no other one. The chore that found that is taken.
+    /// The spare segment is in use, and the chore that creates the next one has failed for lack of space.
     fn with_full_disk(mut self) -> Self {
         self.fs.set_quota(Some(self.fs.used() + 500));
         while self.writer.wal.stats().rotations == 0 {
@@ -141,7 +141,7 @@ impl WriterFixture {
 }
 
 #[test]
-fn a_part_of_a_large_batch_is_news_too() {
+fn each_partial_sync_of_a_large_batch_is_reported_to_the_replica() {
     let mut fixture = WriterFixture::idle();
     let entries = (1..=3).map(|index| Entry::new(Position::new(index, 1), Bytes::from(vec![7; 1_500])));
     fixture.submit(Batch { entries: entries.collect(), ..Batch::default() });
@@ -153,7 +153,7 @@ fn a_part_of_a_large_batch_is_news_too() {
 }
 
 #[test]
-fn whatever_waits_goes_into_one_sync() {
+fn all_queued_batches_share_one_sync() {
     let mut fixture = WriterFixture::idle();
     let before = fixture.writer.wal.stats().syncs;
     (0..3).for_each(|_| fixture.submit_entry(100));
@@ -165,9 +165,9 @@ fn whatever_waits_goes_into_one_sync() {
     assert_eq!(fixture.poll().step, WriterStep::Wait(Some(fixture.now + IDLE_SYNC_DELAY)));
 }
 
-/// Else the system would have to read the rest of a page that left its cache.
+/// Otherwise the kernel would have to read the rest of a page that has left its cache.
 #[test]
-fn every_write_of_the_log_ends_with_a_page() {
+fn every_write_to_the_log_ends_at_a_page_boundary() {
     let mut fixture = WriterFixture::idle();
     fixture.fs.keep_trace();
     for bytes in [0, 1, 900, 2_000, 1_500, 2_000, 2_000, 2_000] {
@@ -183,12 +183,12 @@ fn every_write_of_the_log_ends_with_a_page() {
 }
 
 #[test]
-fn a_chore_goes_out_before_the_sync_and_may_end_in_its_midst() {
+fn segment_maintenance_starts_before_a_sync_and_may_finish_during_the_sync() {
     let mut fixture = WriterFixture::new();
     fixture.submit_hard_state(1);
     let WriterOutput { chore, step, .. } = fixture.poll();
     assert_eq!(step, WriterStep::Sync);
-    // Its end is an order like any other: taken behind the sync.
+    // The chore's result is an ordinary command, which the writer handles after the sync.
     let done = chore.expect("a spare").run();
     assert_eq!(fixture.sync().unwrap().through, Some(BatchNumber(1)));
     fixture.send_command(WriterCommand::ChoreDone(done));
@@ -196,7 +196,7 @@ fn a_chore_goes_out_before_the_sync_and_may_end_in_its_midst() {
 }
 
 #[test]
-fn what_does_not_fit_waits_for_a_spare_and_for_nothing_else() {
+fn a_batch_that_exceeds_the_segment_is_written_as_soon_as_a_spare_segment_exists() {
     let mut fixture = WriterFixture::new();
     fixture.submit_hard_state(1);
     let spare = fixture.poll().chore.expect("a spare");
@@ -209,7 +209,7 @@ fn what_does_not_fit_waits_for_a_spare_and_for_nothing_else() {
     };
     assert_eq!(waits, WriterStep::Wait(Some(IDLE_SYNC_DELAY)));
     fixture.submit_entry(1_000);
-    assert_eq!(fixture.poll().step, waits, "more of what does not fit");
+    assert_eq!(fixture.poll().step, waits, "another batch that does not fit");
     fixture.run_chore(spare);
     assert_eq!(fixture.poll().step, WriterStep::Sync);
     assert!(fixture.sync().unwrap().sealed.is_some());
@@ -217,33 +217,33 @@ fn what_does_not_fit_waits_for_a_spare_and_for_nothing_else() {
     assert!(!fixture.writer.wal.queued());
 }
 
-/// Whether there is news that the disk is at work.
+/// Whether the report shows progress of the disk, without a durable batch.
 fn is_progress_report(report: Option<Input>) -> bool {
     matches!(report, Some(Input::Durable(SyncReport { through: None, .. })))
 }
 
 #[test]
-fn a_log_that_waits_for_a_large_file_tells_that_it_is_being_made() {
+fn a_log_writer_that_waits_for_a_large_spare_segment_reports_progress() {
     let mut fixture =
         WriterFixture::with_options(Options { segment_bytes: 3 << 20, payload_max: 1 << 20, ..OPTIONS });
     fixture.submit_hard_state(1);
-    // The log is not told of its end yet.
+    // The writer does not get the chore's result yet.
     let done = fixture.poll().chore.expect("a spare").run();
     (0..3).for_each(|_| fixture.submit_entry(1 << 20));
     while fixture.poll().step == WriterStep::Sync {
         fixture.sync();
     }
-    assert!(fixture.poll().report.is_none(), "before its time");
+    assert!(fixture.poll().report.is_none(), "the delay has not elapsed");
     fixture.now += POLL_INTERVAL;
     assert!(is_progress_report(fixture.poll().report));
     fixture.now += POLL_INTERVAL;
-    assert!(fixture.poll().report.is_none(), "a chore that hangs is no news");
+    assert!(fixture.poll().report.is_none(), "a hanging chore reports no progress");
     fixture.send_command(WriterCommand::ChoreDone(done));
     assert_eq!(fixture.poll().step, WriterStep::Sync);
 }
 
 #[test]
-fn a_log_that_waits_for_space_shows_whether_its_disk_answers() {
+fn a_log_writer_that_waits_for_space_keeps_syncing_to_show_that_the_disk_responds() {
     let mut fixture = WriterFixture::idle().with_full_disk();
     (0..20).for_each(|_| fixture.submit_entry(1_000));
     while fixture.poll().step == WriterStep::Sync {
@@ -259,7 +259,7 @@ fn a_log_that_waits_for_space_shows_whether_its_disk_answers() {
 }
 
 #[test]
-fn the_next_file_is_expected_unless_the_last_one_left_too_little_space() {
+fn a_spare_segment_is_expected_unless_the_last_segment_left_too_little_space() {
     let after_rotation = |fixture: &mut WriterFixture| loop {
         fixture.submit_entry(600);
         let durable = fixture.sync().expect("the disk has answered");
@@ -279,7 +279,7 @@ fn the_next_file_is_expected_unless_the_last_one_left_too_little_space() {
 }
 
 #[test]
-fn a_full_disk_is_told_once_asked_again_after_a_pause_and_may_have_room_then() {
+fn a_full_disk_is_reported_once_and_retried_after_a_delay_until_space_returns() {
     let mut fixture = WriterFixture::idle().with_full_disk();
     let WriterOutput { report, chore, .. } = fixture.poll();
     assert!(matches!(report, Some(Input::NoSpace(true))) && chore.is_none(), "{report:?}");
@@ -287,12 +287,12 @@ fn a_full_disk_is_told_once_asked_again_after_a_pause_and_may_have_room_then() {
     let due = fixture.now + NO_SPACE_RETRY_DELAY;
     for free in [false, true] {
         let WriterOutput { report, chore, step } = fixture.poll();
-        assert!(report.is_none() && chore.is_none(), "nothing is new");
+        assert!(report.is_none() && chore.is_none(), "the state has not changed");
         let WriterStep::Wait(Some(until)) = step else { panic!("{step:?}") };
         assert_eq!(until, if free { due + NO_SPACE_RETRY_DELAY } else { due });
         fixture.now = until;
         fixture.fs.set_quota(if free { None } else { Some(fixture.fs.used()) });
-        let chore = fixture.poll().chore.expect("asked again");
+        let chore = fixture.poll().chore.expect("the chore is retried");
         fixture.run_chore(chore);
     }
     let WriterOutput { report, step, .. } = fixture.poll();
@@ -301,27 +301,27 @@ fn a_full_disk_is_told_once_asked_again_after_a_pause_and_may_have_room_then() {
 }
 
 #[test]
-fn a_full_disk_is_asked_again_although_batches_keep_coming() {
+fn segment_creation_on_a_full_disk_is_retried_although_batches_keep_coming() {
     let mut fixture = WriterFixture::idle().with_full_disk();
     fixture.fs.set_quota(None);
     let end = fixture.now + NO_SPACE_RETRY_DELAY;
     while fixture.now < end {
-        assert!(fixture.poll().chore.is_none(), "before its time");
+        assert!(fixture.poll().chore.is_none(), "the delay has not elapsed");
         fixture.now += IDLE_SYNC_DELAY / 5;
         fixture.submit_hard_state(fixture.batches);
         fixture.sync();
     }
-    assert!(fixture.poll().chore.is_some(), "never quiet, and never asked");
+    assert!(fixture.poll().chore.is_some(), "the chore is retried although the writer is never idle");
 }
 
 #[test]
-fn a_full_disk_puts_no_purge_off() {
+fn a_full_disk_does_not_delay_the_purge_of_old_segments() {
     let mut fixture = WriterFixture::idle().with_full_disk();
     let before = fixture.segment_count();
     fixture.submit_snapshot_record();
     assert_eq!(fixture.poll().step, WriterStep::Sync);
     fixture.sync();
-    let purge = fixture.poll().chore.expect("what the snapshot replaced can go");
+    let purge = fixture.poll().chore.expect("the segments below the snapshot are purged");
     fixture.run_chore(purge);
     assert_eq!(fixture.segment_count(), before - 1);
     let spare = fixture.poll().chore.expect("there is room again");
@@ -331,7 +331,7 @@ fn a_full_disk_puts_no_purge_off() {
 }
 
 #[test]
-fn a_failed_sync_is_final() {
+fn after_a_failed_sync_the_log_writer_refuses_all_work() {
     let mut fixture = WriterFixture::idle();
     fixture.fail_next_sync(Op::SyncData);
     fixture.submit_entry(100);
@@ -345,7 +345,7 @@ fn a_failed_sync_is_final() {
 }
 
 #[test]
-fn a_failed_chore_is_final() {
+fn after_failed_segment_maintenance_the_log_writer_refuses_all_work() {
     let mut fixture = WriterFixture::new();
     fixture.fail_next_sync(Op::SyncDir);
     let done = fixture.poll().chore.expect("a spare").run();
@@ -358,7 +358,7 @@ fn a_failed_chore_is_final() {
 }
 
 #[test]
-fn a_quiet_log_syncs_its_witness_once_and_sleeps() {
+fn an_idle_log_writer_syncs_its_last_sync_marker_once_and_sleeps() {
     let mut fixture = WriterFixture::new();
     fixture.submit_hard_state(1);
     fixture.run_until_idle();
@@ -368,7 +368,7 @@ fn a_quiet_log_syncs_its_witness_once_and_sleeps() {
     assert_eq!(fixture.poll().step, WriterStep::Sync);
     fixture.sync();
     fixture.now = IDLE_SYNC_DELAY;
-    assert_eq!(fixture.poll().step, WriterStep::Wait(Some(ms(49) + IDLE_SYNC_DELAY)), "put off by the batch");
+    assert_eq!(fixture.poll().step, WriterStep::Wait(Some(ms(49) + IDLE_SYNC_DELAY)), "the batch postpones the idle sync");
     fixture.now = ms(99);
     assert_eq!(fixture.poll().step, WriterStep::SyncWitness);
     let before = fixture.writer.wal.stats().idle_syncs;
@@ -378,7 +378,7 @@ fn a_quiet_log_syncs_its_witness_once_and_sleeps() {
 }
 
 #[test]
-fn a_quiet_log_lets_go_what_its_last_witness_made_superfluous() {
+fn an_idle_log_writer_purges_obsolete_segments_after_its_last_sync() {
     let mut fixture = WriterFixture::idle();
     while fixture.writer.wal.stats().rotations == 0 {
         fixture.submit_entry(600);
@@ -395,7 +395,7 @@ fn a_quiet_log_lets_go_what_its_last_witness_made_superfluous() {
 }
 
 #[test]
-fn a_quiet_log_deletes_the_segments_that_it_kept_for_reuse() {
+fn an_idle_log_writer_deletes_the_segments_kept_for_reuse() {
     let mut fixture = WriterFixture::idle();
     fixture.writer.wal.recycle_segments(u64::MAX);
     while fixture.writer.wal.stats().rotations < 3 {
@@ -413,17 +413,17 @@ fn a_quiet_log_deletes_the_segments_that_it_kept_for_reuse() {
 }
 
 #[test]
-fn an_orderly_stop_writes_everything_that_is_queued() {
-    // Its spare is still to be made.
+fn a_graceful_stop_of_the_log_writer_syncs_all_queued_batches() {
+    // The spare segment does not exist yet.
     let mut fixture = WriterFixture::new();
     fixture.submit_hard_state(1);
-    // More than one write takes.
+    // More bytes than fit into one write.
     (0..3).for_each(|_| fixture.submit_entry(1_500));
     fixture.send_command(WriterCommand::Stop);
     let mut steps = Vec::new();
     while steps.last() != Some(&WriterStep::End) {
         let WriterOutput { chore, step, .. } = fixture.poll();
-        assert!(chore.is_none(), "nobody waits for its end");
+        assert!(chore.is_none(), "a stopping writer starts no chore");
         match step {
             WriterStep::Sync => drop(fixture.sync()),
             WriterStep::SyncWitness => fixture.writer.sync_witness().unwrap(),

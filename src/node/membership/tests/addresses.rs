@@ -57,7 +57,7 @@ impl TestNode {
 }
 
 #[test]
-fn right_addresses_cost_no_probe_and_a_name_costs_one() {
+fn an_address_that_matches_its_connection_needs_no_probe_and_a_host_name_needs_one_probe() {
     let mut node = voter(1).start();
     node.accept_from(&voter(2), address(2));
     node.accept_from(&voter_advertising(3, parse_address("three:1")), address(3));
@@ -72,7 +72,7 @@ fn right_addresses_cost_no_probe_and_a_name_costs_one() {
 }
 
 #[test]
-fn a_copied_address_is_named_and_given_to_no_client_even_from_the_configuration() {
+fn an_address_of_another_member_is_reported_as_wrong_and_given_to_no_client() {
     for listed in [address(2), address(1)] {
         let mut node = with_node_2_listed_at(listed, voter(3)).start();
         node.accept_from(&voter(1), address(1));
@@ -85,7 +85,7 @@ fn a_copied_address_is_named_and_given_to_no_client_even_from_the_configuration(
 }
 
 #[test]
-fn a_name_is_wrong_while_anybody_else_answers_there() {
+fn a_host_name_counts_as_wrong_while_probes_find_another_node_or_no_node() {
     let two = parse_address("two:1");
     let mut node = with_node_2_listed_at(two.clone(), voter(1)).start();
     node.accept_from(&voter_advertising(2, two.clone()), address(2));
@@ -110,7 +110,7 @@ fn a_name_is_wrong_while_anybody_else_answers_there() {
 }
 
 #[test]
-fn an_absent_member_keeps_its_address_unless_a_stranger_has_it() {
+fn a_disconnected_members_address_is_given_to_clients_unless_a_foreign_node_answers_there() {
     let mut node = voter(1).start();
     for (by, is_given) in [
         (None, true),
@@ -125,7 +125,7 @@ fn an_absent_member_keeps_its_address_unless_a_stranger_has_it() {
 }
 
 #[test]
-fn an_address_that_other_machines_cannot_dial_is_replaced_by_that_of_the_connection() {
+fn a_loopback_or_wildcard_address_is_replaced_by_the_address_of_the_connection() {
     let (mut node, remote) = (voter(1).start(), parse_address("10.0.0.2:7002"));
     node.accept_from(&voter(2), remote.clone());
     assert_eq!(node.address_for_clients(2), Some(remote));
@@ -138,7 +138,7 @@ fn an_address_that_other_machines_cannot_dial_is_replaced_by_that_of_the_connect
 }
 
 #[test]
-fn a_leader_records_its_own_address_unless_it_is_wrong() {
+fn a_leader_records_its_advertised_address_unless_a_probe_shows_it_wrong() {
     let (new, wildcard) = (parse_address("new:1"), parse_address("0.0.0.0:7001").socket());
     let mut node = NodeSetup { listen: wildcard, ..voter_advertising(1, new.clone()) }.start();
     assert!(matches!(node.membership.check_own_address(), Err(AdminError::UnderWay { .. })));
@@ -158,7 +158,7 @@ fn a_leader_records_its_own_address_unless_it_is_wrong() {
 }
 
 #[test]
-fn a_joiner_must_answer_at_its_address_unless_it_is_only_to_be_told_that_it_is_out() {
+fn a_joiner_with_an_empty_log_is_refused_until_it_answers_at_its_advertised_address() {
     let (mut node, at) = (voter(1).start(), parse_address("four:1"));
     let joiner = Joiner {
         incarnation: incarnation(4),

@@ -7,7 +7,7 @@ fn voter(id: u64) -> NodeSetup {
 }
 
 #[test]
-fn different_cluster_ids_never_talk() {
+fn nodes_with_different_cluster_ids_refuse_each_others_handshakes() {
     let check = |ours: NodeSetup, theirs: NodeSetup, expected| {
         let (mut one, mut other) = (ours.start(), theirs.start());
         assert_eq!([one.accept(&other), other.accept(&one)], [expected; 2]);
@@ -22,7 +22,7 @@ fn different_cluster_ids_never_talk() {
     );
     check(NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A), voter(2), None);
     check(NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_B), voter(2), refused);
-    // The hello's part of the id is the same.
+    // The bits of the id that the hello carries are equal.
     let near = ClusterUuid::from_bytes(std::array::from_fn(|at| if at < 15 { 0xAA } else { 0 }));
     check(voter(1), NodeSetup::at_version_2(2, configuration_with_disks(near, THREE_VOTERS)), refused);
     // A leader of version 0.2.0 has drawn another id: it holds for the data directories that its configuration names.
@@ -40,7 +40,7 @@ fn different_cluster_ids_never_talk() {
 }
 
 #[test]
-fn a_connection_ends_when_a_note_shows_another_cluster_id() {
+fn a_peer_is_disconnected_when_its_updated_handshake_shows_another_cluster_id() {
     let mut node = NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A).start();
     assert_eq!(node.accept(&NodeSetup::at_version_1(2).start()), None);
     let later = NodeSetup::at_version_1(2).with_cluster_id(CLUSTER_B).handshake();
@@ -54,7 +54,7 @@ fn a_connection_ends_when_a_note_shows_another_cluster_id() {
 }
 
 #[test]
-fn a_node_held_at_protocol_1_sends_and_reads_no_extension() {
+fn a_node_limited_to_protocol_1_sends_and_reads_no_handshake_extension() {
     let node = NodeSetup::at_version_1(1).with_max_protocol(1).start();
     assert_eq!(node.admission().handshake_for(NodeId(2), address(2).socket().unwrap()).extension, None);
     assert_eq!(node.inbound_handshake(NodeSetup::at_version_1(2).handshake()).extension(), None);
@@ -77,7 +77,7 @@ fn replaces_connection(
 }
 
 #[test]
-fn the_process_that_is_connected_keeps_its_place() {
+fn a_connected_peer_is_replaced_by_its_restart_but_not_by_a_copy_at_another_address() {
     let (ours, first) = (voter(1), voter(2));
     let restarted = NodeSetup { process: 99, ..voter(2).with_boot_count(2) };
     for is_extended in [true, false] {
@@ -96,7 +96,7 @@ fn the_process_that_is_connected_keeps_its_place() {
 }
 
 #[test]
-fn of_two_data_directories_of_one_member_the_named_one_is_connected_or_else_the_first() {
+fn a_connected_peer_is_replaced_only_by_the_data_directory_that_the_configuration_names() {
     let both_ways = |ours: NodeSetup| {
         let (three, four) = (NodeSetup::at_version_1(2).on_disk(3), NodeSetup::at_version_1(2).on_disk(4));
         [replaces_connection(&ours, &three, &four, true), replaces_connection(&ours, &four, &three, true)]
@@ -121,7 +121,7 @@ fn node_connected_to(setup: NodeSetup, process: &NodeSetup) -> TestNode {
 }
 
 #[test]
-fn a_second_process_stands_back_if_it_has_moved_or_has_only_just_started() {
+fn a_duplicate_process_suspends_itself_if_it_has_a_new_address_or_has_just_started() {
     let check = |second: NodeSetup, peer: NodeSetup, first: NodeSetup, stands_back: bool| {
         let mut node = second.start();
         assert_eq!(
@@ -140,12 +140,12 @@ fn a_second_process_stands_back_if_it_has_moved_or_has_only_just_started() {
     check(starting(voter(1)), voter(2), voter(1).as_copy_elsewhere(), true);
     check(starting(NodeSetup { process: 99, ..voter(1) }), voter(2), voter(1), false); // a restart at its address
     check(voter(1).as_copy_elsewhere(), voter(2), voter(1).on_disk(7), false);
-    check(voter(1).as_copy_elsewhere(), voter(4), voter(1), false); // only a voter's word counts
+    check(voter(1).as_copy_elsewhere(), voter(4), voter(1), false); // only a voter's report counts
 }
 
 /// A cloned machine has the command line of its original.
 #[test]
-fn a_copy_that_advertises_the_address_of_its_original_stands_back() {
+fn a_copied_node_that_advertises_the_originals_address_suspends_itself() {
     let mut copy = NodeSetup { process: 99, is_in_startup_check: true, ..voter(1) }.start();
     assert_eq!(
         copy.accept_seen_at(moved_address(1), &node_connected_to(voter(2), &voter(1))),
@@ -155,7 +155,7 @@ fn a_copy_that_advertises_the_address_of_its_original_stands_back() {
 }
 
 #[test]
-fn a_copy_never_sends_its_clients_to_the_originals() {
+fn a_copied_node_never_redirects_clients_to_the_original_cluster() {
     let listed = |node: &TestNode, id: u8| {
         let incarnation = voter(id.into()).admission().incarnation();
         node.membership.address_for_clients(incarnation, Some(&address(id.into())), None)
@@ -171,7 +171,7 @@ fn a_copy_never_sends_its_clients_to_the_originals() {
 
 /// Or an original that is cut off from one voter and its copy could both have a quorum.
 #[test]
-fn a_process_that_stands_back_keeps_no_other_voter() {
+fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
     let (mut copy, free) = (voter(1).as_copy_elsewhere().start(), voter(3).start());
     let mut taken = node_connected_to(voter(2), &voter(1));
     assert_eq!(copy.accept(&free), None);
@@ -186,7 +186,7 @@ fn a_process_that_stands_back_keeps_no_other_voter() {
 }
 
 #[test]
-fn a_process_stands_back_only_while_the_voter_keeps_refusing_it() {
+fn a_duplicate_process_resumes_once_a_voters_refusal_has_expired() {
     let mut copy = voter(1).as_copy_elsewhere().start();
     assert_eq!(copy.accept(&node_connected_to(voter(2), &voter(1))), Some(RefusalCause::SecondProcess));
     copy.tick(1_999);
@@ -201,7 +201,7 @@ fn dial_order_for_node_2(setup: NodeSetup) -> Option<Vec<Address>> {
 }
 
 #[test]
-fn a_node_that_has_moved_dials_its_command_line_before_its_log() {
+fn a_node_with_a_new_address_dials_command_line_addresses_before_logged_addresses() {
     let configured = |setup| NodeSetup { peers: [(NodeId(2), moved_address(2))].into(), ..setup };
     assert_eq!(dial_order_for_node_2(voter(1)), Some(vec![address(2)]));
     assert_eq!(dial_order_for_node_2(configured(voter(1))), Some(vec![address(2), moved_address(2)]));
@@ -221,7 +221,7 @@ fn a_node_that_has_moved_dials_its_command_line_before_its_log() {
 
 /// Its vote may be needed, and it cannot call a member that has moved.
 #[test]
-fn a_voter_that_leaves_is_dialled_where_it_was() {
+fn an_outgoing_voter_is_dialled_until_joint_consensus_ends() {
     let joint = Configuration {
         outgoing: configuration_with_disks(CLUSTER_A, THREE_VOTERS).incoming_voters(),
         ..configuration_with_disks(CLUSTER_A, &[(1, 1), (3, 3)])
@@ -234,7 +234,7 @@ fn a_voter_that_leaves_is_dialled_where_it_was() {
 }
 
 #[test]
-fn every_join_address_is_dialled_while_no_leader_is_heard() {
+fn every_join_address_is_dialled_while_the_node_knows_no_leader() {
     let mut node = node_connected_to(voter(2), &voter(1));
     assert!(node.admission().dials_all_seed_addresses());
     node.follow_leader(1);
@@ -242,7 +242,7 @@ fn every_join_address_is_dialled_while_no_leader_is_heard() {
 }
 
 #[test]
-fn a_peer_keeps_no_leadership_as_its_latest_hello_says() {
+fn a_peers_no_lead_flag_follows_its_latest_hello() {
     let mut node = voter(1).start();
     for no_lead in [true, false] {
         let mut handshake = voter(2).handshake();

@@ -53,7 +53,7 @@ fn empty_node_aware_of_cluster(id: u64) -> NodeSetup {
 }
 
 #[test]
-fn initial_members_bootstrap_when_all_have_said_hello() {
+fn initial_members_bootstrap_once_all_have_sent_a_handshake() {
     check_decision(3, &[], AFTER_DEADLINE, BootstrapDecision::Wait);
     check_decision(3, &[empty_node_handshake(2)], BEFORE_DEADLINE, BootstrapDecision::Wait);
     check_decision(
@@ -70,9 +70,9 @@ fn initial_members_bootstrap_when_all_have_said_hello() {
     );
 }
 
-/// Or each of two could wait for the other to take it in, after a third began.
+/// Otherwise two empty members could wait for each other after the third has bootstrapped.
 #[test]
-fn that_others_have_begun_is_no_reason_to_wait() {
+fn a_late_initial_member_bootstraps_although_its_peers_already_have_logs() {
     check_decision(
         3,
         &[empty_node_handshake(2), NodeSetup::at_version_1(3).handshake()],
@@ -88,7 +88,7 @@ fn that_others_have_begun_is_no_reason_to_wait() {
 }
 
 #[test]
-fn after_a_while_a_majority_is_enough() {
+fn a_majority_of_the_initial_members_bootstraps_after_the_deadline() {
     check_decision(3, &[empty_node_handshake(2)], AFTER_DEADLINE, bootstrap_without(&[3]));
     check_decision(4, &[empty_node_handshake(2)], AFTER_DEADLINE, BootstrapDecision::Wait);
     check_decision(
@@ -100,7 +100,7 @@ fn after_a_while_a_majority_is_enough() {
 }
 
 #[test]
-fn a_data_directory_in_place_of_another_joins() {
+fn an_empty_data_directory_that_replaces_a_known_directory_joins_instead_of_bootstrapping() {
     check_decision(
         3,
         &[NodeSetup::empty(2).with_known_peer(1, 7).handshake()],
@@ -116,7 +116,7 @@ fn a_data_directory_in_place_of_another_joins() {
 }
 
 #[test]
-fn emptied_initial_members_do_not_bootstrap_beside_members_that_came_later() {
+fn wiped_initial_members_do_not_bootstrap_beside_a_member_that_joined_later() {
     check_decision(
         3,
         &[empty_node_handshake(2), member(5).handshake()],
@@ -126,15 +126,15 @@ fn emptied_initial_members_do_not_bootstrap_beside_members_that_came_later() {
 }
 
 #[test]
-fn the_only_initial_member_listens_first() {
+fn a_sole_initial_member_waits_for_an_existing_cluster_before_it_bootstraps() {
     check_decision(1, &[], BEFORE_DEADLINE, BootstrapDecision::Wait);
     check_decision(1, &[NodeSetup::joiner(2).handshake()], AFTER_DEADLINE, bootstrap_without(&[]));
     check_decision(1, &[member(2).handshake()], BEFORE_DEADLINE, BootstrapDecision::Join);
 }
 
-/// A second machine under an initial member's id does not speak for it.
+/// A second machine with an initial member's id does not count as that member.
 #[test]
-fn a_node_that_only_joins_is_not_counted() {
+fn a_node_started_with_join_does_not_count_as_an_initial_member() {
     check_decision(
         3,
         &[empty_node_handshake(2), NodeSetup::joiner(3).handshake()],
@@ -144,7 +144,7 @@ fn a_node_that_only_joins_is_not_counted() {
 }
 
 #[test]
-fn nobody_bootstraps_beside_an_empty_node_that_has_heard_of_a_cluster() {
+fn no_node_bootstraps_beside_an_empty_peer_that_knows_of_a_cluster() {
     check_decision(
         3,
         &[empty_node_handshake(2), empty_node_aware_of_cluster(3).handshake()],
@@ -161,7 +161,7 @@ fn nobody_bootstraps_beside_an_empty_node_that_has_heard_of_a_cluster() {
 }
 
 #[test]
-fn members_that_remember_no_data_directories_do_not_say_that_the_cluster_is_new() {
+fn peers_of_release_0_1_do_not_count_towards_the_majority_for_a_bootstrap() {
     let released = |id| {
         let hello =
             Hello { features: 0, ..NodeSetup::at_version_1(id).with_max_protocol(1).handshake().hello };
@@ -179,9 +179,9 @@ fn members_that_remember_no_data_directories_do_not_say_that_the_cluster_is_new(
     );
 }
 
-/// Whoever says hello first may be the one who knows least.
+/// The first peer to connect may know the least about the cluster.
 #[test]
-fn beside_a_member_of_protocol_1_the_others_are_asked_too() {
+fn a_handshake_of_protocol_1_does_not_end_the_wait_for_the_other_initial_members() {
     let older = || NodeSetup::at_version_1(2).with_max_protocol(1).handshake();
     check_decision(3, &[older()], BEFORE_DEADLINE, BootstrapDecision::Wait);
     check_decision(3, &[older(), empty_node_handshake(3)], BEFORE_DEADLINE, bootstrap_without(&[]));
@@ -195,7 +195,7 @@ fn beside_a_member_of_protocol_1_the_others_are_asked_too() {
 }
 
 #[test]
-fn a_majority_waits_ten_election_timeouts_and_a_lone_node_three_seconds() {
+fn a_majority_bootstraps_after_ten_election_timeouts_and_a_sole_member_after_three_seconds() {
     for (voters, ticks) in [(3, 10 * u64::from(ELECTION_TICKS)), (1, 300)] {
         let mut node = NodeSetup::empty(1).with_peers(1..=voters).start();
         assert_eq!(node.accept(&NodeSetup::empty(2).start()), None);
@@ -208,7 +208,7 @@ fn a_majority_waits_ten_election_timeouts_and_a_lone_node_three_seconds() {
 }
 
 #[test]
-fn an_empty_node_records_that_it_has_heard_of_a_cluster() {
+fn an_empty_node_that_meets_a_cluster_records_the_cluster_and_waits_for_a_leader() {
     for (setup, dials) in
         [(NodeSetup::empty(1), false), (NodeSetup::empty(1), true), (NodeSetup::joiner(1), true)]
     {
@@ -223,7 +223,7 @@ fn an_empty_node_records_that_it_has_heard_of_a_cluster() {
 }
 
 #[test]
-fn no_node_bootstraps_with_join_a_record_or_a_quarantine() {
+fn join_addresses_a_cluster_file_or_quarantined_files_prevent_a_bootstrap() {
     let quarantine = Some(Quarantine { cluster_id: None, lineage: None });
     let repaired = NodeSetup {
         recovered: RecoveredMembership { quarantine, ..RecoveredMembership::default() },
@@ -245,7 +245,7 @@ fn no_node_bootstraps_with_join_a_record_or_a_quarantine() {
 }
 
 #[test]
-fn a_quarantine_is_deleted_only_once_the_same_cluster_has_filled_the_node() {
+fn quarantined_files_are_deleted_only_once_the_node_votes_in_the_same_cluster_again() {
     let check = |cluster_id, voters: &[(u64, u8)], is_deleted| {
         let recovered = RecoveredMembership {
             quarantine: Some(Quarantine { cluster_id, lineage: None }),
@@ -280,7 +280,7 @@ impl TestNode {
 }
 
 #[test]
-fn a_refused_init_changes_nothing() {
+fn a_refused_init_request_changes_no_state_and_writes_no_file() {
     let check = |setup: NodeSetup, members: &[(u64, u8)], text: &str| {
         let mut node = setup.start();
         let before = node.membership.bootstrap_state(&node.raft);
@@ -303,7 +303,7 @@ fn a_refused_init_changes_nothing() {
 }
 
 #[test]
-fn init_begins_no_log_unless_its_list_is_durable() {
+fn init_bootstraps_no_log_unless_its_member_list_is_durable() {
     for (fails, text, stops) in [
         (StateFileError::NoSpace, "is full", false),
         (StateFileError::Failed("bad disk".into()), "bad disk", true),
@@ -317,7 +317,7 @@ fn init_begins_no_log_unless_its_list_is_durable() {
 }
 
 #[test]
-fn init_begins_one_log_that_serves_nobody_yet_also_after_a_crash() {
+fn init_bootstraps_a_sole_voter_that_serves_no_client_yet_even_after_a_crash() {
     let record = ClusterRecord { init: Some(init_request(THREE_VOTERS)), ..ClusterRecord::default() };
     let mut asked = NodeSetup::joiner(1).start();
     assert_eq!(asked.request_init(THREE_VOTERS), Ok(()));

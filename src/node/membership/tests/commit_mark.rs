@@ -43,7 +43,7 @@ impl TestNode {
 }
 
 #[test]
-fn a_peer_says_whether_its_log_lacks_the_entry() {
+fn a_peer_responds_to_a_commit_mark_with_whether_its_log_lacks_the_entry() {
     let check = |mark, is_absent| {
         let mut node = voter(1).start();
         assert_eq!(node.accept(&voter(2).start()), None);
@@ -57,7 +57,7 @@ fn a_peer_says_whether_its_log_lacks_the_entry() {
     check(mark(8, 2), true);
     check(mark(7, 3), true);
     check(CommitMark { checksum: 1, ..mark(7, 2) }, true); // the term was used twice
-    // Of a compacted entry only the snapshot's term is left to go by.
+    // A compacted entry can be compared only with the snapshot's term.
     check(mark(3, 1), false);
     check(mark(5, 2), false);
     check(mark(3, 3), true);
@@ -65,7 +65,7 @@ fn a_peer_says_whether_its_log_lacks_the_entry() {
 }
 
 #[test]
-fn only_a_leader_of_the_marks_term_or_a_later_one_fences_by_lacking_it() {
+fn a_node_is_fenced_only_by_a_current_leader_that_lacks_its_committed_entry() {
     let check = |mark, is_absent, leads: Option<u64>, expected: (bool, bool)| {
         let mut node = restarted_with_mark(voter(2).handshake());
         node.receive_note(PeerNote::MarkCompared { mark, is_absent, leader_term: leads.map(Term) });
@@ -78,12 +78,12 @@ fn only_a_leader_of_the_marks_term_or_a_later_one_fences_by_lacking_it() {
     check(mark(7, 2), true, Some(2), fenced);
     check(mark(7, 2), true, Some(1), waits); // a deposed leader
     check(mark(7, 2), true, None, waits); // a follower that lags
-    check(mark(6, 2), true, Some(3), waits); // not the question
+    check(mark(6, 2), true, Some(3), waits); // another mark
     check(mark(6, 2), false, Some(3), waits);
 }
 
 #[test]
-fn a_leader_whose_cluster_has_no_id_yet_is_neither_followed_nor_believed() {
+fn a_leader_without_a_cluster_id_that_lacks_the_committed_entry_is_ignored_without_fencing() {
     let mut node = restarted_with_mark(NodeSetup::at_version_1(2).handshake());
     node.receive_note(PeerNote::MarkCompared {
         mark: mark(7, 2),
@@ -94,7 +94,7 @@ fn a_leader_whose_cluster_has_no_id_yet_is_neither_followed_nor_believed() {
 }
 
 #[test]
-fn an_append_waits_for_the_confirmation_and_a_vote_does_not() {
+fn an_append_is_held_until_the_leader_confirms_the_commit_mark_and_a_vote_is_not() {
     let mut node = restarted_with_mark(voter(2).handshake());
     assert!(node.host.notes.contains(&(NodeId(2), PeerNote::CompareMark(mark(7, 2)))));
     node.receive_greeting(2);
@@ -117,7 +117,7 @@ fn an_append_waits_for_the_confirmation_and_a_vote_does_not() {
 }
 
 #[test]
-fn nothing_is_compared_with_a_released_leader_or_once_the_entry_is_applied_again() {
+fn the_commit_mark_needs_no_confirmation_from_an_old_release_or_once_its_entry_is_applied() {
     assert!(restarted_with_mark(Handshake { extension: None, ..voter(2).handshake() }).accepts_heartbeat());
     let mut node = restarted_with_mark(voter(2).handshake());
     node.membership.on_entry_applied(&entry(6, 2), Term(3));
@@ -127,7 +127,7 @@ fn nothing_is_compared_with_a_released_leader_or_once_the_entry_is_applied_again
 }
 
 #[test]
-fn an_applied_entry_of_the_current_term_is_marked_once_it_is_durable_and_synced_at_a_stop() {
+fn the_commit_mark_records_a_durable_entry_of_the_current_term_and_is_synced_at_shutdown() {
     let check = |setup: NodeSetup, applied: Entry, term, is_written: bool| {
         let mut node = setup.start();
         node.membership.on_entry_applied(&applied, Term(term));

@@ -14,7 +14,7 @@ fn check_dial(ours: &NodeSetup, theirs: &NodeSetup, expected: Option<RefusalCaus
 }
 
 #[test]
-fn a_missing_initial_member_with_another_clusters_writes_fences() {
+fn a_node_is_fenced_if_a_missing_initial_member_has_the_writes_of_another_cluster() {
     let ours = NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A).with_known_peer(2, 2);
     let unused = NodeSetup::at_version_2(3, configuration_with_disks(CLUSTER_B, &[(1, 7), (2, 8), (3, 3)]))
         .with_peers([3]);
@@ -31,7 +31,7 @@ fn a_missing_initial_member_with_another_clusters_writes_fences() {
 }
 
 #[test]
-fn a_stray_node_under_a_missing_members_id_fences_only_whom_it_lists() {
+fn a_foreign_node_with_a_missing_members_id_fences_only_nodes_that_it_lists_as_peers() {
     let ours = NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A);
     let stray = |id| {
         NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_B, &[(id, id as u8)])).with_writes()
@@ -65,7 +65,7 @@ fn a_node_that_has_just_bootstrapped_alone_is_fenced_by_a_cluster_that_has_its_i
 }
 
 #[test]
-fn the_only_voter_is_fenced_by_a_later_configuration_that_has_it_at_its_address() {
+fn a_sole_voter_is_fenced_by_a_later_configuration_that_lists_it_at_its_own_address() {
     let at = |index, term, setup| NodeSetup { snapshot: Position::new(index, term), ..setup };
     let (alone, grown) = (
         at(5, 2, NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[(1, 1)]))),
@@ -104,7 +104,7 @@ fn restored_from(parent: ClusterUuid) -> NodeSetup {
 }
 
 #[test]
-fn a_member_without_a_leader_is_fenced_by_its_clusters_successor_at_a_voters_address() {
+fn a_leaderless_member_is_fenced_by_a_restored_copy_of_its_cluster_at_a_voters_address() {
     let ours = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS));
     check_dial(&ours, &restored_from(CLUSTER_A), Some(RefusalCause::Successor));
     check_dial(&ours, &restored_from(ClusterUuid::from_bytes([0xCC; 16])), REFUSED);
@@ -123,7 +123,7 @@ fn a_member_without_a_leader_is_fenced_by_its_clusters_successor_at_a_voters_add
 }
 
 #[test]
-fn a_member_is_fenced_only_by_a_successor_that_it_dials_while_it_has_no_leader() {
+fn a_restored_copy_of_the_cluster_fences_a_member_only_while_the_member_has_no_leader() {
     let mut node = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
     node.follow_leader(3);
     assert_eq!(node.dial(&restored_from(CLUSTER_A).start()), Some(RefusalCause::Successor));
@@ -135,7 +135,7 @@ fn a_member_is_fenced_only_by_a_successor_that_it_dials_while_it_has_no_leader()
 }
 
 #[test]
-fn no_caller_stands_in_a_voters_place() {
+fn an_inbound_connection_from_another_cluster_neither_fences_nor_stops_a_member() {
     let initial_member =
         NodeSetup::at_version_2(3, configuration_with_disks(CLUSTER_B, &[(1, 7), (2, 8), (3, 3)]))
             .with_writes();
@@ -147,7 +147,7 @@ fn no_caller_stands_in_a_voters_place() {
         (NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A), initial_member),
     ] {
         let mut node = ours.start();
-        // With all that a caller of version 0.3.0 says.
+        // With the full handshake that an inbound peer of release 0.3.0 sends.
         assert!(
             node.check_and_report(node.inbound_handshake(theirs.handshake())).is_err() && !node.is_fenced()
         );
@@ -166,7 +166,7 @@ fn no_caller_stands_in_a_voters_place() {
 }
 
 #[test]
-fn a_node_stops_also_where_fenced_cannot_be_written() {
+fn a_fenced_node_stops_even_if_the_fenced_file_cannot_be_written() {
     let mut node = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
     node.host.store_error = Some(StateFileError::NoSpace);
     node.membership.fence("why", &mut node.host);

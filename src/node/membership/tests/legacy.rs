@@ -8,7 +8,7 @@ impl TestNode {
         self.check_and_report(self.inbound_handshake(Handshake { extension: None, ..peer.handshake() }))
     }
 
-    /// By which data directory its hello says that it knows a peer.
+    /// The disk id of a peer in this node's hello.
     fn known_disk_of(&self, peer: u64) -> Option<DiskIdPrefix> {
         self.admission().hello_for(NodeId(peer)).receiver_disk()
     }
@@ -29,7 +29,7 @@ fn check_admitted(ours: &NodeSetup, theirs: &NodeSetup) {
 #[track_caller]
 fn check_refused(ours: &NodeSetup, theirs: &NodeSetup, cause: RefusalCause, text: &[&str]) {
     let mut node = ours.start();
-    let refusal = node.accept_release_0_2(theirs).expect_err("it differs");
+    let refusal = node.accept_release_0_2(theirs).expect_err("the hello differs");
     assert!(refusal.cause == cause && text.iter().all(|word| refusal.message.contains(word)), "{refusal:?}");
     assert_eq!(
         node.membership.fault().is_some(),
@@ -43,7 +43,7 @@ fn protocol_1_member(id: u64) -> NodeSetup {
 }
 
 #[test]
-fn initial_members_must_agree_on_the_bootstrap_entry_and_later_ones_need_not() {
+fn initial_members_must_have_equal_bootstrap_settings_and_joining_members_need_not() {
     let differing = |setup| NodeSetup { bootstrap_hash_byte: 4, ..setup };
     for ours in [NodeSetup::empty(1), NodeSetup::at_version_1(1)] {
         check_refused(
@@ -69,7 +69,7 @@ fn initial_members_must_agree_on_the_bootstrap_entry_and_later_ones_need_not() {
 }
 
 #[test]
-fn logs_of_two_origins_have_nothing_to_do_with_each_other() {
+fn a_peer_whose_log_has_another_origin_is_refused() {
     let ours = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS));
     check_refused(
         &ours,
@@ -82,7 +82,7 @@ fn logs_of_two_origins_have_nothing_to_do_with_each_other() {
 
 /// Release 0.2.0 announces protocol 3 if its log has that cluster version, and cannot read a span.
 #[test]
-fn a_released_member_is_refused_at_cluster_version_3_whatever_it_announces() {
+fn a_member_of_release_0_2_is_refused_at_cluster_version_3_despite_its_claimed_protocol() {
     let third = |id| {
         NodeSetup::at_version_2(
             id,
@@ -132,7 +132,7 @@ fn a_member_that_only_claims_protocol_4_is_refused_at_cluster_version_4() {
 }
 
 #[test]
-fn a_restored_cluster_takes_no_log_of_level_1() {
+fn a_restored_cluster_refuses_a_peer_with_a_log_of_cluster_version_1() {
     let ours = NodeSetup::at_version_2(
         1,
         Configuration { era: 1, ..configuration_with_disks(CLUSTER_A, THREE_VOTERS) },
@@ -143,7 +143,7 @@ fn a_restored_cluster_takes_no_log_of_level_1() {
 
 /// Two of three were started without their volumes, and the third comes later: its log is the only one left.
 #[test]
-fn a_cluster_that_began_anew_is_kept_away_from_a_log_that_names_data_directories() {
+fn a_member_whose_configuration_has_disk_ids_refuses_a_peer_that_bootstrapped_again() {
     // As after a start: the configuration is not known to be committed.
     let ours = NodeSetup {
         uncommitted: Some(configuration_with_disks(CLUSTER_A, THREE_VOTERS)),
@@ -152,7 +152,7 @@ fn a_cluster_that_began_anew_is_kept_away_from_a_log_that_names_data_directories
     let replaced =
         |cluster| NodeSetup::at_version_2(2, configuration_with_disks(cluster, &[(1, 1), (2, 4)])).on_disk(4);
     check_admitted(&ours, &NodeSetup::at_version_1(2)); // it lags
-    check_admitted(&ours, &NodeSetup::empty(2).on_disk(4)); // it is to be filled
+    check_admitted(&ours, &NodeSetup::empty(2).on_disk(4)); // it is about to get a snapshot
     check_admitted(&ours, &replaced(CLUSTER_A));
     check_refused(
         &ours,
@@ -164,7 +164,7 @@ fn a_cluster_that_began_anew_is_kept_away_from_a_log_that_names_data_directories
 }
 
 #[test]
-fn an_initial_member_with_a_log_in_another_data_directory_has_begun_anew() {
+fn an_initial_member_that_returns_with_a_log_in_a_new_data_directory_is_refused() {
     let (ours, anew) =
         (NodeSetup::at_version_1(1).with_known_peer(3, 3), NodeSetup::at_version_1(3).on_disk(4));
     check_admitted(&NodeSetup::at_version_1(1), &anew); // it comes late
@@ -179,7 +179,7 @@ fn an_initial_member_with_a_log_in_another_data_directory_has_begun_anew() {
 }
 
 #[test]
-fn the_last_member_is_not_fenced_by_one_that_was_removed() {
+fn the_last_member_is_not_fenced_by_a_removed_member_of_its_own_cluster() {
     let recovered = RecoveredMembership { bootstrapped_alone: true, ..RecoveredMembership::default() };
     let ours =
         NodeSetup { recovered, ..NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[(1, 1)])) };
@@ -189,7 +189,7 @@ fn the_last_member_is_not_fenced_by_one_that_was_removed() {
 }
 
 #[test]
-fn data_directories_that_came_back_are_told_from_those_that_were_replaced() {
+fn a_peer_with_a_stale_wiped_or_earlier_data_directory_is_logged_as_an_error() {
     let check = |ours: NodeSetup, theirs: NodeSetup, text: Option<&str>| {
         let mut node = ours.start();
         assert_eq!(node.accept_release_0_2(&theirs), Ok(()));
@@ -214,7 +214,7 @@ fn data_directories_that_came_back_are_told_from_those_that_were_replaced() {
 }
 
 #[test]
-fn two_histories_are_refused_with_all_four_data_directories() {
+fn peers_that_know_each_other_by_other_disk_ids_are_refused_with_all_four_ids() {
     let (ours, theirs) =
         (protocol_1_member(1).with_known_peer(63, 3), protocol_1_member(63).on_disk(7).with_known_peer(1, 8));
     check_refused(
@@ -226,7 +226,7 @@ fn two_histories_are_refused_with_all_four_data_directories() {
 }
 
 #[test]
-fn an_empty_data_directory_hears_at_each_start_that_another_was_there_before_it() {
+fn the_hello_to_a_wiped_peer_names_its_previous_disk_id_at_every_restart() {
     let mut node = NodeSetup::at_version_1(1).start();
     assert_eq!(node.accept(&NodeSetup::at_version_1(3).start()), None);
     for boot in 1..3 {
@@ -237,7 +237,7 @@ fn an_empty_data_directory_hears_at_each_start_that_another_was_there_before_it(
 }
 
 #[test]
-fn the_latest_data_directory_of_a_peer_is_remembered_by_the_next_run() {
+fn a_peers_latest_disk_id_is_remembered_across_a_restart() {
     let mut node = protocol_1_member(1).start();
     assert_eq!(node.known_disk_of(3), None);
     for (on, boot, is_reported) in [(3, 4, false), (3, 5, false), (4, 1, true), (4, 2, true)] {
@@ -264,7 +264,7 @@ fn the_latest_data_directory_of_a_peer_is_remembered_by_the_next_run() {
 }
 
 #[test]
-fn initial_members_of_a_log_of_version_0_1_0_count_as_met() {
+fn a_log_of_release_0_1_treats_all_initial_members_as_previously_connected() {
     let inherited = |id| NodeSetup { no_ops: 1, ..NodeSetup::at_version_1(id) };
     let mut node = inherited(1).start();
     assert_eq!(node.accept_release_0_2(&inherited(2)), Ok(()));
@@ -286,7 +286,7 @@ fn initial_members_of_a_log_of_version_0_1_0_count_as_met() {
 }
 
 #[test]
-fn two_that_take_turns_are_logged_once_each() {
+fn errors_about_two_alternating_processes_of_one_peer_are_logged_once_each() {
     let mut node = protocol_1_member(1).with_known_peer(3, 3).start();
     for _ in 0..3 {
         for on in [7, 3] {
@@ -298,7 +298,7 @@ fn two_that_take_turns_are_logged_once_each() {
 }
 
 #[test]
-fn a_voter_that_is_down_counts_with_the_memory_that_it_told_before_a_restart() {
+fn the_memory_limit_of_an_offline_voter_is_remembered_across_a_restart() {
     let down = PeerStart { disk: disk(3), boot: 4, memory: Some(300 << 20), disk_space: None };
     let recovered =
         RecoveredMembership { last_starts: [(NodeId(3), down)].into(), ..RecoveredMembership::default() };

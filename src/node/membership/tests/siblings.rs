@@ -1,4 +1,4 @@
-//! Which of two restored clusters goes on, and the bytes by which they tell.
+//! Which of two restored clusters goes on, and the encoding of what they compare.
 
 use super::*;
 use crate::kv::{LogTime, Owner, Proposal, Request, SessionId};
@@ -90,7 +90,7 @@ fn check_outcomes(ours: &NodeSetup, theirs: &NodeSetup, expected: [SiblingOutcom
 }
 
 #[test]
-fn a_restored_node_serves_once_all_have_answered_or_its_wait_is_over() {
+fn a_restored_node_serves_once_all_its_addresses_have_answered_or_its_wait_is_over() {
     let mut node = start_as_leader(&with_own_writes(restored_node(1, 5)));
     (1..=2).for_each(|id| node.deliver_event(PeerEvent::SeedAnswered(address(id))));
     assert_eq!(outcome(&node), Waits);
@@ -107,7 +107,7 @@ fn a_restored_node_serves_once_all_have_answered_or_its_wait_is_over() {
 }
 
 #[test]
-fn siblings_rank_by_writes_then_source_then_service_then_id() {
+fn separately_restored_nodes_rank_by_writes_then_source_then_having_served_then_id() {
     let served = |setup| with_lineage(setup, |lineage| lineage.has_served = true);
     let (one, two) = (restored_node(1, 5), restored_node(2, 5));
     let outranks = |winner: &NodeSetup, loser: &NodeSetup| {
@@ -125,7 +125,7 @@ fn siblings_rank_by_writes_then_source_then_service_then_id() {
 }
 
 #[test]
-fn a_copy_is_set_aside_only_if_nothing_is_lost_with_it() {
+fn a_restored_node_yields_to_another_restore_only_if_no_data_is_lost() {
     let (one, two) = (with_own_writes(restored_node(1, 5)), restored_node(2, 5));
     check_outcomes(&restored_node(2, 6), &one, [Serves, Waits, IsFenced]);
     let with = |recovered| NodeSetup { recovered, ..two.clone() };
@@ -151,7 +151,7 @@ fn a_copy_is_set_aside_only_if_nothing_is_lost_with_it() {
 }
 
 #[test]
-fn a_sibling_of_version_0_3_is_waited_for_also_while_it_is_down() {
+fn a_restored_node_keeps_waiting_for_an_offline_restored_node_of_release_0_3() {
     let mut node = start_as_leader(&restored_node(1, 5));
     let mut handshake = start_as_leader(&restored_node(2, 5))
         .admission()
@@ -167,7 +167,7 @@ fn a_sibling_of_version_0_3_is_waited_for_also_while_it_is_down() {
 }
 
 #[test]
-fn a_sibling_that_has_served_and_lists_nobody_is_waited_for_also_while_it_is_down() {
+fn a_restored_node_keeps_waiting_for_an_offline_restored_node_that_has_served_clients() {
     let served = |setup| with_lineage(setup, |lineage| lineage.has_served = true);
     let (serving, newer) =
         (served(with_own_writes(restored_node(1, 5))), served(with_own_writes(restored_node(2, 6))));
@@ -187,7 +187,7 @@ fn a_sibling_that_has_served_and_lists_nobody_is_waited_for_also_while_it_is_dow
 }
 
 #[test]
-fn other_restored_clusters_stop_no_node_with_writes() {
+fn a_restored_node_with_writes_keeps_serving_beside_an_unrelated_restored_cluster() {
     let of = |parent, era| {
         let mut setup = with_own_writes(restored_node(1, 5));
         (setup.committed.origin, setup.committed.era) =
@@ -213,7 +213,7 @@ fn other_restored_clusters_stop_no_node_with_writes() {
 }
 
 #[test]
-fn a_grown_sibling_without_a_leader_takes_no_node_in() {
+fn a_restored_node_yields_to_a_larger_restored_cluster_only_once_that_has_a_leader() {
     let mut grown = with_own_writes(restored_node(1, 5));
     grown.committed.members = configuration_with_disks(CLUSTER_B, &[(1, 1), (3, 3)]).members;
     for (ours, expected) in [(restored_node(2, 5), Waits), (with_own_writes(restored_node(2, 5)), Serves)] {
@@ -230,7 +230,7 @@ fn a_grown_sibling_without_a_leader_takes_no_node_in() {
 }
 
 #[test]
-fn a_restored_sole_voter_names_its_parent_only_when_it_is_dialled() {
+fn a_restored_sole_voter_sends_its_parent_cluster_id_only_on_inbound_connections() {
     let (admission, socket) = (restored_node(2, 5).admission(), address(1).socket().unwrap());
     let handshake =
         [admission.handshake_for(NodeId(1), socket), admission.outbound_handshake_for(NodeId(1), socket)];
@@ -238,7 +238,7 @@ fn a_restored_sole_voter_names_its_parent_only_when_it_is_dialled() {
 }
 
 #[test]
-fn an_empty_node_believes_its_own_dials_before_any_caller() {
+fn an_empty_node_prefers_the_cluster_that_it_dialled_to_any_inbound_peer() {
     let (trial, stranger) = (
         restored_node(1, 5).as_copy_elsewhere().start(),
         NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_B, &[(1, 7), (3, 7)])).on_disk(7),
@@ -260,7 +260,7 @@ fn an_empty_node_believes_its_own_dials_before_any_caller() {
 }
 
 #[test]
-fn sessions_and_log_time_are_no_writes() {
+fn session_and_log_time_entries_do_not_count_as_writes_of_a_restored_cluster() {
     let limits = Limits::default();
     let is_write = |payload| lineage::is_client_write(&Entry::new(Position::new(9, 1), payload), &limits);
     let proposed = |request| {
@@ -281,7 +281,7 @@ fn sessions_and_log_time_are_no_writes() {
 }
 
 #[test]
-fn lineage_and_the_account_have_these_bytes() {
+fn the_lineage_file_and_the_restore_info_in_a_hello_have_their_golden_bytes() {
     let lineage = restored_node(1, 5).recovered.lineage.unwrap();
     let golden =
         format!("524146544c494e4501000000{}01{}05010105fc12d941ff0000", "d1".repeat(16), "aa".repeat(16));

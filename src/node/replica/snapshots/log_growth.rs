@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_policy_gives_the_documented_bounds() {
+    fn each_log_growth_policy_gives_the_documented_log_bounds() {
         let mib = |growth: LogGrowth| {
             [0, 8, 16, 48, 300, 6_000].map(|map| growth.log_bound(64 << 20, map << 20) >> 20)
         };

@@ -25,9 +25,9 @@ const RESUME_TIMEOUT_TICKS: u32 = 6_000;
 
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct SnapshotTransfers {
-    /// What this node has last told the others.
+    /// The latest report that this node has sent.
     last_sent_report: TableReport,
-    /// What each connected member has last told this node.
+    /// The latest report of each connected member.
     reports: BTreeMap<NodeId, TableReport>,
     /// The members whose first report on their connection is on its way. A transfer waits for it once.
     unreported: BTreeSet<NodeId>,

@@ -1,5 +1,5 @@
 //! Disk space for a write that exceeds the files of a growing log. Those files are small, so this is common. The write may wait
-//! for the next file only if the disk has the space for that: otherwise it would wait until somebody frees some.
+//! for the next file only if the disk has the space for that: otherwise it would wait until space is freed.
 
 use crate::node::replica::{Host, Replica};
 use crate::wire::client::Refusal;

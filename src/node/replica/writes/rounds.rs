@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_quick_round_ends_the_overlap_although_later_ones_are_not_committed() {
+    fn one_fast_replication_round_ends_the_overlapping_of_rounds() {
         let (mut rounds, mut now) = (WriteRounds::default(), Duration::ZERO);
         let mut overlaps_after = |last, took| {
             rounds.on_round_started(now, Index(last));

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_write_counts_for_as_long_as_it_was_at_a_stage() {
+    fn write_latencies_are_summed_by_stage_for_each_write() {
         let (mut stages, us) = (WriteLatencies::default(), Duration::from_micros);
         stages.on_proposed(us(100));
         stages.on_proposed(us(110));
@@ -118,7 +118,7 @@ mod tests {
         stages.on_submitted(BatchNumber(3), Index(3), us(130));
         stages.on_durable(BatchNumber(2), us(320));
         stages.on_committed(Index(1), us(321));
-        // A majority without this disk has both.
+        // A majority without this node's disk has committed both batches.
         stages.on_committed(Index(3), us(330));
         stages.on_answered(3, us(5), us(2));
         let sums = stages.counters().map(|(_, sum)| sum);

@@ -120,7 +120,7 @@ fn leader_and_lagging_member() -> (TestMember, TestMember, u64) {
 }
 
 #[test]
-fn a_stream_of_changes_has_these_bytes_and_completes_the_members_tables() {
+fn a_stream_of_table_changes_has_its_golden_bytes_and_brings_a_member_up_to_date() {
     let (mut leader, member, base) = leader_and_lagging_member();
     let (offer, stream) = leader.offer_changes(base);
     let bytes = read_whole_stream(&stream);
@@ -137,7 +137,7 @@ fn a_stream_of_changes_has_these_bytes_and_completes_the_members_tables() {
 }
 
 #[test]
-fn a_stream_with_any_byte_changed_or_missing_publishes_no_table() {
+fn a_snapshot_stream_with_any_byte_changed_or_missing_publishes_no_table() {
     let (mut leader, member, base) = leader_and_lagging_member();
     let (offer, stream) = leader.offer_changes(base);
     let (bytes, tables) = (read_whole_stream(&stream), member.dir.list().unwrap());
@@ -151,7 +151,7 @@ fn a_stream_with_any_byte_changed_or_missing_publishes_no_table() {
 }
 
 #[test]
-fn changes_are_refused_by_a_member_that_lacks_the_tables_before_them() {
+fn an_incremental_snapshot_is_refused_by_a_member_without_the_base_tables() {
     let (mut leader, _, base) = leader_and_lagging_member();
     let (offer, stream) = leader.offer_changes(base);
     let refused = TestMember::new(3).receive(&offer, &read_whole_stream(&stream)).unwrap_err();
@@ -159,7 +159,7 @@ fn changes_are_refused_by_a_member_that_lacks_the_tables_before_them() {
 }
 
 #[test]
-fn an_interrupted_stream_resumes_at_any_byte_after_its_sender_has_read_further() {
+fn an_interrupted_snapshot_stream_resumes_at_any_byte_although_its_sender_read_ahead() {
     let (mut leader, member) = (TestMember::new(1), TestMember::new(2));
     (0..40).for_each(|number| leader.write(&format!("key {}", number * 7 % 30), Some(number)));
     leader.write_snapshot();
@@ -177,7 +177,7 @@ fn an_interrupted_stream_resumes_at_any_byte_after_its_sender_has_read_further()
 }
 
 #[test]
-fn an_interrupted_stream_frees_its_files_once_the_member_has_applied_as_much() {
+fn an_interrupted_snapshot_stream_is_deleted_once_the_member_has_applied_its_index() {
     let (mut leader, member, base) = leader_and_lagging_member();
     let ((offer, stream), files) = (leader.offer_changes(base), member.fs.files());
     let mut arriving = member.arrivals.accept(NodeId(1), &offer, stream.length().unwrap()).unwrap();
@@ -190,7 +190,7 @@ fn an_interrupted_stream_frees_its_files_once_the_member_has_applied_as_much() {
 }
 
 #[test]
-fn a_map_in_memory_does_not_take_the_file_of_a_late_stream_for_its_snapshot() {
+fn a_map_in_memory_does_not_reuse_a_late_streams_file_without_pairs_as_its_snapshot() {
     let [mut leader, member] = [1, 2].map(|id| {
         let mut member = TestMember::new(id);
         member.write("a", Some(2));

@@ -28,7 +28,7 @@ impl TableCluster {
 }
 
 #[test]
-fn an_idle_follower_is_repaired_and_serves_nothing_until_then() {
+fn an_idle_follower_with_a_damaged_table_serves_no_read_until_it_is_repaired() {
     let mut cluster = TableCluster::of_three();
     let [follower, _] = cluster.followers();
     cluster.damage_table(follower);
@@ -69,7 +69,7 @@ fn two_damaged_members_go_on_acknowledging_and_keep_the_entries_after_their_snap
 }
 
 #[test]
-fn a_snapshot_below_the_applied_index_repairs_nothing() {
+fn a_snapshot_below_the_applied_index_does_not_repair_a_damaged_member() {
     let adjust =
         |config| ReplicaConfig { tables: small_table_sizes(), scrub_period: Some(Duration::MAX), ..config };
     let mut cluster =
@@ -110,7 +110,7 @@ fn a_damaged_member_applies_nothing_so_that_a_slow_transfer_can_end() {
 }
 
 #[test]
-fn a_leader_whose_write_meets_damage_gives_way_and_is_repaired() {
+fn a_leader_whose_write_finds_a_damaged_table_transfers_leadership_and_is_repaired() {
     let mut cluster = TableCluster::of_three();
     let (old, [damaged, healthy]) = (cluster.leader, cluster.followers());
     cluster.damage_table(damaged);
@@ -128,7 +128,7 @@ fn a_leader_whose_write_meets_damage_gives_way_and_is_repaired() {
 }
 
 #[test]
-fn a_damaged_member_that_alone_has_the_latest_write_is_elected_and_passes_it_on() {
+fn a_damaged_member_with_the_only_copy_of_a_write_is_elected_and_replicates_the_write() {
     let mut cluster = TableCluster::of_three();
     let (old, [damaged, healthy]) = (cluster.leader, cluster.followers());
     cluster.cluster.partitioned = vec![healthy];
@@ -146,7 +146,7 @@ fn a_damaged_member_that_alone_has_the_latest_write_is_elected_and_passes_it_on(
 }
 
 #[test]
-fn members_that_are_all_damaged_refuse_clients_and_say_why() {
+fn if_all_members_have_damaged_tables_they_refuse_clients_and_report_the_cause() {
     let mut cluster = TableCluster::of_three();
     [cluster.followers()[0], cluster.followers()[1], cluster.leader]
         .into_iter()
@@ -186,7 +186,7 @@ fn a_damaged_voter_counts_as_failed_and_is_not_made_the_leader() {
 }
 
 #[test]
-fn a_merge_that_meets_damage_begins_a_repair() {
+fn a_merge_that_finds_a_damaged_table_starts_a_repair() {
     let adjust =
         |config| ReplicaConfig { tables: TableSizes { slack_bytes: 0, ..small_table_sizes() }, ..config };
     let mut cluster =
@@ -205,7 +205,7 @@ fn a_merge_that_meets_damage_begins_a_repair() {
 }
 
 #[test]
-fn a_damaged_member_says_that_its_disk_has_no_room_for_the_repair() {
+fn a_damaged_member_reports_that_its_disk_has_no_space_for_the_repair() {
     let mut cluster = TableCluster::of_three();
     let [follower, _] = cluster.followers();
     cluster.damage_table(follower);

@@ -66,7 +66,7 @@ impl TableCluster {
 }
 
 #[test]
-fn a_pass_reads_every_byte_once_in_a_period_and_the_node_sleeps_between_its_steps() {
+fn a_scrub_pass_reads_every_byte_once_per_period_and_the_node_sleeps_between_steps() {
     let mut cluster = node_with_two_tables();
     let (began, cached) = (cluster.cluster.now, cluster.disks[0].1.cache().bytes());
     let steps = cluster.run_scrub_passes(1);
@@ -88,7 +88,7 @@ fn a_pass_reads_every_byte_once_in_a_period_and_the_node_sleeps_between_its_step
 }
 
 #[test]
-fn a_pass_ends_although_tables_come_faster_than_it_reads_them() {
+fn a_scrub_pass_ends_although_new_tables_appear_faster_than_it_reads() {
     let mut cluster = node_with_two_tables();
     let ends = |_| {
         cluster.next_scrub_step();
@@ -100,7 +100,7 @@ fn a_pass_ends_although_tables_come_faster_than_it_reads_them() {
 }
 
 #[test]
-fn a_restart_goes_on_at_once_where_the_scrub_has_stopped() {
+fn after_a_restart_the_scrub_resumes_promptly_at_its_stored_position() {
     let mut before = node_with_two_tables();
     let (name, range) = [0; 3].map(|_| before.next_scrub_step())[2].clone();
     let tables = TableSizes { scrub_bytes: STEP_BYTES, ..small_table_sizes() };
@@ -115,7 +115,7 @@ fn a_restart_goes_on_at_once_where_the_scrub_has_stopped() {
 }
 
 #[test]
-fn a_restart_reads_a_damaged_block_first() {
+fn after_a_restart_the_scrub_rereads_a_damaged_block_first() {
     let mut before = node_with_two_tables();
     before.flip_value_bit(0, UNCACHED_KEY);
     before.run_ticks_and_jobs(PERIOD_TICKS);
@@ -128,7 +128,7 @@ fn a_restart_reads_a_damaged_block_first() {
 }
 
 #[test]
-fn a_node_that_is_alone_reports_damage_and_stops_only_when_it_needs_the_block() {
+fn a_sole_node_reports_a_damaged_block_and_stops_only_when_a_read_needs_the_block() {
     let mut cluster = node_with_two_tables();
     cluster.flip_value_bit(0, UNCACHED_KEY);
     cluster.run_ticks_and_jobs(PERIOD_TICKS);
@@ -142,7 +142,7 @@ fn a_node_that_is_alone_reports_damage_and_stops_only_when_it_needs_the_block() 
     };
     let ((replica, host), now) = (&mut cluster.cluster.nodes[0], cluster.cluster.now);
     replica.step(now, job.run(&cluster.disks[0].1, &NoReadAhead).unwrap(), host);
-    let Err(StopReason::Storage(why)) = replica.advance(now, host) else { panic!("it goes on") };
+    let Err(StopReason::Storage(why)) = replica.advance(now, host) else { panic!("the node still serves") };
     assert!(why.starts_with("/d/table-") && why.ends_with("restore the map from a backup"), "{why}");
     assert_eq!(cluster.take_response(read), Some(Err(Refusal::Stopping)));
 }
@@ -159,7 +159,7 @@ fn a_block_that_can_be_read_again_is_no_longer_damaged() {
 }
 
 #[test]
-fn a_table_whose_file_is_deleted_counts_as_damaged_after_a_pass() {
+fn a_table_whose_file_is_deleted_counts_as_damaged_after_a_scrub_pass() {
     let mut cluster = node_with_two_tables();
     let name = cluster.replica(0).map().tables()[1].name();
     cluster.disks[0].0.remove(&Path::new(DIR).join(name.to_string())).unwrap();

@@ -62,7 +62,7 @@ impl TableCluster {
 }
 
 #[test]
-fn a_late_table_that_replaces_others_on_disk_replaces_them_in_the_map() {
+fn the_table_of_a_late_snapshot_replaces_older_tables_both_on_disk_and_in_the_map() {
     let mut cluster = TableCluster::of_three();
     let [follower, _] = cluster.followers();
     cluster.fill_tree();
@@ -86,7 +86,7 @@ fn a_late_table_that_replaces_others_on_disk_replaces_them_in_the_map() {
 }
 
 #[test]
-fn a_transfer_waits_for_the_report_of_a_member_that_has_just_connected() {
+fn a_snapshot_transfer_waits_for_the_table_report_of_a_newly_connected_member() {
     let mut cluster = TableCluster::of_three();
     let follower = cluster.make_follower_lag();
     cluster.cluster.nodes[follower].1.memory = Some(1 << 30);
@@ -102,7 +102,7 @@ fn a_transfer_waits_for_the_report_of_a_member_that_has_just_connected() {
 }
 
 #[test]
-fn a_leader_keeps_all_tombstones_while_it_sends_a_stream() {
+fn a_leader_keeps_all_tombstones_while_it_streams_a_snapshot() {
     let adjust =
         |config| ReplicaConfig { tables: TableSizes { slack_bytes: 0, ..small_table_sizes() }, ..config };
     let mut cluster =
@@ -125,7 +125,7 @@ fn a_leader_keeps_all_tombstones_while_it_sends_a_stream() {
 }
 
 #[test]
-fn a_late_table_between_two_others_is_read_and_scrubbed_too() {
+fn the_table_of_a_late_snapshot_that_overlaps_two_tables_is_added_to_the_map() {
     let mut cluster = TableCluster::sole_node(small_table_sizes());
     (0..3).for_each(|number| cluster.write(put(&format!("y{number}"), "")));
     cluster.fill_tree();
