@@ -52,7 +52,7 @@ pub(super) fn supervise_threads<F: Fs>(
         }
     });
     let run = move |replica| stop.take().into_iter().zip([replica]).for_each(|(stop, replica)| stop(replica));
-    let (stopper, _detached) = worker::start("raftmap-watch", threading, run)?;
+    let (stopper, _detached) = worker::start("raftmap-stop", threading, run)?;
     handle.spawn(async move { stopper.send(replica.await) });
     Ok(receiver)
 }

@@ -34,7 +34,7 @@ fn maintenance_thread_state(pid: u32) -> Option<char> {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let stats =
         tasks.map(|task| std::fs::read_to_string(task.unwrap().path().join("stat")).unwrap_or_default());
-    stats.into_iter().find_map(|stat| stat.split_once("(raftmap-chores) ")?.1.chars().next())
+    stats.into_iter().find_map(|stat| stat.split_once("(raftmap-segment) ")?.1.chars().next())
 }
 
 /// Waits until the segment after the first one is ready. A log that cannot make it when it wants it fails, as

@@ -43,7 +43,7 @@ impl FreeSpace {
                 let (sender, receiver) = sync_channel(1);
                 // Without a thread the channel closes, and the next call tries again.
                 let _detached =
-                    std::thread::Builder::new().spawn(move || sender.send(Measurement::now(measure())));
+                    std::thread::Builder::new().name("raftmap-statfs".into()).spawn(move || sender.send(Measurement::now(measure())));
                 self.in_progress.set(Some(receiver));
                 self.receive_measurement(MEASUREMENT_TIMEOUT);
             }

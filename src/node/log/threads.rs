@@ -92,7 +92,7 @@ pub fn start<F: Fs>(
     let done = messages.clone();
     // A panic of either thread stops the node: a leader without a disk must not stay leader.
     let close = CloseOnDrop(shared.clone());
-    let (chores, chores_end) = worker::start("raftmap-chores", threading, move |chore: Chore<F>| {
+    let (chores, chores_end) = worker::start("raftmap-segment", threading, move |chore: Chore<F>| {
         let _owned = &close;
         let _stopped = done.send(WriterMessage::Command(WriterCommand::ChoreDone(chore.run())));
     })?;

@@ -73,7 +73,7 @@ impl BackupImages {
             (configuration.membership(), encode_configuration(configuration).map_err(unfit)?);
         let (number, position, shared) = (self.next_id, image.applied(), self.shared.clone());
         let (part_requests, wanted) = channel();
-        let thread = std::thread::Builder::new().name("raftmap-image".into());
+        let thread = std::thread::Builder::new().name("raftmap-backup".into());
         let thread = thread
             .spawn(move || serve_image_parts(client, image, &wanted, &shared))
             .map_err(|_| Refusal::Busy)?;

@@ -157,7 +157,7 @@ impl<F: Fs> JobResources<F> {
         });
         // The sender may outlive the node, and must not keep its directory locked.
         let (close, weak) = (CloseOnDrop(shared.clone()), Arc::downgrade(&running));
-        let (jobs, writer) = worker::start("raftmap-jobs", threading, move |job| {
+        let (jobs, writer) = worker::start("raftmap-snap", threading, move |job| {
             let _owned = &close;
             running.run(job);
         })?;
@@ -266,7 +266,7 @@ fn start_file_worker<F: Fs>(
     threading: ThreadPolicy,
 ) -> std::io::Result<(WorkSender<FileTask>, WorkerJoinHandle)> {
     let (close, shared) = (CloseOnDrop(shared.clone()), shared.clone());
-    worker::start("raftmap-older", threading, move |short| {
+    worker::start("raftmap-logread", threading, move |short| {
         let _owned = &close;
         match short {
             FileTask::Segments(read_job) => run_segment_job(read_job, &shared.inbox),

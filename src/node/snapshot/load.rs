@@ -33,7 +33,7 @@ impl MapBuilder {
 
     fn spawn_thread() -> Option<Self> {
         let (sender, chunks) = sync_channel::<Vec<u8>>(QUEUED_CHUNKS_MAX);
-        let thread = std::thread::Builder::new().name("raftmap-build".into()).spawn(move || {
+        let thread = std::thread::Builder::new().name("raftmap-load".into()).spawn(move || {
             let mut restore = SnapshotDecoder::new();
             for chunk in chunks {
                 // glibc grows a thread's heap only by the requested size, which would cost a system call for each page of the

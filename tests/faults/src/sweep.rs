@@ -81,7 +81,7 @@ const PHASES: [Phase; 6] = [
     },
     Phase {
         name: "rotate",
-        thread: Some("raftmap-chores"),
+        thread: Some("raftmap-segment"),
         writes: 60,
         rotates: true,
         expected_syscalls: ALL_SYSCALLS,
@@ -89,7 +89,7 @@ const PHASES: [Phase; 6] = [
     },
     Phase {
         name: "snapshot",
-        thread: Some("raftmap-jobs"),
+        thread: Some("raftmap-snap"),
         writes: 60,
         rotates: true,
         expected_syscalls: FILE_CREATION_SYSCALLS,
