@@ -20,7 +20,7 @@ use crate::clerk::machine::LentMap;
 use crate::kv::{Image, Owner, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Incarnation, Message, Outbound, ReadError, SoftState};
-use crate::wire::client::{Request, Response};
+use crate::wire::client::{Refusal, Request, Response, ResponseBody};
 use crate::wire::handshake::PeerNote;
 use crate::wire::members::NodeInfo;
 
@@ -35,6 +35,12 @@ pub struct Requester {
     pub client: ClientId,
     /// The request's id.
     pub id: u64,
+}
+
+impl Requester {
+    pub(super) fn reply(self, body: Result<ResponseBody, Refusal>, host: &mut impl Effects) {
+        host.reply(self.client, Response { id: self.id, body });
+    }
 }
 
 /// An event for the replica.

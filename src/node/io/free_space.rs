@@ -42,8 +42,9 @@ impl FreeSpace {
             None if self.latest.get().at.elapsed() >= MEASUREMENT_INTERVAL => {
                 let (sender, receiver) = sync_channel(1);
                 // Without a thread the channel closes, and the next call tries again.
-                let _detached =
-                    std::thread::Builder::new().name("raftmap-statfs".into()).spawn(move || sender.send(Measurement::now(measure())));
+                let _detached = std::thread::Builder::new()
+                    .name("raftmap-statfs".into())
+                    .spawn(move || sender.send(Measurement::now(measure())));
                 self.in_progress.set(Some(receiver));
                 self.receive_measurement(MEASUREMENT_TIMEOUT);
             }

@@ -172,7 +172,9 @@ impl<F: Fs> MembershipEffects for LiveHost<F> {
     fn delete_quarantine(&mut self) {
         let files = self.files.clone();
         // Detached: nothing waits for the deletion. Without a thread, the next start deletes the files.
-        let _detached = std::thread::Builder::new().name("raftmap-unlink".into()).spawn(move || files.delete_quarantine());
+        let _detached = std::thread::Builder::new()
+            .name("raftmap-unlink".into())
+            .spawn(move || files.delete_quarantine());
     }
 }
 

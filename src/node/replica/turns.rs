@@ -41,8 +41,8 @@ impl Replica {
                 match self.turns.enqueue(now, requester, (owner, turn_id), keys, length) {
                     Ok(replaced) => replaced
                         .into_iter()
-                        .for_each(|requester| answer(requester, Ok(ResponseBody::Queued), host)),
-                    Err(refusal) => answer(requester, Err(refusal), host),
+                        .for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host)),
+                    Err(refusal) => requester.reply(Err(refusal), host),
                 }
             }
             TurnRequest::Commit { turn_id, transact } => {
@@ -58,7 +58,7 @@ impl Replica {
             }
             TurnRequest::End(turn_id) => {
                 self.end_turn(owner, turn_id, host);
-                answer(requester, Ok(ResponseBody::Granted), host);
+                requester.reply(Ok(ResponseBody::Granted), host);
             }
         }
         self.advance_turns(now, host);
@@ -67,7 +67,7 @@ impl Replica {
     /// Returns whether the turn had begun.
     fn end_turn(&mut self, owner: Owner, ticket: TurnId, host: &mut impl Host) -> bool {
         let (had_begun, poll) = self.turns.end((owner, ticket));
-        poll.into_iter().for_each(|requester| answer(requester, Ok(ResponseBody::Queued), host));
+        poll.into_iter().for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host));
         had_begun
     }
 
@@ -106,7 +106,7 @@ impl Replica {
             for held in self.turns.take_writes(|held| {
                 held.owner == owner && first_request_id(&held.request.body).is_some_and(is_outrun)
             }) {
-                answer(Requester { client: held.client, id: held.request.id }, Err(Refusal::Busy), host);
+                Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), host);
             }
         }
         if matches!(request.body, RequestBody::WriteBatch(_)) {
@@ -124,7 +124,7 @@ impl Replica {
         }
         sometimes!("a write was held back for a turn");
         if let Err(refusal) = self.turns.hold_write(HeldWrite { client, owner, request, keys }) {
-            answer(Requester { client, id }, Err(refusal), host);
+            Requester { client, id }.reply(Err(refusal), host);
         }
     }
 
@@ -136,7 +136,7 @@ impl Replica {
         self.turns
             .expire(now)
             .into_iter()
-            .for_each(|requester| answer(requester, Ok(ResponseBody::Queued), host));
+            .for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host));
         for HeldWrite { client, owner, request, .. } in self.turns.release_unblocked_writes() {
             self.dispatch_request(now, client, owner, request, host);
         }
@@ -153,7 +153,7 @@ impl Replica {
         for (requester, keys) in self.turns.activate_drained_turns(now, index) {
             let select = Select { conditions: Vec::new(), wanted: Wanted::Ttls(keys) };
             match self.map.select(&select, log_time) {
-                Ok(selected) => answer(requester, Ok(ResponseBody::Selected { index, selected }), host),
+                Ok(selected) => requester.reply(Ok(ResponseBody::Selected { index, selected }), host),
                 Err(_) => {
                     let (Requester { client, id }, query) = (requester, Query::Select(select));
                     self.start_cold_read(ReadWaiter { client, id, query, arrived_at: now }, host);
@@ -164,7 +164,7 @@ impl Replica {
 
     /// Refuses all that waits: this node no longer leads, or stops.
     pub(super) fn refuse_turns(&mut self, refusal: &Refusal, host: &mut impl Host) {
-        self.turns.clear().into_iter().for_each(|requester| answer(requester, Err(refusal.clone()), host));
+        self.turns.clear().into_iter().for_each(|requester| requester.reply(Err(refusal.clone()), host));
     }
 }
 
@@ -200,8 +200,4 @@ fn keys_changed_by(request_body: &RequestBody) -> KeySet {
         _ => {}
     }
     changed
-}
-
-fn answer(Requester { client, id }: Requester, body: Result<ResponseBody, Refusal>, host: &mut impl Host) {
-    host.reply(client, Response { id, body });
 }

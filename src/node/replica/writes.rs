@@ -15,13 +15,13 @@ use raftmap_storage::types::Position;
 
 use self::rounds::{QueuedRequest, QueuedWrites};
 use super::pending::WriteOrigin;
-use super::{Host, Replica, Requester};
+use super::{Host, Replica};
 use crate::kv::{self, Growth, LogTime, Proposal, WriteBatch, WriteRef};
 use crate::node::membership::{NotServing, id_entry};
 use crate::raft::entry::COMMAND;
 use crate::raft::membership::request::AdminError;
 use crate::raft::{ProposeError, RoleKind};
-use crate::wire::client::{Refusal, Response};
+use crate::wire::client::Refusal;
 
 impl Replica {
     /// Proposes the writes that have waited for this round, or refuses them.
@@ -35,15 +35,15 @@ impl Replica {
         for queued in self.rounds.take_queued() {
             match (&leads, &queued.writes) {
                 (Err(refusal), _) => {
-                    queued.requesters().for_each(|requester| refuse(requester, refusal.clone(), host))
+                    queued.requesters().for_each(|requester| requester.reply(Err(refusal.clone()), host))
                 }
                 (Ok(at), QueuedWrites::Session(request)) => self
                     .propose_session(Proposal { at: *at, request: request.clone() }, queued.origin, host)
-                    .unwrap_or_else(|refusal| refuse(queued.origin.requester, refusal, host)),
+                    .unwrap_or_else(|refusal| queued.origin.requester.reply(Err(refusal), host)),
                 (Ok(at), QueuedWrites::Command(..) | QueuedWrites::Batch(..)) => {
                     queued.writes().for_each(|(origin, write)| {
                         self.propose_write((now, *at), write, origin, None, host)
-                            .unwrap_or_else(|refusal| refuse(origin.requester, refusal, host))
+                            .unwrap_or_else(|refusal| origin.requester.reply(Err(refusal), host))
                     })
                 }
             }
@@ -76,7 +76,7 @@ impl Replica {
         );
         if let Some((origin, write)) = queued.writes().next() {
             at.and_then(|at| self.propose_write((now, at), write, origin, Some(growth), host))
-                .unwrap_or_else(|refusal| refuse(origin.requester, refusal, host));
+                .unwrap_or_else(|refusal| origin.requester.reply(Err(refusal), host));
         }
         self.propose_span(host);
     }
@@ -269,8 +269,4 @@ impl Replica {
             let _refused_while_it_hands_over = self.append_stamped_request(now, kv::Request::Tick);
         }
     }
-}
-
-fn refuse(Requester { client, id }: Requester, refusal: Refusal, host: &mut impl Host) {
-    host.reply(client, Response { id, body: Err(refusal) });
 }

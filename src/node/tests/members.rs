@@ -54,7 +54,11 @@ impl TestCluster {
         for job in std::mem::take(&mut self.nodes[at].1.jobs) {
             match job {
                 Job::WriteSnapshot { image, configuration } => {
-                    assert_eq!(configuration.cluster_version, Version::V2, "only such a snapshot can start an empty log");
+                    assert_eq!(
+                        configuration.cluster_version,
+                        Version::V2,
+                        "only such a snapshot can start an empty log"
+                    );
                     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
                     self.nodes[at].1.last_snapshot = Some((image, configuration));
                     self.step(at, Input::SnapshotWritten(Ok(snapshot)));
@@ -112,7 +116,10 @@ pub(super) fn cluster_with_config(
         .collect();
     let mut cluster = TestCluster::unstarted(nodes);
     cluster.run_ticks(100);
-    assert!(cluster.nodes.iter().all(|(replica, _)| !replica.raft().has_begun()), "no handshake has happened");
+    assert!(
+        cluster.nodes.iter().all(|(replica, _)| !replica.raft().has_begun()),
+        "no handshake has happened"
+    );
     (0..3).for_each(|at| cluster.connect_to_all(at));
     cluster.run_ticks(200);
     cluster

@@ -368,7 +368,11 @@ fn an_idle_log_writer_syncs_its_last_sync_marker_once_and_sleeps() {
     assert_eq!(fixture.poll().step, WriterStep::Sync);
     fixture.sync();
     fixture.now = IDLE_SYNC_DELAY;
-    assert_eq!(fixture.poll().step, WriterStep::Wait(Some(ms(49) + IDLE_SYNC_DELAY)), "the batch postpones the idle sync");
+    assert_eq!(
+        fixture.poll().step,
+        WriterStep::Wait(Some(ms(49) + IDLE_SYNC_DELAY)),
+        "the batch postpones the idle sync"
+    );
     fixture.now = ms(99);
     assert_eq!(fixture.poll().step, WriterStep::SyncWitness);
     let before = fixture.writer.wal.stats().idle_syncs;

@@ -13,7 +13,7 @@ use crate::node::replica::{Host, Job, LatencyKind, Replica, Requester};
 use crate::node::stop::chain;
 use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::TableJob;
-use crate::wire::client::{Query, Refusal, Response, ResponseBody};
+use crate::wire::client::{Query, Refusal, ResponseBody};
 
 /// The requests whose reads are out, by ticket.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ impl ColdReads {
 
     pub(in crate::node::replica) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl Host) {
         for pending in std::mem::take(&mut self.running).into_values() {
-            reply(pending.requester(), Err(refusal.clone()), host);
+            pending.requester().reply(Err(refusal.clone()), host);
         }
     }
 }
@@ -78,7 +78,7 @@ impl Replica {
                     (ColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
                 }
                 (response, None) => {
-                    return reply(requester, Ok(ResponseBody::WatchResponse(response.into())), host);
+                    return requester.reply(Ok(ResponseBody::WatchResponse(response.into())), host);
                 }
             },
             query => (ColdRequest::Query(requester, read.arrived_at), query),
@@ -115,7 +115,7 @@ impl Replica {
             }
             (_, Ok(_)) => Err(Refusal::Busy),
         };
-        reply(requester, body, host);
+        requester.reply(body, host);
     }
 
     /// Starts a job for the trial of a write near the quota. The write is proposed when that ends.
@@ -149,7 +149,7 @@ impl Replica {
         };
         match result {
             Ok(growth) => self.propose_after_quota_check(now, origin, *request, growth, host),
-            Err(error) => reply(origin.requester, Err(self.refusal_for_table_error(&error, host)), host),
+            Err(error) => origin.requester.reply(Err(self.refusal_for_table_error(&error, host)), host),
         }
     }
 
@@ -168,8 +168,4 @@ impl Replica {
         tracing::warn!(error = chain(error), "a table could not be read; the client tries again");
         Refusal::Busy
     }
-}
-
-fn reply(Requester { client, id }: Requester, body: Result<ResponseBody, Refusal>, host: &mut impl Host) {
-    host.reply(client, Response { id, body });
 }
