@@ -248,24 +248,20 @@ impl<H: Effects + MembershipEffects + Observation> Host for H {}
 /// The replica's side effects. No method may block, except [`submit_batch_inline`](Self::submit_batch_inline), and
 /// [`store_clock_anchor`](Self::store_clock_anchor) for the file that it makes durable.
 ///
-/// No effect does nothing by default, so a host cannot omit one unnoticed.
+/// No effect has a default, so a host cannot omit one unnoticed.
 pub trait Effects {
     /// Sends a message to a member, now. It may be lost.
     fn send(&mut self, outbound: Outbound);
     /// Gives a batch to the log writer, in order; answered by [`Input::Durable`].
     fn submit_batch(&mut self, number: BatchNumber, batch: Batch);
     /// Like [`submit_batch`](Self::submit_batch), but may block for the sync on a fast disk, which saves two thread switches.
-    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
-        self.submit_batch(number, batch);
-    }
+    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch);
     /// Gives the log writer a step of a compaction; answered by [`Input::Reclaimed`].
     fn reclaim_log_space(&mut self, step: Reclaim);
     /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);
     /// As [`reply`](Self::reply) for each response, in order.
-    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
-        responses.into_iter().for_each(|(client, response)| self.reply(client, response));
-    }
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>);
     /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
     /// may see it.
     fn lend_map(&mut self, lent: Option<LentMap>);

@@ -87,8 +87,16 @@ impl Effects for RecordingHost {
         self.submitted.push_back(number);
     }
 
+    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
+        self.submit_batch(number, batch);
+    }
+
     fn reply(&mut self, _client: ClientId, response: Response) {
         self.replies.push(response);
+    }
+
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
+        responses.into_iter().for_each(|(client, response)| self.reply(client, response));
     }
 
     fn start_job(&mut self, job: Job) {

@@ -284,6 +284,10 @@ impl Effects for EffectBuffer {
         self.others.push(Effect::Reply(client, response));
     }
 
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
+        responses.into_iter().for_each(|(client, response)| self.reply(client, response));
+    }
+
     fn lend_map(&mut self, lent: Option<LentMap>) {
         self.others.push(Effect::LendLinearizable(
             lent.as_ref().and_then(crate::lent_maps::linearizable_read_index),
