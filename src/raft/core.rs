@@ -276,9 +276,9 @@ impl Core {
         self.config.log_bytes_max.filter(|max| self.raft_state_bytes().saturating_add(reserve) >= *max)
     }
 
-    /// The size of the largest span in the log. Beyond 64 KiB, sharing a frame saves nothing.
+    /// The size of the largest span in the log.
     fn span_frame_max(&self) -> u64 {
-        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(64 << 10)
+        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::SPAN_FRAME_MAX)
     }
 
     /// Whether both the log's size limit and the disk leave room for more entries.

@@ -115,6 +115,9 @@ pub fn span_len(count: usize, body_len: usize) -> usize {
     (SPAN_HEAD + body_len).max(count * INDEX_BYTES_MIN)
 }
 
+/// The most bytes of a span's frame. Beyond that, sharing a frame saves nothing.
+pub(super) const SPAN_FRAME_MAX: u64 = 64 << 10;
+
 /// The payload of a span of `count` commands, from 2 to [`SPAN_MAX`](raftmap_storage::types::SPAN_MAX). [`kind`] refuses the
 /// result of another count.
 pub fn span_of(count: usize, body: &[u8]) -> Bytes {

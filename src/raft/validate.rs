@@ -25,7 +25,7 @@ pub(super) fn is_plausible(core: &Core, from: Incarnation, message: &Message) ->
                 && is_place(*prev, term)
                 && are_entries(*prev, entries, term)
                 && are_configurations(core, *prev, entries)
-                && entries.iter().all(|entry| entry.payload.len() <= core.config.payload_max)
+                && entries.iter().all(|entry| fits(core, entry))
         }
         Body::AppendReply(AppendOutcome::Accepted { matched, full: _ }) => *matched <= INDEX_MAX,
         Body::AppendReply(AppendOutcome::Rejected { number: _, prev, last, conflict }) => {
@@ -144,4 +144,10 @@ fn is_entry(entry: &Entry) -> bool {
         Err(_) => false,
     };
     known && u32::try_from(entry.payload.len()).is_ok() && entry.is_intact()
+}
+
+/// A leader of release 0.3.0 that began with an empty log fills spans whatever the cluster's limits are.
+fn fits(core: &Core, Entry { payload, .. }: &Entry) -> bool {
+    payload.len() <= core.config.payload_max
+        || payload.len() as u64 <= entry::SPAN_FRAME_MAX && entry::kind(payload) == Ok(Kind::Span)
 }

@@ -8,6 +8,7 @@ use raftmap_storage::types::{Index, Position, SPAN_MAX};
 
 use super::{Host, Replica};
 use crate::kv::{LogTime, Operation, SpanBuilder, WriteRef};
+use crate::node::start::open::payload_max;
 use crate::raft::entry::{self, COMMAND};
 use crate::wire::client::Refusal;
 
@@ -45,15 +46,16 @@ impl Replica {
         }
         if self.span.writes.count() == 0 || !self.span.has_room(write.operation) {
             self.propose_span(host);
+            // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
+            let room = self.raft.room_for_span().min(payload_max(self.map.limits()) as u64);
             (self.span.room, self.span.amplifying_writes) =
-                (self.raft.room_for_span(), self.accounting.tightest.amplifying_writes);
+                (room, self.accounting.tightest.amplifying_writes);
         }
         if !(may_join && self.span.has_room(write.operation)) {
             return self.append_alone(write.payload(COMMAND, at).into(), host);
         }
         self.span.writes.push(at, write);
-        // Under the automatic quota of its memory, no member has tables.
-        if self.map.has_tables() || self.raft.configuration().quota.is_some() {
+        if self.is_beyond_memory() || self.raft.configuration().quota.is_some() {
             self.span.amplifying_writes -= usize::from(write.operation.is_amplifying());
         }
         let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);

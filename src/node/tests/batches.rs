@@ -4,6 +4,7 @@ use super::*;
 use crate::kv::{AbortReason, Aborted, Condition, Reply, Transact, Transacted, Transaction, WriteBatch};
 use crate::node::io::inbox::{Bounds, Inbox};
 use crate::node::io::serve::submit;
+use crate::node::start::open::payload_max;
 
 /// Appends of these values, numbered from 1.
 fn batch(session: SessionId, values: &[&str]) -> Ask {
@@ -159,4 +160,32 @@ fn a_batched_transaction_is_refused_at_cluster_version_1() {
     let first = RequestId { session: world.open(leader), sequence: 1, acked_below: 1 };
     let responses = responses(&mut world, leader, transactions(first, &[Transaction::new().add("n", 1)]));
     assert!(matches!(responses[..], [(0, Err(Refusal::AdminRequest(_)))]), "{responses:?}");
+}
+
+/// The Raft cores of these tests take any entry, as does that of a node that began with an empty log.
+#[test]
+fn a_span_is_no_larger_than_the_clusters_limits_allow_an_entry_to_be() {
+    let limits = Limits { value_bytes: 1_000, ..Limits::default() };
+    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let replica = |id| {
+        let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
+        let (mut plan, disk) = (Plan::empty(id).on(id as u8), DiskId([id as u8; 16]));
+        plan.max_protocol = Version::V3;
+        let raft = Config { disk, max_protocol: Version::V3, addresses, ..raft_config(id, None) };
+        let raft = Raft::new(raft, log_that_was_found((1, 0), &membership, limits)).expect("valid");
+        let config = ReplicaConfig { waiting_max: 64, ..replica_config(&membership, None) };
+        (replica_of(&plan, raft, limits, config), Tray { disk, ..Tray::default() })
+    };
+    let mut world = World::still((1..=3).map(replica).collect());
+    (0..3).for_each(|at| world.connect(at));
+    world.run(7_000);
+    let leader = world.leader();
+    let (session, value) = (world.open(leader), "v".repeat(1_000));
+    world.ask(leader, batch(session, &[value.as_str(); 60]));
+    let entries = world.nodes[leader].1.sent.iter().flat_map(|sent| match &sent.message.body {
+        Body::Append(append) => append.entries.as_slice(),
+        _ => &[],
+    });
+    let (largest, most) = (entries.map(|entry| entry.payload.len()).max().unwrap(), payload_max(&limits));
+    assert!((most / 2..=most).contains(&largest), "{largest} of {most} bytes");
 }

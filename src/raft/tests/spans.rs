@@ -154,3 +154,15 @@ fn a_follower_commits_and_matches_only_whole_spans() {
     assert_eq!(append(Position::new(4, 2), 4, Vec::new()), (4, 4));
     assert_eq!(append(Position::new(3, 2), 4, span(5, 2)), (4, 4), "it overlaps a committed span");
 }
+
+#[test]
+fn a_follower_with_small_limits_takes_a_span_of_the_largest_size() {
+    for (body_len, expected) in [(60_000, 3), (70_000, 1)] {
+        let mut raft = follower_of_two(&[1], 1000);
+        raft.core.config.payload_max = 33_000;
+        let entries = vec![Entry::new(Position::new(3, 2), entry::span_of(2, &vec![1; body_len]))];
+        let append = Append { number: 1, prev: Position::new(1, 1), commit: Index(1), entries };
+        from_leader(&mut raft, 2, Body::Append(append));
+        assert_eq!(raft.status().last.index, Index(expected));
+    }
+}
