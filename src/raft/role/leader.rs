@@ -249,9 +249,12 @@ impl Leader {
         peer.alive(core.now, core.config.election_ticks.1);
         self.confirm_reads(core);
         if !stuck {
+            // A voter that is being removed may be the only one that can send a snapshot.
+            let may_succeed =
+                core.is_voter(from) || core.needs_snapshot && core.other_voters().contains(&from);
             self.transfer_leadership
                 .iter_mut()
-                .filter(|_| core.is_voter(from))
+                .filter(|_| may_succeed)
                 .for_each(|transfer_leadership| transfer_leadership.answered(from));
             self.ask_successor(core);
         }
@@ -280,8 +283,9 @@ impl Leader {
     /// During a leadership transfer, once all entries are committed, sends `TimeoutNow` to a voter that has the whole log.
     pub(in crate::raft) fn ask_successor(&mut self, core: &mut Core) {
         let last = core.log.last().index;
-        let Some(transfer_leadership) = self.transfer_leadership.as_mut().filter(|_| core.committed == last)
-        else {
+        // A leader that needs a snapshot can send none, and the quorum may need one before it takes another entry.
+        let may_ask = core.committed == last || core.needs_snapshot;
+        let Some(transfer_leadership) = self.transfer_leadership.as_mut().filter(|_| may_ask) else {
             return;
         };
         let has_no_lead = |member| core.has_no_lead(member);

@@ -9,7 +9,7 @@ use super::steady::{
 };
 use crate::raft::membership::configuration::BARRED_MAX;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
-use crate::raft::{ChangeError, Version};
+use crate::raft::{ChangeError, Version, entry};
 
 fn under_way(waits_for: &str) -> Result<(), AdminError> {
     Err(AdminError::UnderWay { waits_for: waits_for.into() })
@@ -146,6 +146,20 @@ fn a_voter_that_keeps_no_leadership_is_the_last_choice_of_a_transfer() {
         }
         assert_eq!(cluster.leader(), Some(NodeId(successor)));
     }
+}
+
+#[test]
+fn a_leader_that_needs_a_snapshot_transfers_leadership_although_it_cannot_commit() {
+    let mut cluster = dynamic_cluster(5);
+    (3..=5).for_each(|id| node(&mut cluster, id).set_no_space(true));
+    node(&mut cluster, 1).propose(entry::command(b"stuck")).unwrap();
+    settle(&mut cluster);
+    let status = node(&mut cluster, 1).status();
+    assert!(status.committed < status.last.index);
+    node(&mut cluster, 1).set_needs_snapshot(true);
+    assert!(node(&mut cluster, 1).transfer_leadership());
+    settle(&mut cluster);
+    assert_eq!(cluster.leader(), Some(NodeId(2)));
 }
 
 /// Proposals would be refused for an election timeout.
