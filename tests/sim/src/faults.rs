@@ -329,6 +329,7 @@ impl World {
         let after = self.nemesis.below(12);
         let lasting = self.nemesis.below(4) == 0;
         self.excuse(at);
+        self.nodes[at].was_full |= matches!(effect, Effect::Enospc);
         self.nodes[at].disk.fail(Fault { on, after, effect, lasting });
         self.trace.sometimes("a disk call was made to fail");
         if lasting {

@@ -119,10 +119,12 @@ impl World {
         is_it
     }
 
-    /// Only a node without another voter stops for damage.
+    /// Only a node without another voter, or below cluster version 4, stops for damage.
     pub fn rot_excuses_stop(&self, at: usize, why: &str) -> bool {
         let node = &self.nodes[at];
-        node.may_rot && why.contains("/table-") && why.ends_with("restore the map from a backup")
+        let has_no_repair = why.ends_with("restore the map from a backup")
+            || why.contains("a repair needs cluster version 4");
+        node.may_rot && why.contains("/table-") && has_no_repair
     }
 
     /// The scrub has found all damage, and it is repaired.
