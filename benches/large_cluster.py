@@ -24,6 +24,7 @@ SYSTEMS = ("raftmap", "etcd")
 ROWS = ("load", "zipfian", "restart", "away", "rolling", "join", "digests")
 READS = (95, 50)
 LOOPBACK = "loopback"
+ROLLING_RUN_SECONDS = 5
 # A member's counters of the snapshots that it has received since its start: all, and those that held only changes.
 RECEIVED, CHANGES_RECEIVED = "net_snapshots_received", "node_snapshots_received_changes"
 SEND = """import glob, itertools, socket, sys
@@ -60,8 +61,8 @@ def parse_options() -> argparse.Namespace:
     add("--load-seconds", int, str(FOR_EVER), "after which raftmap gets the rest in batches")
     add("--etcd-load-seconds", int, "30", "after which etcd does")
     add("--rounds", int, "3", "of the zipfian rows")
-    add("--warm-up", int, "3", "seconds before their operations count")
-    add("--seconds", int, "5", "for which they count")
+    add("--warm-up", int, "15", "seconds before their operations count; etcd is slow at first")
+    add("--seconds", int, "15", "for which they count")
     add("--slow-rounds", int, "1", "of the rows `restart`, `away` and `join`")
     add("--away-seconds", int, "60", "of the row `away`")
     add("--rolling-missed", size, "32MiB", "the keys and values that each member misses in the row `rolling`")
@@ -201,7 +202,7 @@ class Run:
                 nonlocal load
                 if load.child.poll() is not None:
                     runs.append(load.result())
-                    load = raftmap.bench(self.pairs, self.options.seconds)
+                    load = raftmap.bench(self.pairs, ROLLING_RUN_SECONDS)
                 return condition()
 
             raftmap.wait_until(what, under_load)
@@ -218,8 +219,8 @@ class Run:
             for id in FOUNDERS:
                 # The member stops in the middle of a run.
                 runs.append(load.result())
-                load = raftmap.bench(self.pairs, self.options.seconds)
-                wait(self.options.seconds / 4)
+                load = raftmap.bench(self.pairs, ROLLING_RUN_SECONDS)
+                wait(ROLLING_RUN_SECONDS / 4)
                 raftmap.stop(id)
                 missed = least("last") + self.options.rolling_missed // (KEY_BYTES + VALUE_BYTES)
                 while least("snapshot") < missed:
