@@ -183,7 +183,10 @@ impl World {
                 };
                 let patience = if self.last_one_gains() { 20 * PATIENCE } else { patience };
                 let patience = patience + self.gained.catching_up.min(CATCHING_UP_MAX);
-                assert!(since < patience, "{since:?} after the last fault: {why}");
+                if since >= patience {
+                    self.print_replicas();
+                    panic!("{since:?} after the last fault: {why}");
+                }
                 // A client that has not got through yet goes on, and all of them while somebody broken leads:
                 // a disk that hangs is noticed by the next write.
                 let led = self.healthy().any(leads);
@@ -210,6 +213,20 @@ impl World {
             self.gained = Gained { applied: least, since: self.now, catching_up };
         }
         self.now - self.gained.since < STALLED && self.healthy().any(|node| applied(node) > least)
+    }
+
+    /// The trace of a world that has stalled shows only its retries.
+    fn print_replicas(&self) {
+        for replica in self.nodes.iter().filter_map(|node| Some(&node.life.as_ref()?.replica)) {
+            let (raft, configuration) = (replica.raft(), replica.raft().configuration());
+            let [voters, outgoing] = [configuration.voters().collect(), configuration.outgoing().collect()]
+                .map(|all: Vec<_>| Vec::from_iter(all.iter().map(|voter| voter.id.0)));
+            eprintln!(
+                "{:?}, voters {voters:?}, outgoing {outgoing:?}, {:?}",
+                raft.status(),
+                replica.damage()
+            );
+        }
     }
 
     fn got_through(&self, client: usize) -> bool {
