@@ -340,7 +340,10 @@ impl Core {
             return true;
         }
         let is_older = entry.position.term < self.term();
-        let awaited = is_older && self.committed.max(commit) <= self.log.snapshot();
+        // A node that needs a snapshot compacts nothing, and the leader has none for it until it has committed more than is applied here.
+        let cannot_compact = self.committed.max(commit) <= self.log.snapshot()
+            || self.needs_snapshot && commit <= self.applied;
+        let awaited = is_older && cannot_compact;
         // Even if no file can be added, the existing files may have space.
         let takes = if self.no_space { is_older && has_place } else { awaited };
         if takes {

@@ -367,3 +367,24 @@ fn while_an_empty_log_is_filled_what_it_needs_next_is_kept() {
     (0..4).for_each(|_| peer.looked_at());
     assert_eq!(peer.awaits(), None, "it has gone");
 }
+
+#[test]
+fn a_full_follower_that_needs_a_snapshot_takes_the_entries_that_its_leader_must_commit_first() {
+    for (needs_snapshot, expected) in [(false, 2), (true, 3)] {
+        let mut raft = follower_of_two(&[1], 1000);
+        let append = |prev, commit| {
+            let entries = vec![Entry::new(Position::new(prev + 1, 1), crate::raft::entry::command(b"old"))];
+            Body::Append(Append {
+                number: prev,
+                prev: Position::new(prev, 1),
+                commit: Index(commit),
+                entries,
+            })
+        };
+        from_leader(&mut raft, 2, append(1, 2));
+        raft.bound_log(Some(1));
+        raft.set_needs_snapshot(needs_snapshot);
+        from_leader(&mut raft, 2, append(2, 0));
+        assert_eq!(raft.status().last.index, Index(expected));
+    }
+}
