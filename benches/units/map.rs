@@ -58,12 +58,13 @@ fn scan_a_page(bencher: Bencher<'_, '_>, pairs: u64) {
 #[divan::bench(args = PAIRS, sample_count = 10)]
 fn snapshot_out(bencher: Bencher<'_, '_>, pairs: u64) {
     let image = map(pairs).image();
-    bencher.bench_local(|| image.chunks().map(|chunk| chunk.len()).sum::<usize>());
+    bencher.bench_local(|| image.chunks().map(|chunk| chunk.expect("it is in memory").len()).sum::<usize>());
 }
 
 #[divan::bench(args = PAIRS, sample_count = 10)]
 fn snapshot_in(bencher: Bencher<'_, '_>, pairs: u64) {
-    let content: Vec<Vec<u8>> = map(pairs).image().chunks().collect();
+    let content: Vec<Vec<u8>> =
+        map(pairs).image().chunks().collect::<Result<_, _>>().expect("it is in memory");
     bencher.bench_local(|| {
         let mut restore = Restore::new();
         content.iter().for_each(|chunk| restore.feed(chunk).expect("it was just written"));
