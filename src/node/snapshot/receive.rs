@@ -33,9 +33,11 @@ pub struct Arrivals<F: Fs> {
     /// Where the pairs of a snapshot go that has more than this many bytes.
     tables: Option<(Arc<TableDir<F>>, u64)>,
     /// An interrupted transfer. A new transfer of the same content resumes it.
-    broken_off: Arc<Mutex<Option<(Content, Work<F>)>>>,
+    broken_off: Arc<Mutex<Option<Interrupted<F>>>>,
     progress: Gauge,
 }
+
+type Interrupted<F> = (Content, Work<F>);
 
 /// What identifies the bytes of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
