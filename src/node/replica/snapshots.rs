@@ -215,8 +215,11 @@ impl Replica {
     }
 
     fn snapshot_due(&self) -> bool {
-        if !self.snapshot.awaited_by.is_empty() && self.snapshot.may_begin() {
-            return self.fills(self.map.applied().index);
+        if !self.snapshot.awaited_by.is_empty()
+            && self.snapshot.may_begin()
+            && self.fills(self.map.applied().index)
+        {
+            return true;
         }
         let is_missing = |beyond| self.snapshot.index() <= beyond && beyond < self.map.applied_index();
         if self.repair_requests.needs_snapshot_beyond.is_some_and(is_missing) {
