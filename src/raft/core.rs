@@ -282,9 +282,9 @@ impl Core {
         self.config.log_bytes_max.filter(|max| self.raft_state_bytes().saturating_add(reserve) >= *max)
     }
 
-    /// The size of the largest span in the log. Beyond 64 KiB, sharing a frame saves nothing.
+    /// The size of the largest span in the log.
     fn span_frame_max(&self) -> u64 {
-        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(64 << 10)
+        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::SPAN_FRAME_MAX)
     }
 
     /// Whether both the log's size limit and the disk leave room for more entries.
@@ -351,7 +351,10 @@ impl Core {
             return true;
         }
         let is_older = entry.position.term < self.term();
-        let awaited = is_older && self.committed.max(commit) <= self.log.snapshot();
+        // A node that needs a snapshot compacts nothing, and the leader has none for it until it has committed more than is applied here.
+        let cannot_compact = self.committed.max(commit) <= self.log.snapshot()
+            || self.needs_snapshot && commit <= self.applied;
+        let awaited = is_older && cannot_compact;
         // Even if no file can be added, the existing files may have space.
         let takes = if self.no_space { is_older && has_place } else { awaited };
         if takes {

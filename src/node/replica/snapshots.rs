@@ -226,8 +226,11 @@ impl Replica {
     }
 
     fn is_snapshot_due(&self) -> bool {
-        if !self.snapshot.awaited_by.is_empty() && self.snapshot.may_begin_snapshot() {
-            return self.can_seed_empty_log(self.map.applied().index);
+        if !self.snapshot.awaited_by.is_empty()
+            && self.snapshot.may_begin_snapshot()
+            && self.can_seed_empty_log(self.map.applied().index)
+        {
+            return true;
         }
         let is_missing = |beyond| self.snapshot.latest_index() <= beyond && beyond < self.map.applied_index();
         if self.repair_requests.needs_snapshot_beyond.is_some_and(is_missing) {

@@ -33,9 +33,11 @@ pub struct SnapshotReceiver<F: Fs> {
     /// Where the pairs of a snapshot go that has more than this many bytes.
     tables: Option<(Arc<TableDir<F>>, u64)>,
     /// An interrupted transfer. A new transfer of the same content resumes it.
-    interrupted: Arc<Mutex<Option<(TransferId, PartialTransfer<F>)>>>,
+    interrupted: Arc<Mutex<Option<Interrupted<F>>>>,
     progress: ProgressGauge,
 }
+
+type Interrupted<F> = (TransferId, PartialTransfer<F>);
 
 /// What identifies the bytes of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]

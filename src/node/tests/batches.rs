@@ -4,6 +4,7 @@ use super::*;
 use crate::kv::{AbortReason, Aborted, Condition, Reply, Transact, Transacted, Transaction, WriteBatch};
 use crate::node::io::inbox::{Inbox, InboxLimits};
 use crate::node::io::serve::submit_request;
+use crate::node::start::sizes::entry_payload_max;
 
 /// Appends of these values, numbered from 1.
 fn append_batch(session: SessionId, values: &[&str]) -> RequestBody {
@@ -179,4 +180,33 @@ fn a_batched_transaction_is_refused_at_cluster_version_1() {
     let responses =
         call_batch(&mut cluster, leader, transaction_batch(first, &[Transaction::new().add("n", 1)]));
     assert!(matches!(responses[..], [(0, Err(Refusal::AdminRequest(_)))]), "{responses:?}");
+}
+
+/// The Raft cores of these tests take any entry, as does that of a node that began with an empty log.
+#[test]
+fn a_span_is_no_larger_than_the_clusters_limits_allow_an_entry_to_be() {
+    let limits = Limits { value_bytes: 1_000, ..Limits::default() };
+    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let replica = |id| {
+        let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
+        let (mut setup, disk) = (NodeSetup::empty(id).on_disk(id as u8), DiskId([id as u8; 16]));
+        setup.max_protocol = Version::V3;
+        let raft = Config { disk, max_protocol: Version::V3, addresses, ..raft_config(id, None) };
+        let raft = Raft::new(raft, recovered_log((1, 0), &membership, limits)).expect("valid");
+        let config = ReplicaConfig { pending_max: 64, ..replica_config(&membership, None) };
+        (replica_from_setup(&setup, raft, limits, config), RecordingHost { disk, ..RecordingHost::default() })
+    };
+    let mut cluster = TestCluster::unstarted((1..=3).map(replica).collect());
+    (0..3).for_each(|at| cluster.connect_to_all(at));
+    cluster.run_ticks(7_000);
+    let leader = cluster.leader();
+    let (session, value) = (cluster.open_session(leader), "v".repeat(1_000));
+    cluster.send_request(leader, append_batch(session, &[value.as_str(); 60]));
+    let entries = cluster.nodes[leader].1.sent.iter().flat_map(|sent| match &sent.message.body {
+        Body::Append(append) => append.entries.as_slice(),
+        _ => &[],
+    });
+    let (largest, most) =
+        (entries.map(|entry| entry.payload.len()).max().unwrap(), entry_payload_max(&limits));
+    assert!((most / 2..=most).contains(&largest), "{largest} of {most} bytes");
 }

@@ -343,6 +343,7 @@ impl World {
         let after = self.fault_rng.below(12);
         let lasting = self.fault_rng.below(4) == 0;
         self.allow_disk_failures(at);
+        self.nodes[at].was_full |= matches!(effect, Effect::Enospc);
         self.nodes[at].disk.fail(Fault { on, after, effect, lasting });
         self.trace.sometimes("a disk call was made to fail");
         if lasting {

@@ -194,7 +194,10 @@ impl World {
                 let timeout =
                     if self.is_slowest_member_catching_up() { 20 * RECOVERY_TIMEOUT } else { timeout };
                 let timeout = timeout + self.catch_up.catching_up.min(CATCHING_UP_MAX);
-                assert!(since < timeout, "{since:?} after the last fault: {why}");
+                if since >= timeout {
+                    self.print_replicas();
+                    panic!("{since:?} after the last fault: {why}");
+                }
                 // A client that has not been served yet continues, and so do all clients while a broken node leads: only the
                 // next write reveals a hung disk.
                 let led = self.healthy_nodes().any(is_leader);
@@ -237,6 +240,20 @@ impl World {
 
     fn has_write_since_faults_ended(&self) -> bool {
         self.faults_ended_at.is_some_and(|calm| self.last_write > calm)
+    }
+
+    /// The trace of a world that has stalled shows only its retries.
+    fn print_replicas(&self) {
+        for replica in self.nodes.iter().filter_map(|node| Some(&node.life.as_ref()?.replica)) {
+            let (raft, configuration) = (replica.raft(), replica.raft().configuration());
+            let [voters, outgoing] = [configuration.voters().collect(), configuration.outgoing().collect()]
+                .map(|all: Vec<_>| Vec::from_iter(all.iter().map(|voter| voter.id.0)));
+            eprintln!(
+                "{:?}, voters {voters:?}, outgoing {outgoing:?}, {:?}",
+                raft.status(),
+                replica.damage()
+            );
+        }
     }
 
     fn healthy_nodes(&self) -> impl Iterator<Item = &SimNode> {

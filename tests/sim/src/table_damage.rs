@@ -129,12 +129,13 @@ impl World {
         is_it
     }
 
-    /// Only a node without another voter stops for damage.
+    /// Only a node without another voter, or below cluster version 4, stops for damage.
     pub fn table_damage_explains_stop(&self, node_index: usize, why: &str) -> bool {
         let node = &self.nodes[node_index];
         node.may_have_damaged_tables
             && why.contains("/table-")
-            && why.ends_with("restore the map from a backup")
+            && (why.ends_with("restore the map from a backup")
+                || why.contains("a repair needs cluster version 4"))
     }
 
     /// The scrub has found all damage, and it is repaired.

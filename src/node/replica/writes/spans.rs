@@ -8,6 +8,7 @@ use raftmap_storage::types::{Index, Position, SPAN_MAX};
 
 use crate::kv::{LogTime, Operation, SpanBuilder, WriteRef};
 use crate::node::replica::{Host, Replica};
+use crate::node::start::sizes::entry_payload_max;
 use crate::raft::entry::{self, COMMAND};
 use crate::wire::client::Refusal;
 
@@ -45,15 +46,16 @@ impl Replica {
         }
         if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
             self.propose_span(host);
+            // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
+            let room = self.raft.room_for_span().min(entry_payload_max(self.map.limits()) as u64);
             (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
-                (self.raft.room_for_span(), self.quota_accounting.strictest_limits.amplifying_writes);
+                (room, self.quota_accounting.strictest_limits.amplifying_writes);
         }
         if !(may_join && self.open_span.has_room(write.operation)) {
             return self.append_outside_span(write.to_entry_payload(COMMAND, at).into(), host);
         }
         self.open_span.writes.push(at, write);
-        // Under the automatic quota of its memory, no member has tables.
-        if self.map.has_tables() || self.raft.configuration().quota.is_some() {
+        if self.map_exceeds_a_voters_memory() || self.raft.configuration().quota.is_some() {
             self.open_span.amplifying_writes_left -= usize::from(write.operation.may_amplify_writes());
         }
         let index = Index(self.raft.last_index().0 + self.open_span.writes.count() as u64);
