@@ -11,7 +11,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
 use raftmap_storage::{Chore, Reclaim, StoreError, Wal};
 
-use super::writer::{LogWriter, WriterCommand, WriterOutput, WriterStep};
+use super::writer::{LogWriter, WriterAction, WriterCommand, WriterOutput};
 use crate::node::io::inbox::Lane;
 use crate::node::io::worker::{self, ThreadPolicy, WorkSender, WorkerJoinHandle};
 use crate::node::replica::Input;
@@ -56,7 +56,7 @@ impl<F: Fs> WriterHandle<F> {
         };
         self.last_submitted = Some(number);
         match writer.write_inline(number, batch) {
-            Ok(WriterStep::Wait(_)) => {}
+            Ok(WriterAction::Wait(_)) => {}
             left => _ = self.messages.send(WriterMessage::Resume(left.map(drop))),
         }
     }
@@ -126,10 +126,10 @@ fn run_log_thread<F: Fs>(
             return Ok(());
         }
         match writer.poll() {
-            WriterStep::Sync => writer.sync()?,
-            WriterStep::SyncWitness => writer.log.sync_witness()?,
-            WriterStep::End => return Ok(()),
-            WriterStep::Wait(until) => {
+            WriterAction::Sync => writer.sync()?,
+            WriterAction::SyncWitness => writer.log.sync_witness()?,
+            WriterAction::End => return Ok(()),
+            WriterAction::Wait(until) => {
                 let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
                 drop(writer);
                 let message = messages.recv_timeout(time).unwrap_or_else(|error| match error {
@@ -163,7 +163,7 @@ impl<F: Fs> WriterState<F> {
         }
     }
 
-    fn poll(&mut self) -> WriterStep {
+    fn poll(&mut self) -> WriterAction {
         let WriterOutput { report, chore, step } = self.log.poll(self.now());
         report.into_iter().for_each(|input| self.report_to_replica(input));
         chore.into_iter().for_each(|chore| self.chores.send(chore));
@@ -171,9 +171,9 @@ impl<F: Fs> WriterState<F> {
     }
 
     /// One batch and one sync. Returns what is left for the log's thread.
-    fn write_inline(&mut self, number: BatchNumber, batch: Batch) -> Result<WriterStep, StoreError> {
+    fn write_inline(&mut self, number: BatchNumber, batch: Batch) -> Result<WriterAction, StoreError> {
         self.handle_message(WriterMessage::Command(WriterCommand::Write(number, batch)))?;
-        if self.poll() == WriterStep::Sync {
+        if self.poll() == WriterAction::Sync {
             self.sync()?;
         }
         Ok(self.poll())

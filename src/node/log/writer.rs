@@ -3,7 +3,7 @@
 //! purging) is handed out, so that it never delays a batch.
 //!
 //! A host loops: it [takes](LogWriter::handle_command) every queued order, takes a [turn](LogWriter::poll), passes on the results and
-//! performs the [`WriterStep`]. The node's threads do so on a real disk, the simulator on a simulated one.
+//! performs the [`WriterAction`]. The node's threads do so on a real disk, the simulator on a simulated one.
 
 use std::time::Duration;
 
@@ -50,12 +50,12 @@ pub struct WriterOutput<F: Fs> {
     /// A chore to run in the background. Its result comes back as an [`WriterCommand::ChoreDone`].
     pub chore: Option<Chore<F>>,
     /// The writer's own next step.
-    pub step: WriterStep,
+    pub step: WriterAction,
 }
 
 /// The writer's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriterStep {
+pub enum WriterAction {
     /// [`LogWriter::sync`], and [`LogWriter::on_synced`] when that has ended.
     Sync,
     /// [`LogWriter::sync_witness`].
@@ -185,15 +185,15 @@ impl<F: Fs> LogWriter<F> {
         self.wal.chore_got_on().then(|| self.sync_report(Synced::default(), POLL_INTERVAL))
     }
 
-    fn next_step(&mut self, now: Duration) -> WriterStep {
+    fn next_step(&mut self, now: Duration) -> WriterAction {
         if self.wal.queued() && self.poll_at.is_none_or(|at| at <= now) {
             self.sync_started_at = now;
-            return WriterStep::Sync;
+            return WriterAction::Sync;
         }
         match self.idle_sync_at {
-            Some(at) if at <= now || self.stopping => WriterStep::SyncWitness,
-            _ if self.stopping => WriterStep::End,
-            quiet_at => WriterStep::Wait(
+            Some(at) if at <= now || self.stopping => WriterAction::SyncWitness,
+            _ if self.stopping => WriterAction::End,
+            quiet_at => WriterAction::Wait(
                 [quiet_at, self.retry_at, self.poll_at, self.release_at].into_iter().flatten().min(),
             ),
         }

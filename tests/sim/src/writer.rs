@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raftmap::node::log::writer::{LogWriter, WriterCommand, WriterOutput, WriterStep};
+use raftmap::node::log::writer::{LogWriter, WriterAction, WriterCommand, WriterOutput};
 use raftmap::node::replica::Input;
 use raftmap::raft::BatchNumber;
 use raftmap::storage::model::ModelFs;
@@ -85,10 +85,10 @@ impl SimLogWriter {
             WriterStep { input: tell, started_maintenance: chore.is_some(), ..WriterStep::default() };
         self.chore = chore.or(self.chore.take());
         match step {
-            WriterStep::Sync => self.syncing = Some(SyncKind::Batches),
-            WriterStep::SyncWitness => self.syncing = Some(SyncKind::Witness),
-            WriterStep::Wait(until) => done.wait_until = until,
-            WriterStep::End => unreachable!("simulated processes are killed, not stopped"),
+            WriterAction::Sync => self.syncing = Some(SyncKind::Batches),
+            WriterAction::SyncWitness => self.syncing = Some(SyncKind::Witness),
+            WriterAction::Wait(until) => done.wait_until = until,
+            WriterAction::End => unreachable!("simulated processes are killed, not stopped"),
         }
         done.started_sync = self.is_syncing();
         Ok(done)

@@ -55,7 +55,7 @@ impl WriterFixture {
         fixture.submit_hard_state(1);
         fixture.run_until_idle();
         fixture.now = ms(100);
-        assert_eq!(fixture.poll().step, WriterStep::SyncWitness);
+        assert_eq!(fixture.poll().step, WriterAction::SyncWitness);
         fixture.writer.sync_witness().unwrap();
         fixture
     }
@@ -115,9 +115,9 @@ impl WriterFixture {
             let worked = chore.is_some();
             chore.into_iter().for_each(|chore| self.run_chore(chore));
             match step {
-                WriterStep::Sync => drop(self.sync()),
-                WriterStep::SyncWitness | WriterStep::Wait(_) | WriterStep::End if !worked => return,
-                WriterStep::SyncWitness | WriterStep::Wait(_) | WriterStep::End => {}
+                WriterAction::Sync => drop(self.sync()),
+                WriterAction::SyncWitness | WriterAction::Wait(_) | WriterAction::End if !worked => return,
+                WriterAction::SyncWitness | WriterAction::Wait(_) | WriterAction::End => {}
             }
         }
     }
@@ -127,7 +127,7 @@ impl WriterFixture {
         self.fs.set_quota(Some(self.fs.used() + 500));
         while self.writer.wal.stats().rotations == 0 {
             self.submit_entry(600);
-            assert_eq!(self.poll().step, WriterStep::Sync);
+            assert_eq!(self.poll().step, WriterAction::Sync);
             self.sync();
         }
         let chore = self.poll().chore.expect("another spare is wanted");
@@ -146,7 +146,7 @@ fn each_partial_sync_of_a_large_batch_is_reported_to_the_replica() {
     let entries = (1..=3).map(|index| Entry::new(Position::new(index, 1), Bytes::from(vec![7; 1_500])));
     fixture.submit(Batch { entries: entries.collect(), ..Batch::default() });
     let mut reports = Vec::new();
-    while fixture.poll().step == WriterStep::Sync {
+    while fixture.poll().step == WriterAction::Sync {
         reports.push(fixture.sync().expect("the disk has answered").through);
     }
     assert_eq!(reports, [None, None, Some(BatchNumber(fixture.batches))]);
@@ -157,12 +157,12 @@ fn all_queued_batches_share_one_sync() {
     let mut fixture = WriterFixture::idle();
     let before = fixture.writer.wal.stats().syncs;
     (0..3).for_each(|_| fixture.submit_entry(100));
-    assert_eq!(fixture.poll().step, WriterStep::Sync);
+    assert_eq!(fixture.poll().step, WriterAction::Sync);
     fixture.now += ms(7);
     let durable = fixture.sync().unwrap();
     assert_eq!((durable.through, durable.sync_duration), (Some(BatchNumber(fixture.batches)), ms(7)));
     assert_eq!(fixture.writer.wal.stats().syncs, before + 1);
-    assert_eq!(fixture.poll().step, WriterStep::Wait(Some(fixture.now + IDLE_SYNC_DELAY)));
+    assert_eq!(fixture.poll().step, WriterAction::Wait(Some(fixture.now + IDLE_SYNC_DELAY)));
 }
 
 /// Otherwise the kernel would have to read the rest of a page that has left its cache.
@@ -187,7 +187,7 @@ fn segment_maintenance_starts_before_a_sync_and_may_finish_during_the_sync() {
     let mut fixture = WriterFixture::new();
     fixture.submit_hard_state(1);
     let WriterOutput { chore, step, .. } = fixture.poll();
-    assert_eq!(step, WriterStep::Sync);
+    assert_eq!(step, WriterAction::Sync);
     // The chore's result is an ordinary command, which the writer handles after the sync.
     let done = chore.expect("a spare").run();
     assert_eq!(fixture.sync().unwrap().through, Some(BatchNumber(1)));
@@ -203,15 +203,15 @@ fn a_batch_that_exceeds_the_segment_is_written_as_soon_as_a_spare_segment_exists
     (0..9).for_each(|_| fixture.submit_entry(1_000));
     let waits = loop {
         match fixture.poll().step {
-            WriterStep::Sync => drop(fixture.sync()),
+            WriterAction::Sync => drop(fixture.sync()),
             step => break step,
         }
     };
-    assert_eq!(waits, WriterStep::Wait(Some(IDLE_SYNC_DELAY)));
+    assert_eq!(waits, WriterAction::Wait(Some(IDLE_SYNC_DELAY)));
     fixture.submit_entry(1_000);
     assert_eq!(fixture.poll().step, waits, "another batch that does not fit");
     fixture.run_chore(spare);
-    assert_eq!(fixture.poll().step, WriterStep::Sync);
+    assert_eq!(fixture.poll().step, WriterAction::Sync);
     assert!(fixture.sync().unwrap().sealed.is_some());
     fixture.run_until_idle();
     assert!(!fixture.writer.wal.queued());
@@ -230,7 +230,7 @@ fn a_log_writer_that_waits_for_a_large_spare_segment_reports_progress() {
     // The writer does not get the chore's result yet.
     let done = fixture.poll().chore.expect("a spare").run();
     (0..3).for_each(|_| fixture.submit_entry(1 << 20));
-    while fixture.poll().step == WriterStep::Sync {
+    while fixture.poll().step == WriterAction::Sync {
         fixture.sync();
     }
     assert!(fixture.poll().report.is_none(), "the delay has not elapsed");
@@ -239,20 +239,20 @@ fn a_log_writer_that_waits_for_a_large_spare_segment_reports_progress() {
     fixture.now += POLL_INTERVAL;
     assert!(fixture.poll().report.is_none(), "a hanging chore reports no progress");
     fixture.send_command(WriterCommand::ChoreDone(done));
-    assert_eq!(fixture.poll().step, WriterStep::Sync);
+    assert_eq!(fixture.poll().step, WriterAction::Sync);
 }
 
 #[test]
 fn a_log_writer_that_waits_for_space_keeps_syncing_to_show_that_the_disk_responds() {
     let mut fixture = WriterFixture::idle().with_full_disk();
     (0..20).for_each(|_| fixture.submit_entry(1_000));
-    while fixture.poll().step == WriterStep::Sync {
+    while fixture.poll().step == WriterAction::Sync {
         fixture.sync();
     }
     for _ in 0..3 {
         fixture.now += POLL_INTERVAL;
         let before = fixture.fs.count(Op::SyncData);
-        assert_eq!(fixture.poll().step, WriterStep::Sync);
+        assert_eq!(fixture.poll().step, WriterAction::Sync);
         assert!(fixture.sync().expect("the disk has answered").through.is_none());
         assert_eq!(fixture.fs.count(Op::SyncData), before + 1);
     }
@@ -288,7 +288,7 @@ fn a_full_disk_is_reported_once_and_retried_after_a_delay_until_space_returns() 
     for free in [false, true] {
         let WriterOutput { report, chore, step } = fixture.poll();
         assert!(report.is_none() && chore.is_none(), "the state has not changed");
-        let WriterStep::Wait(Some(until)) = step else { panic!("{step:?}") };
+        let WriterAction::Wait(Some(until)) = step else { panic!("{step:?}") };
         assert_eq!(until, if free { due + NO_SPACE_RETRY_DELAY } else { due });
         fixture.now = until;
         fixture.fs.set_quota(if free { None } else { Some(fixture.fs.used()) });
@@ -297,7 +297,7 @@ fn a_full_disk_is_reported_once_and_retried_after_a_delay_until_space_returns() 
     }
     let WriterOutput { report, step, .. } = fixture.poll();
     assert!(matches!(report, Some(Input::NoSpace(false))), "{report:?}");
-    assert_eq!(step, WriterStep::Wait(None));
+    assert_eq!(step, WriterAction::Wait(None));
 }
 
 #[test]
@@ -319,7 +319,7 @@ fn a_full_disk_does_not_delay_the_purge_of_old_segments() {
     let mut fixture = WriterFixture::idle().with_full_disk();
     let before = fixture.segment_count();
     fixture.submit_snapshot_record();
-    assert_eq!(fixture.poll().step, WriterStep::Sync);
+    assert_eq!(fixture.poll().step, WriterAction::Sync);
     fixture.sync();
     let purge = fixture.poll().chore.expect("the segments below the snapshot are purged");
     fixture.run_chore(purge);
@@ -335,7 +335,7 @@ fn after_a_failed_sync_the_log_writer_refuses_all_work() {
     let mut fixture = WriterFixture::idle();
     fixture.fail_next_sync(Op::SyncData);
     fixture.submit_entry(100);
-    assert_eq!(fixture.poll().step, WriterStep::Sync);
+    assert_eq!(fixture.poll().step, WriterAction::Sync);
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Io { op: "sync", .. })));
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Failed { .. })));
     assert!(matches!(fixture.writer.sync_witness(), Err(StoreError::Failed { .. })));
@@ -363,22 +363,22 @@ fn an_idle_log_writer_syncs_its_last_sync_marker_once_and_sleeps() {
     fixture.submit_hard_state(1);
     fixture.run_until_idle();
     fixture.now = ms(49);
-    assert_eq!(fixture.poll().step, WriterStep::Wait(Some(IDLE_SYNC_DELAY)));
+    assert_eq!(fixture.poll().step, WriterAction::Wait(Some(IDLE_SYNC_DELAY)));
     fixture.submit_hard_state(2);
-    assert_eq!(fixture.poll().step, WriterStep::Sync);
+    assert_eq!(fixture.poll().step, WriterAction::Sync);
     fixture.sync();
     fixture.now = IDLE_SYNC_DELAY;
     assert_eq!(
         fixture.poll().step,
-        WriterStep::Wait(Some(ms(49) + IDLE_SYNC_DELAY)),
+        WriterAction::Wait(Some(ms(49) + IDLE_SYNC_DELAY)),
         "the batch postpones the idle sync"
     );
     fixture.now = ms(99);
-    assert_eq!(fixture.poll().step, WriterStep::SyncWitness);
+    assert_eq!(fixture.poll().step, WriterAction::SyncWitness);
     let before = fixture.writer.wal.stats().idle_syncs;
     fixture.writer.sync_witness().unwrap();
     assert_eq!(fixture.writer.wal.stats().idle_syncs, before + 1);
-    assert_eq!(fixture.poll().step, WriterStep::Wait(None));
+    assert_eq!(fixture.poll().step, WriterAction::Wait(None));
 }
 
 #[test]
@@ -391,7 +391,7 @@ fn an_idle_log_writer_purges_obsolete_segments_after_its_last_sync() {
     }
     let before = fixture.segment_count();
     fixture.now += IDLE_SYNC_DELAY;
-    assert_eq!(fixture.poll().step, WriterStep::SyncWitness);
+    assert_eq!(fixture.poll().step, WriterAction::SyncWitness);
     fixture.writer.sync_witness().unwrap();
     let purge = fixture.poll().chore.expect("the OPEN is durable now");
     fixture.run_chore(purge);
@@ -425,19 +425,25 @@ fn a_graceful_stop_of_the_log_writer_syncs_all_queued_batches() {
     (0..3).for_each(|_| fixture.submit_entry(1_500));
     fixture.send_command(WriterCommand::Stop);
     let mut steps = Vec::new();
-    while steps.last() != Some(&WriterStep::End) {
+    while steps.last() != Some(&WriterAction::End) {
         let WriterOutput { chore, step, .. } = fixture.poll();
         assert!(chore.is_none(), "a stopping writer starts no chore");
         match step {
-            WriterStep::Sync => drop(fixture.sync()),
-            WriterStep::SyncWitness => fixture.writer.sync_witness().unwrap(),
-            WriterStep::Wait(_) | WriterStep::End => {}
+            WriterAction::Sync => drop(fixture.sync()),
+            WriterAction::SyncWitness => fixture.writer.sync_witness().unwrap(),
+            WriterAction::Wait(_) | WriterAction::End => {}
         }
         steps.push(step);
     }
     assert_eq!(
         steps,
-        [WriterStep::Sync, WriterStep::Sync, WriterStep::Sync, WriterStep::SyncWitness, WriterStep::End]
+        [
+            WriterAction::Sync,
+            WriterAction::Sync,
+            WriterAction::Sync,
+            WriterAction::SyncWitness,
+            WriterAction::End
+        ]
     );
     let disk = fixture.fs.cut(model::Cut::LoseAll);
     let (_, recovered) = open(&disk, OPTIONS);
