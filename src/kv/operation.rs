@@ -108,7 +108,7 @@ impl<'a> WriteRef<'a> {
     }
 
     /// An entry's `kind`, and then the encoding of this write's [`Proposal`](super::Proposal).
-    pub(crate) fn to_entry_payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
+    pub(crate) fn encode_entry_payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
         let mut out = Vec::with_capacity(1 + WRITE_OVERHEAD + self.operation.length());
         out.push(kind);
         put_number(&mut out, at.0);

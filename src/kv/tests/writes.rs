@@ -14,7 +14,7 @@ fn assert_decoders_agree(bytes: &[u8]) {
     let read = WriteRef::read_proposal(bytes, &ROOMY_LIMITS);
     assert_eq!(read.map(|(at, write)| Proposal { at, request: write.into() }), expected, "{bytes:?}");
     let Some(((at, write), Proposal { request, .. })) = read.zip(expected) else { return };
-    assert_eq!(write.to_entry_payload(1, at), [&[1], bytes].concat());
+    assert_eq!(write.encode_entry_payload(1, at), [&[1], bytes].concat());
     assert_eq!(Some(write.operation.fingerprint()), request.fingerprint());
     if let Request::Transact { transact: Transact { transaction, .. }, .. } = request {
         assert!(write.operation.length() <= transaction.encoded_length_bound());

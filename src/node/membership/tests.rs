@@ -145,7 +145,7 @@ impl NodeSetup {
     }
 
     /// Another process of the same data directory, at another address.
-    fn as_copy_elsewhere(self) -> Self {
+    fn copied_elsewhere(self) -> Self {
         Self { process: self.process + 1000, address: moved_address(self.id), ..self }
     }
 

@@ -244,7 +244,7 @@ impl World {
 
     /// The trace of a world that has stalled shows only its retries.
     fn print_replicas(&self) {
-        for replica in self.nodes.iter().filter_map(|node| Some(&node.life.as_ref()?.replica)) {
+        for replica in self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.replica)) {
             let (raft, configuration) = (replica.raft(), replica.raft().configuration());
             let [voters, outgoing] = [configuration.voters().collect(), configuration.outgoing().collect()]
                 .map(|all: Vec<_>| Vec::from_iter(all.iter().map(|voter| voter.id.0)));

@@ -84,10 +84,10 @@ fn a_connected_peer_is_replaced_by_its_restart_but_not_by_a_copy_at_another_addr
         let check = |newer: &NodeSetup| replaces_connection(&ours, &first, newer, is_extended);
         assert_eq!(check(&first), Some(false));
         assert_eq!(check(&restarted), Some(true), "from the same socket address");
-        assert_eq!(check(&restarted.clone().as_copy_elsewhere()), None);
+        assert_eq!(check(&restarted.clone().copied_elsewhere()), None);
     }
     assert_eq!(
-        replaces_connection(&ours, &first, &voter(2).as_copy_elsewhere(), true),
+        replaces_connection(&ours, &first, &voter(2).copied_elsewhere(), true),
         None,
         "with the same boot counter"
     );
@@ -135,12 +135,12 @@ fn a_duplicate_process_suspends_itself_if_it_has_a_new_address_or_has_just_start
         );
     };
     let starting = |setup| NodeSetup { is_in_startup_check: true, ..setup };
-    check(voter(1).as_copy_elsewhere(), voter(2), voter(1), true);
-    check(voter(1), voter(2), voter(1).as_copy_elsewhere(), false);
-    check(starting(voter(1)), voter(2), voter(1).as_copy_elsewhere(), true);
+    check(voter(1).copied_elsewhere(), voter(2), voter(1), true);
+    check(voter(1), voter(2), voter(1).copied_elsewhere(), false);
+    check(starting(voter(1)), voter(2), voter(1).copied_elsewhere(), true);
     check(starting(NodeSetup { process: 99, ..voter(1) }), voter(2), voter(1), false); // a restart at its address
-    check(voter(1).as_copy_elsewhere(), voter(2), voter(1).on_disk(7), false);
-    check(voter(1).as_copy_elsewhere(), voter(4), voter(1), false); // only a voter's report counts
+    check(voter(1).copied_elsewhere(), voter(2), voter(1).on_disk(7), false);
+    check(voter(1).copied_elsewhere(), voter(4), voter(1), false); // only a voter's report counts
 }
 
 /// A cloned machine has the command line of its original.
@@ -160,9 +160,9 @@ fn a_copied_node_never_redirects_clients_to_the_original_cluster() {
         let incarnation = voter(id.into()).admission().incarnation();
         node.membership.address_for_clients(incarnation, Some(&address(id.into())), None)
     };
-    let copy = node_connected_to(voter(1).as_copy_elsewhere(), &voter(2).as_copy_elsewhere());
+    let copy = node_connected_to(voter(1).copied_elsewhere(), &voter(2).copied_elsewhere());
     assert_eq!([1, 2, 3].map(|id| listed(&copy, id)), [Some(moved_address(1)), Some(moved_address(2)), None]);
-    let original = node_connected_to(voter(1), &voter(2).as_copy_elsewhere());
+    let original = node_connected_to(voter(1), &voter(2).copied_elsewhere());
     assert_eq!(
         [1, 2, 3].map(|id| listed(&original, id)),
         [address(1), moved_address(2), address(3)].map(Some)
@@ -172,7 +172,7 @@ fn a_copied_node_never_redirects_clients_to_the_original_cluster() {
 /// Or an original that is cut off from one voter and its copy could both have a quorum.
 #[test]
 fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
-    let (mut copy, free) = (voter(1).as_copy_elsewhere().start(), voter(3).start());
+    let (mut copy, free) = (voter(1).copied_elsewhere().start(), voter(3).start());
     let mut taken = node_connected_to(voter(2), &voter(1));
     assert_eq!(copy.accept(&free), None);
     assert_eq!(copy.accept(&taken), Some(RefusalCause::SecondProcess));
@@ -187,7 +187,7 @@ fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
 
 #[test]
 fn a_duplicate_process_resumes_once_a_voters_refusal_has_expired() {
-    let mut copy = voter(1).as_copy_elsewhere().start();
+    let mut copy = voter(1).copied_elsewhere().start();
     assert_eq!(copy.accept(&node_connected_to(voter(2), &voter(1))), Some(RefusalCause::SecondProcess));
     copy.tick(1_999);
     assert!(!copy.membership.accepts_messages_from(NodeId(3)));
@@ -206,10 +206,10 @@ fn a_node_with_a_new_address_dials_command_line_addresses_before_logged_addresse
     assert_eq!(dial_order_for_node_2(voter(1)), Some(vec![address(2)]));
     assert_eq!(dial_order_for_node_2(configured(voter(1))), Some(vec![address(2), moved_address(2)]));
     assert_eq!(
-        dial_order_for_node_2(configured(voter(1).as_copy_elsewhere())),
+        dial_order_for_node_2(configured(voter(1).copied_elsewhere())),
         Some(vec![moved_address(2), address(2)])
     );
-    assert_eq!(dial_order_for_node_2(voter(1).as_copy_elsewhere().with_peers([1])), Some(vec![address(2)]));
+    assert_eq!(dial_order_for_node_2(voter(1).copied_elsewhere().with_peers([1])), Some(vec![address(2)]));
     assert_eq!(dial_order_for_node_2(configured(NodeSetup::empty(1))), Some(vec![moved_address(2)]));
     let unspecified = NodeSetup { address: "0.0.0.0:7001".parse().unwrap(), ..voter(1) };
     assert_eq!(

@@ -108,7 +108,7 @@ fn a_leaderless_member_is_fenced_by_a_restored_copy_of_its_cluster_at_a_voters_a
     let ours = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS));
     check_dial(&ours, &restored_from(CLUSTER_A), Some(RefusalCause::Successor));
     check_dial(&ours, &restored_from(ClusterUuid::from_bytes([0xCC; 16])), REFUSED);
-    let trial = restored_from(CLUSTER_A).as_copy_elsewhere();
+    let trial = restored_from(CLUSTER_A).copied_elsewhere();
     // The voter's address may be a name, which the successor does not advertise.
     let mut node = ours.start();
     let dialled = |node: &TestNode, address| PeerHandshake {

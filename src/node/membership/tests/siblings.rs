@@ -240,7 +240,7 @@ fn a_restored_sole_voter_sends_its_parent_cluster_id_only_on_inbound_connections
 #[test]
 fn an_empty_node_prefers_the_cluster_that_it_dialled_to_any_inbound_peer() {
     let (trial, stranger) = (
-        restored_node(1, 5).as_copy_elsewhere().start(),
+        restored_node(1, 5).copied_elsewhere().start(),
         NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_B, &[(1, 7), (3, 7)])).on_disk(7),
     );
     let mut node = NodeSetup::joiner(3).on_disk(9).start();

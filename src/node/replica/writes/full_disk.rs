@@ -35,7 +35,7 @@ impl Replica {
             return Err(Refusal::NoSpace);
         }
         self.propose_span(host);
-        let payload = void.to_entry_payload(COMMAND, self.map.log_time()).into();
+        let payload = void.encode_entry_payload(COMMAND, self.map.log_time()).into();
         let position = self.raft.propose_past_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::Busy { .. }

@@ -52,7 +52,7 @@ impl Replica {
                 (room, self.quota_accounting.strictest_limits.amplifying_writes);
         }
         if !(may_join && self.open_span.has_room(write.operation)) {
-            return self.append_outside_span(write.to_entry_payload(COMMAND, at).into(), host);
+            return self.append_outside_span(write.encode_entry_payload(COMMAND, at).into(), host);
         }
         self.open_span.writes.push(at, write);
         if self.map_exceeds_a_voters_memory() || self.raft.configuration().quota.is_some() {
@@ -82,7 +82,7 @@ impl Replica {
                 sometimes!("several writes shared an entry");
                 entry::span_of(writes.count(), writes.bytes())
             }
-            Some((at, write)) => write.to_entry_payload(COMMAND, at).into(),
+            Some((at, write)) => write.encode_entry_payload(COMMAND, at).into(),
         };
         writes.clear();
         let proposed = self.append_payload(payload);
