@@ -334,7 +334,7 @@ impl fmt::Display for Report {
         if let Some(totals) = &self.totals {
             writeln!(text, "{totals}")?;
         }
-        match (self.passed(), self.why_inconclusive().filter(|_| self.tally.words().is_empty())) {
+        match (self.passed(), self.why_inconclusive().filter(|_| self.stats.failure_messages().is_empty())) {
             (true, _) => writeln!(text, "all is well (seed {})", self.seed),
             (false, Some(why)) => writeln!(text, "NOT PASSED: {why} (seed {})", self.seed),
             (false, None) => writeln!(text, "NOT PASSED (seed {})", self.seed),
