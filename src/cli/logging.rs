@@ -51,6 +51,6 @@ pub(super) fn init_logging(command: &Command) {
         registry.with(layer).with(targets).init();
     }
     if let Some(error) = failed {
-        tracing::warn!(%error, filter, "RAFTMAP_LOG is ignored: name a level, as in `debug` or `warn,raftmap=debug`");
+        tracing::warn!(%error, asked = filter, "RAFTMAP_LOG is ignored: name a level, as in `debug` or `warn,raftmap=debug`");
     }
 }

@@ -126,7 +126,7 @@ impl Link {
         tracing::warn!(
             peer = self.peer,
             addr = %self.addresses().join(", "),
-            failure,
+            trouble = failure,
             "no connection to peer"
         );
         if failures.len() == LOGGED_ERRORS_MAX {

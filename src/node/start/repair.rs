@@ -55,7 +55,7 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
     else {
         let configured = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
         tracing::warn!(
-            node, %dir, %damage, configured,
+            node, %dir, %damage, asked = configured,
             "cannot rebuild this node: the other members have no leader, or their membership cannot change yet; nothing was \
              touched; if the members are at other addresses, name one with `NodeOptions::join`"
         );
