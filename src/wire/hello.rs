@@ -49,7 +49,7 @@ pub struct Hello {
     /// The Raft group; 0, the only one so far.
     pub group: u64,
     /// BLAKE3 of the bootstrap entry: equal on all members, or their logs differ from the first byte. A restored log has
-    /// none, and puts its [`account`](Self::account) here.
+    /// none, and puts its [`restored_info`](Self::restored_info) here.
     pub bootstrap: [u8; 32],
     /// The bootstrap settings (members and limits) as text, to print both sides of a mismatch. See also
     /// [`with_no_lead`](Self::with_no_lead).

@@ -148,7 +148,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             PUBLIC_API,
             "crate::admin",
             "crate::chain",
-            "crate::node::host::Timed",
+            "crate::node::host::LatencyKind",
             "crate::printable",
             "crate::status",
         ],

@@ -62,13 +62,13 @@ pub trait PeerHandler: Send + Sync + 'static {
         self.extended_hello(peer, addr)
     }
 
-    /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`Peers::discover`](super::Peers::discover) even if its
+    /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`Peers::seek`](super::Peers::seek) even if its
     /// id is connected from elsewhere. Must not block.
     fn checks_every_address(&self) -> bool {
         false
     }
 
-    /// Reports that a node of this cluster is at this address of [`Peers::discover`](super::Peers::discover), and that no other socket
+    /// Reports that a node of this cluster is at this address of [`Peers::seek`](super::Peers::seek), and that no other socket
     /// address of it is silent. Its hello, if there was one, has been checked. Must not block.
     fn answered(&self, _address: &str) {}
 
@@ -77,7 +77,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn answered_with_own_id(&self, _address: &str) {}
 
     /// Whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and dials the
-    /// addresses of [`Peers::discover`](super::Peers::discover) even while a peer is connected. Must not block.
+    /// addresses of [`Peers::seek`](super::Peers::seek) even while a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {
         false
     }

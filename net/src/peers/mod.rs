@@ -351,14 +351,14 @@ impl Peers {
         self.seek_after(dial::DISCOVERY_INTERVAL, addresses);
     }
 
-    /// As [`discover`](Self::discover), without the pause before the first dial.
+    /// As [`seek`](Self::seek), without the pause before the first dial.
     pub fn seek_at_once(&self, addresses: Vec<Arc<str>>) {
         self.seek_after(Duration::ZERO, addresses);
     }
 
     fn seek_after(&self, pause: Duration, addresses: Vec<Arc<str>>) {
         for address in addresses {
-            self.shared.tasks.spawn("seek", dial::discover(self.shared.clone(), address, pause));
+            self.shared.tasks.spawn("seek", dial::seek(self.shared.clone(), address, pause));
         }
     }
 

@@ -151,7 +151,7 @@ impl Replica {
             self.regressions = (self.regressions.0 + 1, Some(regression));
             tracing::error!(
                 node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
-                "a member's log is shorter than it acknowledged: it lost data, and does not count towards a quorum until it is rebuilt"
+                "a member's log is shorter than it acknowledged: it lost data, and does not count for commits until it is rebuilt"
             );
         }
         Ok(())

@@ -49,7 +49,7 @@ pub fn write_snapshot<F: Fs>(
     )
 }
 
-/// Carries out [`Job::WriteSnapshot`], and passes its results to `report`. Calls `wrote` with the length of each chunk.
+/// Carries out [`Job::WriteSnapshot`](crate::node::host::Job::WriteSnapshot), and passes its results to `report`. Calls `wrote` with the length of each chunk.
 pub fn run_snapshot_job<F: Fs>(
     target: SnapshotTarget<'_, F>,
     tables: &TableDir<F>,
