@@ -358,7 +358,7 @@ impl Peers {
 
     fn seek_after(&self, pause: Duration, addresses: Vec<Arc<str>>) {
         for address in addresses {
-            self.shared.tasks.spawn("seek", dial::seek(self.shared.clone(), address, pause));
+            self.shared.tasks.spawn("seek", dial::discover(self.shared.clone(), address, pause));
         }
     }
 
