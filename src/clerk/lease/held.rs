@@ -191,7 +191,7 @@ impl HeldKey {
                 Err(Error::Unknown(pending)) => pending.transacted(ttl).await?,
                 transacted => transacted?,
             };
-            // A put takes a key over, and clears its TTL. Any other write leaves behind a key that nobody holds.
+            // A put takes a key over, and clears its TTL. Any other write leaves behind a key without a holder.
             if let Transacted::Unmet { current: current @ 1.., .. } = transacted
                 && !shared_validity.may_have_expired()
                 && clerk.get_with_ttl([&entry.key]).await?.iter().flatten().any(|found| found.left.is_some())
@@ -208,7 +208,7 @@ impl Drop for HeldKey {
     /// Removes the key in the background. If that request is lost, the key expires.
     fn drop(&mut self) {
         if self.stop_renewing() {
-            // Nobody waits, so the removal may take as long as it is of any use.
+            // No caller waits, so the removal may take as long as it is of any use.
             self.clerk = self.clerk.with_internal_deadline(self.keeper.ttl);
             drop(self.spawn_removal(&self.keeper.runtime));
         }

@@ -114,7 +114,7 @@ impl Nodes {
         self.memories.is_some()
     }
 
-    /// Draws a node's `--memory` anew, if it has one.
+    /// Draws a new `--memory` for a node, if it has one.
     pub(crate) fn redraw_memory(&mut self, id: u64) {
         self.memories.iter_mut().for_each(|memories| memories.redraw(id));
     }
