@@ -1,7 +1,7 @@
 //! What the measurements share: writes of a key of 16 bytes and a value of 256, and a map of them.
 
 use bytes::Bytes;
-use raftmap::kv::{RequestId, Command, Limits, LogTime, Owner, Proposal, Request, SessionId, StateMachine, Write};
+use raftmap::kv::{RequestId, Command, Limits, LogTime, SessionOwner, Proposal, Request, SessionId, StateMachine, Write};
 use raftmap::storage::types::Position;
 
 /// Counts allocations.
@@ -9,7 +9,7 @@ use raftmap::storage::types::Position;
 static HEAP: divan::AllocProfiler = divan::AllocProfiler::system();
 
 /// Who owns the one session.
-pub const OWNER: Owner = Owner([7; 16]);
+pub const OWNER: SessionOwner = SessionOwner([7; 16]);
 
 /// The write under this number, whose predecessors are acknowledged.
 pub fn write(sequence: u64, key: u64) -> Write {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap_net::ClientEndpoint;
 use tokio::sync::mpsc;
 
-use crate::clerk::connection::link::{ConnectionListener, Connector, Link, SendOutcome};
+use crate::clerk::connection::link::{ConnectionListener, Connector, SendOutcome, ServerLink};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::servers::ConnectFailureKind;
 use crate::wire::WireError;
@@ -19,7 +19,7 @@ const HANDSHAKES_MAX: u32 = 5;
 pub(crate) struct Conversation {
     server: SocketAddr,
     timeout: Duration,
-    link: Link,
+    link: ServerLink,
     /// Dropping the connector closes its connections.
     _connector: Connector,
     responses: mpsc::UnboundedReceiver<Result<Response, WireError>>,

@@ -12,7 +12,7 @@ use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
 use crate::wire::addresses::{NodeAddresses, WRONG_ADDRESSES_GAUGE};
 use crate::wire::client::{RequestBody, ResponseBody};
-use crate::wire::cluster::{ClusterUuid, InitRequest};
+use crate::wire::cluster::{ClusterInitRequest, ClusterUuid};
 use crate::wire::members::Members;
 use crate::wire::members::{Address, MEMBERS_MAX};
 
@@ -191,7 +191,7 @@ impl InitRun<'_> {
         Ok(None)
     }
 
-    async fn bootstrap(&mut self, init: InitRequest) -> Result<(), InitError> {
+    async fn bootstrap(&mut self, init: ClusterInitRequest) -> Result<(), InitError> {
         let Some(first) = init.members.first().cloned() else { return Ok(()) };
         (self.has_begun, self.waits_for) =
             (true, format!("waiting for node {} to bootstrap", first.incarnation.id));
@@ -238,7 +238,10 @@ async fn inspect_all(
 }
 
 /// Dials the addresses on the nodes' command lines. Returns what to wait for, if anything.
-async fn check_addresses(init: &InitRequest, options: &ConnectOptions) -> Result<Option<String>, InitError> {
+async fn check_addresses(
+    init: &ClusterInitRequest,
+    options: &ConnectOptions,
+) -> Result<Option<String>, InitError> {
     let mut reported = ReportedAddresses::new();
     for member in &init.members {
         let id = member.incarnation.id.0;

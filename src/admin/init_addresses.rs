@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::InitError;
 use crate::wire::addresses::{AddressFault, NodeAddresses, WrongAddress};
-use crate::wire::cluster::{BootstrapState, ClusterInfo, InitRequest, InitialMember};
+use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterInitRequest, InitialMember};
 use crate::wire::members::Address;
 
 /// The addresses of the listed nodes, by id. Nodes of version 0.3.0 do not report them.
 pub type ReportedAddresses = BTreeMap<u64, NodeAddresses>;
 
 /// The addresses that `init` has not dialled yet.
-pub fn addresses_to_dial(init: &InitRequest, reported: &ReportedAddresses) -> BTreeSet<Address> {
+pub fn addresses_to_dial(init: &ClusterInitRequest, reported: &ReportedAddresses) -> BTreeSet<Address> {
     let all = reported.values().flat_map(|node| node.join.iter().chain([&node.advertised]));
     all.filter(|address| member_listed_at(init, address).is_none()).cloned().collect()
 }
@@ -25,7 +25,7 @@ pub fn addresses_to_dial(init: &InitRequest, reported: &ReportedAddresses) -> BT
 /// # Errors
 /// A node advertises a wrong address, or the list lacks a node.
 pub fn check_reported_addresses(
-    init: &InitRequest,
+    init: &ClusterInitRequest,
     reported: &ReportedAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
 ) -> Result<Option<String>, InitError> {
@@ -41,7 +41,7 @@ pub fn check_reported_addresses(
 }
 
 fn check_advertised(
-    init: &InitRequest,
+    init: &ClusterInitRequest,
     member: &InitialMember,
     NodeAddresses { advertised, is_confirmed, .. }: &NodeAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
@@ -67,7 +67,7 @@ fn check_advertised(
 }
 
 fn check_unlisted(
-    init: &InitRequest,
+    init: &ClusterInitRequest,
     address: &Address,
     other: &ClusterInfo,
 ) -> Result<Option<String>, InitError> {
@@ -89,7 +89,7 @@ fn check_unlisted(
     }
 }
 
-fn member_listed_at<'a>(init: &'a InitRequest, address: &Address) -> Option<&'a InitialMember> {
+fn member_listed_at<'a>(init: &'a ClusterInitRequest, address: &Address) -> Option<&'a InitialMember> {
     init.members.iter().find(|member| member.address == *address)
 }
 
@@ -112,7 +112,7 @@ mod tests {
             incarnation: Incarnation { id: NodeId(id.into()), disk: DiskId([id; 16]) },
             address: address(&format!("10.0.0.{id}:1")),
         };
-        let init = InitRequest { members: vec![member(2), member(3)] };
+        let init = ClusterInitRequest { members: vec![member(2), member(3)] };
         let node = |advertised| NodeAddresses {
             advertised: address(advertised),
             is_confirmed,

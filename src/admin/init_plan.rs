@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raftmap_storage::types::NodeId;
 
 use super::InitError;
-use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid, InitRequest, InitialMember};
+use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, InitialMember};
 use crate::wire::members::{Address, Incarnation};
 
 /// A listed node's address, and its response or the reason why there is none.
@@ -15,7 +15,7 @@ pub type InspectedNode = (Address, Result<ClusterInfo, String>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitStep {
     /// Send this request to its first member, then poll again.
-    Bootstrap(InitRequest),
+    Bootstrap(ClusterInitRequest),
     /// A cluster exists on the nodes at these addresses: `init` is done once it serves a read.
     AwaitRead(ClusterUuid, Vec<Address>),
     /// A bootstrap is in progress and waits for this. Poll again.
@@ -90,7 +90,7 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
     let wait = |why| {
         InitStep::AwaitNodes(format!("{why}; it may hold the cluster, so start it rather than leave it out"))
     };
-    Ok(members.map_or_else(wait, |members| InitStep::Bootstrap(InitRequest { members })))
+    Ok(members.map_or_else(wait, |members| InitStep::Bootstrap(ClusterInitRequest { members })))
 }
 
 #[cfg(test)]

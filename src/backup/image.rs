@@ -12,7 +12,7 @@ use raftmap_storage::types::Index;
 use crate::admin::Conversation;
 use crate::clerk::Clerk;
 use crate::clerk::connection::direct::LocalNodeConnection;
-use crate::clerk::deadline::Countdown;
+use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::Error;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::wire::client::{RequestBody, ResponseBody};
@@ -236,7 +236,7 @@ pub(super) async fn request_with_retries(
     ask: RequestBody,
     timeout: Duration,
 ) -> Result<ResponseBody, Error> {
-    let end = Countdown::start(timeout);
+    let end = DeadlineCountdown::start(timeout);
     loop {
         match member.ask(ask.clone()).await {
             Err(Error::Busy(_)) if !end.remaining().is_zero() => tokio::time::sleep(RETRY_DELAY).await,

@@ -29,7 +29,7 @@ pub use self::read::Checked;
 pub use self::read::{Contents, check, check_with_progress};
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
-use crate::kv::RestoreError;
+use crate::kv::SnapshotDecodeError;
 use crate::progress::Reporter;
 pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::ClusterUuid;
@@ -67,13 +67,13 @@ pub enum BackupError {
     /// snapshot file of a directory with tables.
     #[error(
         "{} holds no {}",
-        path.display(), if *source == RestoreError::NeedsTables { "whole map" } else { "map that this version can read" }
+        path.display(), if *source == SnapshotDecodeError::NeedsTables { "whole map" } else { "map that this version can read" }
     )]
     Content {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        source: RestoreError,
+        source: SnapshotDecodeError,
     },
     /// The file cannot be created under its name.
     #[error("cannot write {}", path.display())]
@@ -94,7 +94,7 @@ impl BackupError {
     pub fn is_invalid(&self) -> bool {
         match self {
             Self::Damaged(_) | Self::Source(SourceError::Gzip { .. }) => true,
-            Self::Content { source, .. } => !matches!(source, RestoreError::Version { .. }),
+            Self::Content { source, .. } => !matches!(source, SnapshotDecodeError::Version { .. }),
             Self::Source(SourceError::OtherKind { kind, .. }) => {
                 matches!(kind, Kind::AlteredBackup | Kind::Empty | Kind::Text | Kind::Unknown)
             }

@@ -8,7 +8,7 @@ use raftmap_storage::table::Record;
 
 use super::image::cluster_id_in;
 use super::{Backup, BackupError};
-use crate::kv::{Page, RestoreError, Scan, SnapshotDecoder, SnapshotOutline, StateMachine};
+use crate::kv::{Page, Scan, SnapshotDecodeError, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
 use crate::progress::{Progress, Reporter, Step};
 use crate::source;
 
@@ -38,7 +38,7 @@ pub fn check_with_progress(
 pub struct Checked {
     path: PathBuf,
     reader: Reader,
-    outline: SnapshotOutline,
+    outline: SnapshotWithoutPairs,
 }
 
 impl Checked {
@@ -109,7 +109,7 @@ impl Checked {
     }
 }
 
-fn content_error(file: &Path) -> impl Fn(RestoreError) -> BackupError {
+fn content_error(file: &Path) -> impl Fn(SnapshotDecodeError) -> BackupError {
     |source| BackupError::Content { path: file.to_path_buf(), source }
 }
 
@@ -180,7 +180,7 @@ mod tests {
         writer.write(&content).unwrap();
         let refused = check(&dir.path().join(file_name(writer.publish().unwrap().position))).unwrap_err();
         assert!(
-            matches!(refused, BackupError::Content { source: RestoreError::Damaged { .. }, .. }),
+            matches!(refused, BackupError::Content { source: SnapshotDecodeError::Damaged { .. }, .. }),
             "{refused:?}"
         );
     }

@@ -14,9 +14,9 @@ thread_local! {
 
 /// A tokio runtime that may be dropped anywhere. It is `None` only during the drop.
 #[derive(Debug)]
-pub(super) struct Executor(Option<tokio::runtime::Runtime>);
+pub(super) struct TokioExecutor(Option<tokio::runtime::Runtime>);
 
-impl Executor {
+impl TokioExecutor {
     /// Starts the thread. Needs tokio's context: see [`with_tokio_context`].
     pub(super) fn start() -> io::Result<Self> {
         let mut builder = Builder::new_multi_thread();
@@ -45,7 +45,7 @@ impl Executor {
     }
 }
 
-impl Drop for Executor {
+impl Drop for TokioExecutor {
     fn drop(&mut self) {
         // The drop may happen inside another runtime, which forbids waiting for this one's threads.
         self.0.take().into_iter().for_each(tokio::runtime::Runtime::shutdown_background);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::runtime::{Runtime, Wraps};
+use super::runtime::{BlockingRuntime, BlockingWrapper};
 use crate::results;
 use crate::settings::DEFAULT_DEADLINE;
 use crate::{Condition, Result, Versioned};
@@ -20,7 +20,7 @@ wrapper! {
 #[derive(Debug)]
 pub struct Election {
     inner: results::Election,
-    runtime: Runtime,
+    runtime: BlockingRuntime,
     has_failed: bool,
 }
 
@@ -40,7 +40,7 @@ wrapper! {
 pub struct Registration {
     /// `None` once it has ended.
     inner: Option<results::Registration>,
-    runtime: Runtime,
+    runtime: BlockingRuntime,
 }
 
 impl Lease {
@@ -162,8 +162,8 @@ impl Registration {
     }
 }
 
-impl Wraps<results::Registration> for Registration {
-    fn new(inner: results::Registration, runtime: Runtime) -> Self {
+impl BlockingWrapper<results::Registration> for Registration {
+    fn new(inner: results::Registration, runtime: BlockingRuntime) -> Self {
         Self { inner: Some(inner), runtime }
     }
 }
@@ -191,8 +191,8 @@ impl Election {
     }
 }
 
-impl Wraps<results::Election> for Election {
-    fn new(inner: results::Election, runtime: Runtime) -> Self {
+impl BlockingWrapper<results::Election> for Election {
+    fn new(inner: results::Election, runtime: BlockingRuntime) -> Self {
         Self { inner, runtime, has_failed: false }
     }
 }

@@ -50,11 +50,11 @@ macro_rules! wrapper {
         #[derive(Debug)]
         pub struct $name $(<$($parameter),*>)? {
             pub(super) inner: $inner,
-            pub(super) runtime: $crate::blocking::runtime::Runtime,
+            pub(super) runtime: $crate::blocking::runtime::BlockingRuntime,
         }
 
-        impl $(<$($parameter),*>)? $crate::blocking::runtime::Wraps<$inner> for $name $(<$($parameter),*>)? {
-            fn new(inner: $inner, runtime: $crate::blocking::runtime::Runtime) -> Self {
+        impl $(<$($parameter),*>)? $crate::blocking::runtime::BlockingWrapper<$inner> for $name $(<$($parameter),*>)? {
+            fn new(inner: $inner, runtime: $crate::blocking::runtime::BlockingRuntime) -> Self {
                 Self { inner, runtime }
             }
         }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::pin::{Pin, pin};
 
 use super::Map;
-use super::runtime::{Runtime, StopMode};
+use super::runtime::{BlockingRuntime, NodeStopMode};
 use crate::cluster::Fault;
 use crate::errors::{ConnectError, StartError};
 use crate::{Address, Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
@@ -62,7 +62,8 @@ impl Map {
         node: Pin<&mut (dyn Future<Output = Result<Node, StartError>> + Send)>,
     ) -> Result<Self, StartError> {
         let open = async { node.await.map(|node| (node.clerk(), Some(node))) };
-        let runtime = Runtime::start(pin!(open)).map_err(|source| StartError::Io { path, source })??;
+        let runtime =
+            BlockingRuntime::start(pin!(open)).map_err(|source| StartError::Io { path, source })??;
         Ok(runtime.wrap(runtime.clerk().clone()))
     }
 
@@ -73,7 +74,7 @@ impl Map {
     /// As [`Clerk::connect_by_name`]. [`ConnectError::Runtime`]: the system is out of threads or file descriptors.
     pub fn connect(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
         let connect = async { Clerk::connect_by_name(servers, options).map(|clerk| (clerk, None)) };
-        let runtime = Runtime::start(pin!(connect)).map_err(ConnectError::Runtime)??;
+        let runtime = BlockingRuntime::start(pin!(connect)).map_err(ConnectError::Runtime)??;
         Ok(runtime.wrap(runtime.clerk().clone()))
     }
 
@@ -88,12 +89,12 @@ impl Map {
     /// # Errors
     /// The node had stopped by itself, for this reason. Or this process is a forked child, which leaves the map open.
     pub fn close(self) -> Result<(), Fault> {
-        self.runtime.close(StopMode::Gracefully)
+        self.runtime.close(NodeStopMode::Gracefully)
     }
 
     /// Ends the map at once, as SIGKILL would: nothing is flushed, and the session stays open. Returns once the directory is
     /// unlocked. Other handles fail as after [`close`](Self::close). For testing code that uses the map: see [`Node::crash`].
     pub fn crash(self) {
-        let _logged_already = self.runtime.close(StopMode::AtOnce);
+        let _logged_already = self.runtime.close(NodeStopMode::AtOnce);
     }
 }

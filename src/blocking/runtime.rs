@@ -10,75 +10,75 @@ use std::time::Duration;
 use futures_core::Stream;
 use tokio::sync::OnceCell;
 
-use super::executor::{Executor, with_tokio_context};
+use super::executor::{TokioExecutor, with_tokio_context};
 use crate::clerk::connection::inline;
-use crate::clerk::fork::ProcessBound;
+use crate::clerk::fork::ForkGuarded;
 use crate::cluster::{Fault, Monitor, StopReason};
 use crate::settings::DEFAULT_DEADLINE;
 use crate::{Clerk, Error, Node, Result};
 
 /// How long a close waits for a cluster to answer the last writes and to close the session.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAP_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Shared by all handles of one map.
 #[derive(Clone, Debug)]
-pub(super) struct Runtime {
-    inner: ProcessBound<Arc<RuntimeInner>>,
+pub(super) struct BlockingRuntime {
+    inner: ForkGuarded<Arc<BlockingRuntimeInner>>,
     /// `None` in a handle that does not keep the map open.
-    _open: Option<Arc<CloseOnDrop>>,
+    _open: Option<Arc<CloseMapOnDrop>>,
 }
 
 #[derive(Debug)]
-struct RuntimeInner {
+struct BlockingRuntimeInner {
     clerk: Clerk,
     /// `None` once the map is closed. Calls in progress hold their own references, and the last of them ends the threads.
     running: Mutex<Option<RunningParts>>,
     /// `None` for a client of a cluster.
     node: Option<(Weak<Node>, Monitor)>,
-    executor: Weak<Executor>,
+    executor: Weak<TokioExecutor>,
     closed: OnceCell<Result<(), Fault>>,
-    /// For [`Runtime::block_on`] after the close.
-    spare: OnceLock<Executor>,
+    /// For [`BlockingRuntime::block_on`] after the close.
+    spare: OnceLock<TokioExecutor>,
 }
 
 /// The embedded node, if there is one, and the client's thread.
-type RunningParts = (Option<Arc<Node>>, Arc<Executor>);
+type RunningParts = (Option<Arc<Node>>, Arc<TokioExecutor>);
 
 /// A client, and its node if that is embedded.
 type OpenedMap = (Clerk, Option<Node>);
 
 // A panic of the caller leaves nothing here half done.
-impl UnwindSafe for RuntimeInner {}
-impl RefUnwindSafe for RuntimeInner {}
+impl UnwindSafe for BlockingRuntimeInner {}
+impl RefUnwindSafe for BlockingRuntimeInner {}
 
 #[derive(Debug)]
-struct CloseOnDrop(Runtime);
+struct CloseMapOnDrop(BlockingRuntime);
 
 /// The blocking form of the async type `T`.
-pub(super) trait Wraps<T> {
-    fn new(inner: T, runtime: Runtime) -> Self;
+pub(super) trait BlockingWrapper<T> {
+    fn new(inner: T, runtime: BlockingRuntime) -> Self;
 }
 
 /// How a map ends.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum StopMode {
+pub(super) enum NodeStopMode {
     Gracefully,
     AtOnce,
 }
 
-impl Runtime {
+impl BlockingRuntime {
     /// Starts the client's thread, and makes a client with it, and perhaps its node.
     pub(super) fn start<E: Send>(
         open: Pin<&mut (dyn Future<Output = Result<OpenedMap, E>> + Send)>,
     ) -> io::Result<Result<Self, E>> {
         with_tokio_context(|| {
-            let executor = Arc::new(Executor::start()?);
+            let executor = Arc::new(TokioExecutor::start()?);
             Ok(executor.wait(open).map(|(clerk, node)| Self::new(clerk, node.map(Arc::new), executor)))
         })
     }
 
-    fn new(clerk: Clerk, node: Option<Arc<Node>>, executor: Arc<Executor>) -> Self {
-        let inner = ProcessBound::new(Arc::new(RuntimeInner {
+    fn new(clerk: Clerk, node: Option<Arc<Node>>, executor: Arc<TokioExecutor>) -> Self {
+        let inner = ForkGuarded::new(Arc::new(BlockingRuntimeInner {
             clerk,
             node: node.as_ref().map(|node| (Arc::downgrade(node), node.monitor())),
             executor: Arc::downgrade(&executor),
@@ -87,7 +87,7 @@ impl Runtime {
             spare: OnceLock::new(),
         }));
         let observer = Self { inner: inner.clone(), _open: None };
-        Self { inner, _open: Some(Arc::new(CloseOnDrop(observer))) }
+        Self { inner, _open: Some(Arc::new(CloseMapOnDrop(observer))) }
     }
 
     /// The client as it was made, without a prefix.
@@ -114,7 +114,7 @@ impl Runtime {
     }
 
     /// Returns once the map is closed, also if another thread is closing it.
-    pub(super) fn close(&self, stop: StopMode) -> Result<(), Fault> {
+    pub(super) fn close(&self, stop: NodeStopMode) -> Result<(), Fault> {
         if self.inner.is_forked() {
             return Err(StopReason::Forked.into());
         }
@@ -163,7 +163,8 @@ impl Runtime {
 
     /// Waits for a future of the application, which needs a running thread even if the map is closed.
     pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        let start = || with_tokio_context(Executor::start).unwrap_or_else(|_| Executor::without_thread());
+        let start =
+            || with_tokio_context(TokioExecutor::start).unwrap_or_else(|_| TokioExecutor::without_thread());
         match self.inner.executor() {
             Some(_running) => self.wait(future),
             None if self.inner.is_forked() => start().wait(pin!(future)),
@@ -173,57 +174,61 @@ impl Runtime {
 
     /// Keeps the client's thread running, for a call that waits several times.
     pub(super) fn keep_executor_alive(&self) -> impl Sized + use<> {
-        ProcessBound::new(self.inner.executor())
+        ForkGuarded::new(self.inner.executor())
     }
 
     pub(super) fn wait_for_next<S: Stream + Unpin>(&self, stream: &mut S) -> Option<S::Item> {
         self.wait(std::future::poll_fn(|context| Pin::new(&mut *stream).poll_next(context)))
     }
 
-    pub(super) fn wrap<T, W: Wraps<T>>(&self, inner: T) -> W {
+    pub(super) fn wrap<T, W: BlockingWrapper<T>>(&self, inner: T) -> W {
         W::new(inner, self.clone())
     }
 }
 
-impl RuntimeInner {
+impl BlockingRuntimeInner {
     /// Every blocking call waits here.
     fn wait<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         match self.executor() {
             Some(executor) => executor.wait(future),
-            None => Executor::without_thread().wait(future),
+            None => TokioExecutor::without_thread().wait(future),
         }
     }
 
     /// `None`: the client's thread has ended, or exists only in the parent of this process.
-    fn executor(&self) -> Option<Arc<Executor>> {
+    fn executor(&self) -> Option<Arc<TokioExecutor>> {
         if self.clerk.is_forked() { None } else { self.executor.upgrade() }
     }
 
-    async fn close(&self, stop: StopMode) -> Result<(), Fault> {
+    async fn close(&self, stop: NodeStopMode) -> Result<(), Fault> {
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some((node, _executor)) = running else { return Ok(()) };
         let stopped = match (stop, node) {
-            (StopMode::Gracefully, node) => {
+            (NodeStopMode::Gracefully, node) => {
                 node.iter().for_each(|node| node.announce_stop());
                 self.clerk
-                    .close_gracefully(if self.clerk.is_private() { DEFAULT_DEADLINE } else { CLOSE_TIMEOUT })
+                    .close_gracefully(if self.clerk.is_private() {
+                        DEFAULT_DEADLINE
+                    } else {
+                        MAP_CLOSE_TIMEOUT
+                    })
                     .await;
                 if let Some(node) = node { node.stop().await } else { Ok(()) }
             }
-            (StopMode::AtOnce, Some(node)) => {
+            (NodeStopMode::AtOnce, Some(node)) => {
                 self.clerk.close();
                 node.stop_abruptly();
                 node.stopped().await.map_or(Ok(()), Err)
             }
-            (StopMode::AtOnce, None) => Ok(()),
+            (NodeStopMode::AtOnce, None) => Ok(()),
         };
         self.clerk.close();
         stopped
     }
 }
 
-impl Drop for CloseOnDrop {
+impl Drop for CloseMapOnDrop {
     fn drop(&mut self) {
-        let _logged_already = self.0.close(StopMode::Gracefully);
+        let _logged_already = self.0.close(NodeStopMode::Gracefully);
     }
 }

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::Map;
-use super::runtime::Runtime;
+use super::runtime::BlockingRuntime;
 use crate::results::PushedKey;
 use crate::{Clerk, Condition, Error, Keys, Pair, Result, Versioned};
 
@@ -50,7 +50,7 @@ impl Map {
 
 /// What the async call and the caller's thread pass to each other.
 #[expect(clippy::large_enum_variant, reason = "a call has only one")]
-enum Handoff {
+enum TransactThreadMessage {
     Call,
     Run(crate::Attempt),
     Ran { is_ok: bool },
@@ -67,7 +67,7 @@ impl From<Error> for TransactFailure {
     }
 }
 
-impl Runtime {
+impl BlockingRuntime {
     pub(super) fn transact<T, E: From<Error>>(
         &self,
         clerk: &Clerk,
@@ -88,26 +88,31 @@ impl Runtime {
         clerk: &Clerk,
         body: &mut dyn FnMut(crate::Attempt) -> bool,
     ) -> Result<(), TransactFailure> {
-        let (_running, turn) = (self.keep_executor_alive(), Mutex::new(Handoff::Call));
+        let (_running, turn) = (self.keep_executor_alive(), Mutex::new(TransactThreadMessage::Call));
         let swap = |next| std::mem::replace(&mut *turn.lock().unwrap_or_else(PoisonError::into_inner), next);
         let mut call = pin!(clerk.transact(|attempt| {
             let mut attempt = Some(attempt);
-            poll_fn(move |_| match swap(attempt.take().map_or(Handoff::Call, Handoff::Run)) {
-                Handoff::Ran { is_ok } => {
-                    Poll::Ready(if is_ok { Ok(()) } else { Err(TransactFailure::Body) })
+            poll_fn(move |_| {
+                match swap(attempt.take().map_or(TransactThreadMessage::Call, TransactThreadMessage::Run)) {
+                    TransactThreadMessage::Ran { is_ok } => {
+                        Poll::Ready(if is_ok { Ok(()) } else { Err(TransactFailure::Body) })
+                    }
+                    TransactThreadMessage::Call | TransactThreadMessage::Run(_) => Poll::Pending,
                 }
-                Handoff::Call | Handoff::Run(_) => Poll::Pending,
             })
         }));
         loop {
             clerk.check_usable()?;
-            let step = poll_fn(|context| match (call.as_mut().poll(context), swap(Handoff::Call)) {
-                (Poll::Ready(ended), _) => Poll::Ready(ended.map(|()| None)),
-                (Poll::Pending, Handoff::Run(attempt)) => Poll::Ready(Ok(Some(attempt))),
-                (Poll::Pending, Handoff::Call | Handoff::Ran { .. }) => Poll::Pending,
-            });
+            let step =
+                poll_fn(|context| match (call.as_mut().poll(context), swap(TransactThreadMessage::Call)) {
+                    (Poll::Ready(ended), _) => Poll::Ready(ended.map(|()| None)),
+                    (Poll::Pending, TransactThreadMessage::Run(attempt)) => Poll::Ready(Ok(Some(attempt))),
+                    (Poll::Pending, TransactThreadMessage::Call | TransactThreadMessage::Ran { .. }) => {
+                        Poll::Pending
+                    }
+                });
             let Some(attempt) = self.block_on_inline_with_timers(step)? else { return Ok(()) };
-            swap(Handoff::Ran { is_ok: body(attempt) });
+            swap(TransactThreadMessage::Ran { is_ok: body(attempt) });
         }
     }
 }

@@ -13,7 +13,7 @@ use super::Clerk;
 use super::error::{Error, Result};
 
 /// Between two looks at the writes that are still in flight.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Clerk {
     /// Fails if this client is closed, or was inherited through a fork. Takes no lock.
@@ -54,7 +54,7 @@ impl Clerk {
         self.shared.refuse_new_calls();
         let leave = async {
             while self.shared.apply_input(|state, _| state.machine.has_writes_in_flight()) {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
             }
             let (sender, closed) = oneshot::channel();
             self.shared.apply_input(|state, now| {

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::machine::NEVER;
+use super::machine::NO_DEADLINE;
 
 /// A deadline that has begun to run. Its end is never computed, because an `Instant` cannot hold every `Duration`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Countdown {
+pub(crate) struct DeadlineCountdown {
     begun: Instant,
     length: Duration,
 }
 
-impl Countdown {
+impl DeadlineCountdown {
     pub(crate) fn start(length: Duration) -> Self {
         Self { begun: Instant::now(), length }
     }
@@ -23,8 +23,12 @@ impl Countdown {
         self.length
     }
 
-    /// The time that is left. [`NEVER`] stays what it is.
+    /// The time that is left. [`NO_DEADLINE`] stays what it is.
     pub(crate) fn remaining(&self) -> Duration {
-        if self.length == NEVER { NEVER } else { self.length.saturating_sub(self.begun.elapsed()) }
+        if self.length == NO_DEADLINE {
+            NO_DEADLINE
+        } else {
+            self.length.saturating_sub(self.begun.elapsed())
+        }
     }
 }

@@ -9,9 +9,9 @@ use forkguard::atfork::Guard;
 
 /// The process in which something was made. `None`: the system had no memory to register a fork handler.
 #[derive(Clone, Debug)]
-pub(crate) struct ProcessOrigin(Option<Guard>);
+pub(crate) struct ForkDetector(Option<Guard>);
 
-impl ProcessOrigin {
+impl ForkDetector {
     pub(crate) fn current_process() -> Self {
         Self(Guard::try_new().ok())
     }
@@ -25,15 +25,15 @@ impl ProcessOrigin {
 
 /// A value that only the process that made it drops. A forked child leaks it.
 #[derive(Clone, Debug)]
-pub(crate) struct ProcessBound<T> {
+pub(crate) struct ForkGuarded<T> {
     /// `None` only during the drop.
     value: Option<T>,
-    origin: ProcessOrigin,
+    origin: ForkDetector,
 }
 
-impl<T> ProcessBound<T> {
+impl<T> ForkGuarded<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { value: Some(value), origin: ProcessOrigin::current_process() }
+        Self { value: Some(value), origin: ForkDetector::current_process() }
     }
 
     #[inline]
@@ -42,7 +42,7 @@ impl<T> ProcessBound<T> {
     }
 }
 
-impl<T> Deref for ProcessBound<T> {
+impl<T> Deref for ForkGuarded<T> {
     type Target = T;
 
     #[inline]
@@ -51,13 +51,13 @@ impl<T> Deref for ProcessBound<T> {
     }
 }
 
-impl<T> DerefMut for ProcessBound<T> {
+impl<T> DerefMut for ForkGuarded<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.value.as_mut().unwrap_or_else(|| unreachable!("only the drop takes the value"))
     }
 }
 
-impl<T> Drop for ProcessBound<T> {
+impl<T> Drop for ForkGuarded<T> {
     fn drop(&mut self) {
         if self.is_forked() {
             std::mem::forget(self.value.take());

@@ -1,5 +1,5 @@
 //! The client's state machine, without sockets or clocks: sequence numbers, retries, redirects, and each call's outcome. Calls
-//! and network events go in with the current time; [`Output`]s come out.
+//! and network events go in with the current time; [`ClientAction`]s come out.
 //!
 //! A write keeps its (session, sequence) over all attempts, so the map executes it once however many of them arrive (Raft thesis
 //! 6.3). An attempt that was sent and got no definite response leaves a call *doubtful*: from then on only a response for the
@@ -52,19 +52,19 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-pub(super) use self::batches::BATCHED_BYTES_MAX;
-use self::batches::Batches;
-use self::calls::{Call, CallKind, CallState, Calls, WritePayload};
+pub(super) use self::batches::BATCHABLE_WRITE_BYTES_MAX;
+use self::batches::WriteBatcher;
+use self::calls::{Call, CallKind, CallState, CallTable, WritePayload};
 use self::cluster::CurrentCluster;
 pub use self::cluster::ServerInfo;
 use self::id_map::IdMap;
-pub use self::lent::{LentClock, LentMap, ReadFloor};
-use self::members::MemberRefresh;
-pub(super) use self::read_snapshots::CLOSE_TIMEOUT;
-use self::read_snapshots::ReadSnapshotHolders;
+pub use self::lent::{LentMap, LentMapLogClock, ReadFreshnessFloor};
+use self::members::MemberListRefresh;
+pub(super) use self::read_snapshots::READ_SNAPSHOT_CLOSE_TIMEOUT;
+use self::read_snapshots::ReadSnapshotServers;
 pub use self::reads::Reads;
 use self::sequences::SequenceNumbers;
-use self::servers::Servers;
+use self::servers::ServerList;
 pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, ServerId};
 use self::sessions::SessionOpening;
 use super::error::Limit;
@@ -73,11 +73,11 @@ use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::members::{Address, AdminError};
 
 /// The first and the longest pause of the exponential backoff while the leader is at a limit.
-const BUSY_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
+const BUSY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
 /// The deadline of a call that has none, and the time of a timer that is not armed.
-pub(crate) const NEVER: Duration = Duration::MAX;
+pub(crate) const NO_DEADLINE: Duration = Duration::MAX;
 /// The most calls in flight per client, including those with an unknown outcome. Further calls are refused without being sent.
-pub(crate) const CALLS_MAX: usize = 65_536;
+pub(crate) const CALLS_IN_FLIGHT_MAX: usize = 65_536;
 
 /// The id of a call in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -91,7 +91,7 @@ impl From<CallId> for u64 {
 
 /// An action for the driver.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum ClientAction {
     /// Connect to the server, and report the result with `on_server_info` or `on_connect_failed`.
     Connect(ServerId),
     /// Close the server's connection, and report no further events of it.
@@ -104,7 +104,7 @@ pub enum Output {
 
 /// Why a request did not leave this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnsentReason {
+pub enum UnsentRequestReason {
     /// The connection is up, but its send queue is full.
     NoRoom,
     /// The connection is gone; a call of `on_link_down` follows.
@@ -146,7 +146,7 @@ pub enum CallOutcome {
 /// The client's state machine.
 #[derive(Debug)]
 pub struct ClientMachine {
-    servers: Servers,
+    servers: ServerList,
     cluster: CurrentCluster,
     numbers: SequenceNumbers,
     /// Why the latest attempt to open a session was refused.
@@ -154,10 +154,10 @@ pub struct ClientMachine {
     /// The request to open a session, while one is in flight.
     opening: Option<SessionOpening>,
     open_not_before: Duration,
-    calls: Calls,
-    batches: Batches,
-    member_refresh: MemberRefresh,
-    holders: ReadSnapshotHolders,
+    calls: CallTable,
+    batches: WriteBatcher,
+    member_refresh: MemberListRefresh,
+    holders: ReadSnapshotServers,
     /// The unanswered probes of a search for the leader: at most one request for each server.
     probes: BTreeMap<ServerId, u64>,
     requests: IdMap<u64, CallId>,
@@ -177,7 +177,7 @@ pub struct ClientMachine {
     is_private: bool,
     next_call: u64,
     next_request: u64,
-    outputs: Vec<Output>,
+    outputs: Vec<ClientAction>,
     /// The time of the latest input.
     now: Duration,
 }
@@ -196,16 +196,16 @@ impl ClientMachine {
         random: impl FnMut() -> u64 + Send + 'static,
     ) -> Self {
         Self {
-            servers: Servers::new(servers),
+            servers: ServerList::new(servers),
             cluster: CurrentCluster::default(),
             numbers: SequenceNumbers::new(window, random),
             open_refusal: None,
             opening: None,
             open_not_before: Duration::ZERO,
-            calls: Calls::default(),
-            batches: Batches::default(),
-            member_refresh: MemberRefresh::default(),
-            holders: ReadSnapshotHolders::default(),
+            calls: CallTable::default(),
+            batches: WriteBatcher::default(),
+            member_refresh: MemberListRefresh::default(),
+            holders: ReadSnapshotServers::default(),
             probes: BTreeMap::new(),
             requests: IdMap::default(),
             seen: Index(0),
@@ -224,12 +224,12 @@ impl ClientMachine {
     }
 
     /// Takes the pending outputs. Call after every input.
-    pub fn take_outputs(&mut self) -> Vec<Output> {
+    pub fn take_outputs(&mut self) -> Vec<ClientAction> {
         std::mem::take(&mut self.outputs)
     }
 
     /// As [`take_outputs`](Self::take_outputs), without an allocation: they are exchanged for the `empty` buffer.
-    pub fn swap_outputs(&mut self, empty: &mut Vec<Output>) {
+    pub fn swap_outputs(&mut self, empty: &mut Vec<ClientAction>) {
         std::mem::swap(&mut self.outputs, empty);
     }
 
@@ -249,7 +249,7 @@ impl ClientMachine {
         .flatten()
         .chain(self.servers.search_due_at())
         .min()
-        .filter(|at| *at != NEVER)
+        .filter(|at| *at != NO_DEADLINE)
     }
 
     /// The address of a server; `None` for the in-process node.
@@ -370,13 +370,13 @@ impl ClientMachine {
         let id = CallId(self.next_call);
         self.next_call += 1;
         if self.is_read_only && call.kind.changes_map() {
-            self.outputs.push(Output::Finish(id, CallOutcome::ReadOnly));
+            self.outputs.push(ClientAction::Finish(id, CallOutcome::ReadOnly));
             return id;
         }
         // A slow disk must not fail the calls of a private map. Each has a caller that waits, which bounds them.
         let is_exempt = call.is_urgent() || self.needs_no_timer(call.deadline());
-        if self.calls.len() + self.batches.writes_in_flight() >= CALLS_MAX && !is_exempt {
-            self.outputs.push(Output::Finish(id, CallOutcome::Full(Limit::Calls)));
+        if self.calls.len() + self.batches.writes_in_flight() >= CALLS_IN_FLIGHT_MAX && !is_exempt {
+            self.outputs.push(ClientAction::Finish(id, CallOutcome::Full(Limit::Calls)));
             return id;
         }
         self.calls.insert(id, call);
@@ -397,7 +397,7 @@ impl ClientMachine {
 
     fn finish_call(&mut self, id: CallId, ending: CallOutcome) {
         self.remove_call(id);
-        self.outputs.push(Output::Finish(id, ending));
+        self.outputs.push(ClientAction::Finish(id, ending));
     }
 
     // ---- Time ----
@@ -466,9 +466,9 @@ impl ClientMachine {
     /// Pauses the call with exponential backoff.
     fn back_off(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let pause = BUSY_BACKOFF.0 * 2u32.saturating_pow(call.pauses.min(5));
+        let pause = BUSY_BACKOFF_RANGE.0 * 2u32.saturating_pow(call.pauses.min(5));
         call.pauses = call.pauses.saturating_add(1);
-        self.pause_call(id, pause.min(BUSY_BACKOFF.1));
+        self.pause_call(id, pause.min(BUSY_BACKOFF_RANGE.1));
     }
 
     fn pause_call(&mut self, id: CallId, pause: Duration) {
@@ -483,7 +483,7 @@ impl ClientMachine {
             return;
         }
         if !self.servers.current_is_up() {
-            self.outputs.extend(self.servers.next_to_connect(self.now).map(Output::Connect));
+            self.outputs.extend(self.servers.next_to_connect(self.now).map(ClientAction::Connect));
         }
         if self.servers.are_all_gone() {
             return self.fail_calls_as_stopped();
@@ -525,7 +525,7 @@ impl ClientMachine {
         if at == self.now {
             self.servers.record_request(self.now, server);
         }
-        self.outputs.push(Output::Send(server, Request { id: request, body }));
+        self.outputs.push(ClientAction::Send(server, Request { id: request, body }));
     }
 
     /// The request for this call. `None`: the call waits for a sequence number, or has ended.
@@ -552,7 +552,7 @@ impl ClientMachine {
     }
 
     /// Reports that a request was not sent: once for each of its [`ids`](Request::response_ids). It cannot have had an effect, so it does not make its call doubtful.
-    pub fn on_request_unsent(&mut self, now: Duration, request: u64, why: UnsentReason) {
+    pub fn on_request_unsent(&mut self, now: Duration, request: u64, why: UnsentRequestReason) {
         self.flush_and_advance_time(now);
         self.split_batch_of_request(request);
         self.on_session_open_unsent(request);
@@ -564,11 +564,11 @@ impl ClientMachine {
             return;
         }
         match why {
-            UnsentReason::NoRoom => {
+            UnsentRequestReason::NoRoom => {
                 call.set_fallback(CallOutcome::Full(Limit::Sending));
                 self.back_off(id);
             }
-            UnsentReason::NoLink => self.calls.set_state(id, CallState::Ready),
+            UnsentRequestReason::NoLink => self.calls.set_state(id, CallState::Ready),
         }
     }
 }

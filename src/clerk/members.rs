@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use super::deadline::Countdown;
+use super::deadline::DeadlineCountdown;
 use super::error::{Error, Result};
 use super::machine::CallOutcome;
-use super::{Clerk, ForgetOnDrop, unexpected_response};
+use super::{Clerk, ForgetCallOnDrop, unexpected_response};
 use crate::kv::Limits;
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, MemberStatus, Members};
 
 /// Between two polls for whether a change is final.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MEMBER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A voter counts as down if the leader has heard another one this many milliseconds more recently.
 const VOTER_DOWN_AFTER_MS: u64 = 1_000;
@@ -115,7 +115,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Unsupported`]: the leader runs version 0.1.0.
     pub async fn members(&self) -> Result<Members> {
-        let end = Countdown::start(self.deadline);
+        let end = DeadlineCountdown::start(self.deadline);
         loop {
             // Only the leader serves a read index, so this directs the next request to the leader.
             let left = self.with_deadline(end.remaining());
@@ -127,7 +127,7 @@ impl Clerk {
                 ResponseBody::Members(members) if members.leader == Some(members.node) => {
                     return Ok(*members);
                 }
-                ResponseBody::Members(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                ResponseBody::Members(_) => tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await,
                 other => return Err(unexpected_response(&other)),
             }
         }
@@ -151,7 +151,7 @@ impl Clerk {
     /// # Errors
     /// [`MemberError::Unfinished`] says what was missing at the timeout. [`MemberError::Call`]: as [`members`](Self::members).
     pub async fn wait_voter(&self, id: u64, timeout: Duration) -> Result<Members, MemberError> {
-        let (end, mut unfinished) = (Countdown::start(timeout), None);
+        let (end, mut unfinished) = (DeadlineCountdown::start(timeout), None);
         loop {
             let members = match self.with_deadline(end.remaining()).members().await {
                 Ok(members) => members,
@@ -169,11 +169,11 @@ impl Clerk {
                 (Some(_), Some(change)) => change.clone(),
                 (Some(_), None) => format!("node {id} to ask for a vote"),
             };
-            if end.remaining() <= POLL_INTERVAL {
+            if end.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
                 return Err(MemberError::Unfinished { waits_for });
             }
             unfinished = Some(MemberError::Unfinished { waits_for });
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await;
         }
     }
 
@@ -190,7 +190,7 @@ impl Clerk {
     /// # Errors
     /// As [`members`](Self::members).
     pub async fn limits(&self) -> Result<Limits> {
-        let end = Countdown::start(self.deadline);
+        let end = DeadlineCountdown::start(self.deadline);
         let left = || self.with_deadline(end.remaining());
         loop {
             // Directs the client to a member with a log: an empty node does not know the limits.
@@ -203,7 +203,7 @@ impl Clerk {
             {
                 ResponseBody::NodeInfo(about) => match about.limits {
                     Some(limits) => return Ok(limits),
-                    None => tokio::time::sleep(POLL_INTERVAL).await,
+                    None => tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await,
                 },
                 other => return Err(unexpected_response(&other)),
             }
@@ -268,11 +268,11 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, MemberError> {
-        let end = Countdown::start(self.deadline);
+        let end = DeadlineCountdown::start(self.deadline);
         // The client names each target, so that a retry does not make the new leader transfer leadership too.
         let candidates = match to {
             Some(to) => vec![to],
-            None => transfer_candidates(&self.members().await?),
+            None => leadership_transfer_candidates(&self.members().await?),
         };
         let (mut has_begun, mut refusal) = (false, AdminError::Refused("no other voter answers".into()));
         for to in candidates {
@@ -317,19 +317,19 @@ impl Clerk {
         admin_request: AdminRequest,
         has_begun: &mut bool,
     ) -> Result<Option<AdminError>, MemberError> {
-        let end = Countdown::start(self.deadline);
+        let end = DeadlineCountdown::start(self.deadline);
         let mut unfinished = has_begun.then(|| AdminError::UnderWay { waits_for: "a leader".into() });
         loop {
             let left = self.with_deadline(end.remaining());
             match left.admin_request_once(admin_request.clone()).await {
                 Ok(Some(error @ AdminError::UnderWay { .. })) => {
                     *has_begun |= error.may_have_taken_effect();
-                    if end.remaining() <= POLL_INTERVAL {
+                    if end.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
                         // The last attempt may have had no time for a response.
                         return Err(unfinished.filter(|_| end.remaining().is_zero()).unwrap_or(error).into());
                     }
                     unfinished = Some(error);
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await;
                 }
                 // A member of 0.1.0 cannot even name the leader.
                 Ok(Some(AdminError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
@@ -363,7 +363,7 @@ impl Clerk {
         let (id, ending) = self.start_call(|machine, now, deadline| {
             machine.start_request(now, deadline, RequestBody::AdminRequest(admin_request))
         });
-        let _guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
+        let _guard = ForgetCallOnDrop { shared: &self.shared, id: Some(id) };
         match ending.await.map_err(|_| self.shutdown_error())? {
             CallOutcome::Done(ResponseBody::Granted) => Ok(None),
             CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
@@ -376,7 +376,7 @@ impl Clerk {
 }
 
 /// The candidates for a leadership transfer: the other voters that respond, the most up-to-date first.
-fn transfer_candidates(members: &Members) -> Vec<u64> {
+fn leadership_transfer_candidates(members: &Members) -> Vec<u64> {
     let others = members.members.iter().filter(|member| Some(member.id) != members.leader);
     let voters = others.filter(|member| member.role == MemberRole::Voter);
     let mut heard: Vec<_> =
@@ -415,7 +415,10 @@ mod tests {
             ..MemberStatus::default()
         };
         let members = (1..).zip(others).map(member).collect();
-        assert_eq!(transfer_candidates(&Members { leader: Some(1), members, ..Members::default() }), [3, 2]);
+        assert_eq!(
+            leadership_transfer_candidates(&Members { leader: Some(1), members, ..Members::default() }),
+            [3, 2]
+        );
     }
 
     #[test]

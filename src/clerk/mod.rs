@@ -42,19 +42,19 @@ pub use self::bulk::load::{LoadCause, LoadError, Row};
 pub use self::bulk::put_many::PutManyError;
 pub use self::connection::connect::{ConnectError, ConnectOptions};
 pub(crate) use self::connection::driver::LinkEvents;
-use self::connection::driver::{ClientCore, DriverState};
-use self::connection::flush::{self, FlushRoute};
+use self::connection::driver::{ClientCore, ClientDriverState};
+use self::connection::flush::{self, BatchDestination};
 use self::connection::inline::InlineReplica;
 use self::connection::link::{Connector, LocalServer};
 use self::connection::shelf::LentMapCell;
 use self::error::{Error, Result};
-use self::fork::ProcessBound;
+use self::fork::ForkGuarded;
 pub use self::lease::election::Election;
 pub use self::lease::keeper::Lease;
 pub use self::lease::lock::Lock;
 pub use self::lease::register::Registration;
 pub use self::machine::Reads;
-use self::machine::{CallId, CallOutcome, ClientMachine, NEVER, ServerAddress, ServerId};
+use self::machine::{CallId, CallOutcome, ClientMachine, NO_DEADLINE, ServerAddress, ServerId};
 pub use self::members::MemberError;
 pub use self::pairs::Pairs;
 pub use self::pending::Pending;
@@ -66,17 +66,17 @@ pub use self::watch::cursor::{Change, Event, Update, View};
 pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
 pub use self::writes::{Compared, Written};
-use crate::kv::{LimitError, WINDOW_MIN};
+use crate::kv::{LimitError, SESSION_WINDOW_MIN};
 use crate::wire::client::{Refusal, ResponseBody, ServerTiming};
 
 /// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The most unresolved writes per client; further writes wait. The map's own window is at least as large.
-const WINDOW: u64 = WINDOW_MIN as u64;
+const UNRESOLVED_WRITES_MAX: u64 = SESSION_WINDOW_MIN as u64;
 
 /// The id of a call that was refused before it began. The state machine's ids start at 1.
-const NO_CALL: CallId = CallId(0);
+const UNSTARTED_CALL_ID: CallId = CallId(0);
 
 /// A client of the replicated map.
 ///
@@ -95,7 +95,7 @@ const NO_CALL: CallId = CallId(0);
 #[doc(alias("Client"))]
 #[derive(Clone)]
 pub struct Clerk {
-    shared: ProcessBound<Arc<ClientCore>>,
+    shared: ForkGuarded<Arc<ClientCore>>,
     deadline: Duration,
     /// How long after its deadline a write with an unknown outcome is retried.
     resolves_for: Duration,
@@ -110,24 +110,27 @@ pub struct Clerk {
 impl Clerk {
     /// A client of these servers. The first call connects, with the certificate of `connector`.
     pub(crate) fn new(servers: Vec<ServerAddress>, connector: Connector) -> Self {
-        let mut machine = ClientMachine::with_random(servers, WINDOW, random_u64);
+        let mut machine = ClientMachine::with_random(servers, UNRESOLVED_WRITES_MAX, random_u64);
         machine.start_member_refresh();
         Self::from_machine(machine, connector)
     }
 
     /// The client of a private map, whose calls have no deadline unless one is set.
     pub(crate) fn for_private_map(connector: Connector) -> Self {
-        let mut machine =
-            ClientMachine::with_random(vec![ServerAddress::Local { alias: None }], WINDOW, random_u64);
+        let mut machine = ClientMachine::with_random(
+            vec![ServerAddress::Local { alias: None }],
+            UNRESOLVED_WRITES_MAX,
+            random_u64,
+        );
         machine.make_private();
-        Self { deadline: NEVER, is_private: true, ..Self::from_machine(machine, connector) }
+        Self { deadline: NO_DEADLINE, is_private: true, ..Self::from_machine(machine, connector) }
     }
 
     fn from_machine(machine: ClientMachine, connector: Connector) -> Self {
         let shared = ClientCore::start(machine, connector);
-        flush::start_flush_task(&shared, FlushRoute::Remote, &Handle::current());
+        flush::start_flush_task(&shared, BatchDestination::Remote, &Handle::current());
         Self {
-            shared: ProcessBound::new(shared),
+            shared: ForkGuarded::new(shared),
             deadline: DEFAULT_DEADLINE,
             resolves_for: Duration::ZERO,
             reads: Reads::Newest,
@@ -144,7 +147,7 @@ impl Clerk {
 
     /// Whether the calls of this handle have a deadline.
     pub(crate) fn has_deadline(&self) -> bool {
-        self.deadline != NEVER
+        self.deadline != NO_DEADLINE
     }
 
     /// Makes every write of this client fail with [`Error::ReadOnly`].
@@ -154,12 +157,12 @@ impl Clerk {
 
     /// A handle for the client's own requests, which try another server after `deadline`. A private map has no other.
     pub(super) fn with_internal_deadline(&self, deadline: Duration) -> Self {
-        self.with_deadline(if self.is_private { NEVER } else { deadline })
+        self.with_deadline(if self.is_private { NO_DEADLINE } else { deadline })
     }
 
     /// Has the node's own runtime flush the write batches that go to the in-process node.
     pub(crate) fn flush_in_process_on(&self, runtime: &Handle) {
-        flush::start_flush_task(&self.shared, FlushRoute::InProcess, runtime);
+        flush::start_flush_task(&self.shared, BatchDestination::InProcess, runtime);
     }
 
     /// Lets blocking callers run this replica on their own threads.
@@ -220,7 +223,7 @@ impl Clerk {
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> Result<ResponseBody> {
         let (id, ending) = self.start_call(begin);
-        let guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
+        let guard = ForgetCallOnDrop { shared: &self.shared, id: Some(id) };
         let ending = ending.await.map_err(|_| self.shutdown_error())?;
         guard.disarm();
         ending.into_result(self.deadline)
@@ -231,8 +234,8 @@ impl Clerk {
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> (CallId, oneshot::Receiver<CallOutcome>) {
         let (sender, receiver) = oneshot::channel();
-        let mut id = NO_CALL;
-        let input = |state: &mut DriverState, now: Duration| {
+        let mut id = UNSTARTED_CALL_ID;
+        let input = |state: &mut ClientDriverState, now: Duration| {
             if self.is_forked() {
                 return;
             }
@@ -301,23 +304,23 @@ fn random_u64() -> u64 {
     getrandom::u64().unwrap_or_else(|_| RandomState::new().build_hasher().finish())
 }
 
-fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
+fn copy_to_bytes(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }
 
 /// Forgets a call whose future is dropped before its end.
-struct ForgetOnDrop<'a> {
+struct ForgetCallOnDrop<'a> {
     shared: &'a Arc<ClientCore>,
     id: Option<CallId>,
 }
 
-impl ForgetOnDrop<'_> {
+impl ForgetCallOnDrop<'_> {
     fn disarm(mut self) {
         self.id = None;
     }
 }
 
-impl Drop for ForgetOnDrop<'_> {
+impl Drop for ForgetCallOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
             self.shared.forget_call(id);

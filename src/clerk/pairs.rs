@@ -8,16 +8,16 @@ use futures_core::Stream;
 
 use super::error::Result;
 use super::{Clerk, Snapshot, unexpected_response};
-use crate::kv::{Keys, PAGE_PAIRS, Page, Pair, Scan, SnapshotRead, SnapshotResponse};
+use crate::kv::{Keys, Page, Pair, ReadSnapshotQuery, ReadSnapshotResponse, SCAN_PAGE_PAIRS_MAX, Scan};
 use crate::wire::client::ResponseBody;
 
 /// The size of the first page. Each later page may be four times as large, so a reader that stops early has fetched little.
-const FIRST_PAGE_PAIRS: u32 = 16;
+const FIRST_SCAN_PAGE_PAIRS: u32 = 16;
 
 /// The pairs of a range, from [`Clerk::pairs`] or a [`Snapshot`]. Holds one page at a time, and ends after the first error.
 #[must_use = "nothing is read until the stream is polled"]
 pub struct Pairs {
-    source: PageSource,
+    source: ScanPageSource,
     /// The scan of the page that is fetched next. `None`: there is none.
     scan: Option<Scan>,
     fetching: Option<Pin<Box<dyn Future<Output = Result<Page>> + Send>>>,
@@ -27,10 +27,10 @@ pub struct Pairs {
 }
 
 #[derive(Clone)]
-pub(super) enum PageSource {
+pub(super) enum ScanPageSource {
     Map(Clerk),
     MapBack(Clerk),
-    Snapshot(Snapshot, fn(Scan) -> SnapshotRead),
+    Snapshot(Snapshot, fn(Scan) -> ReadSnapshotQuery),
 }
 
 impl Clerk {
@@ -50,7 +50,7 @@ impl Clerk {
     /// ```
     #[doc(alias("iter", "range"))]
     pub fn pairs(&self, keys: Keys) -> Pairs {
-        Pairs::new(PageSource::Map(self.with_one_cluster()), keys)
+        Pairs::new(ScanPageSource::Map(self.with_one_cluster()), keys)
     }
 
     /// As [`pairs`](Self::pairs), in descending key order. A server must be of version 0.3.0 or later.
@@ -65,7 +65,7 @@ impl Clerk {
     /// ```
     #[doc(alias("rev", "reverse", "last", "pairs_back"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
-        Pairs::new(PageSource::MapBack(self.with_one_cluster()), keys)
+        Pairs::new(ScanPageSource::MapBack(self.with_one_cluster()), keys)
     }
 
     /// A page in descending key order. A server reads backwards only in a read snapshot.
@@ -73,18 +73,18 @@ impl Clerk {
         let lent = self
             .lent_map_for_scan(&scan)
             .await?
-            .and_then(|loan| self.read_page_from_loan(&loan, SnapshotRead::PageBack, scan.clone()));
+            .and_then(|loan| self.read_page_from_loan(&loan, ReadSnapshotQuery::PageBack, scan.clone()));
         match lent {
-            Some(ResponseBody::Snapshot { response: SnapshotResponse::Page(page), .. }) => Ok(page),
+            Some(ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. }) => Ok(page),
             Some(other) => Err(unexpected_response(&other)),
-            None => self.snapshot().await?.read_page(SnapshotRead::PageBack(scan)).await,
+            None => self.snapshot().await?.read_page(ReadSnapshotQuery::PageBack(scan)).await,
         }
     }
 }
 
 impl Pairs {
-    pub(super) fn new(source: PageSource, keys: Keys) -> Self {
-        let scan = Some(Scan { keys, after: None, limit: FIRST_PAGE_PAIRS });
+    pub(super) fn new(source: ScanPageSource, keys: Keys) -> Self {
+        let scan = Some(Scan { keys, after: None, limit: FIRST_SCAN_PAGE_PAIRS });
         Self { source, scan, fetching: None, page: Vec::new().into_iter(), wanted: usize::MAX }
     }
 
@@ -114,7 +114,7 @@ impl Pairs {
     }
 }
 
-impl PageSource {
+impl ScanPageSource {
     fn clerk(&self) -> &Clerk {
         match self {
             Self::Map(clerk) | Self::MapBack(clerk) => clerk,
@@ -154,7 +154,7 @@ impl Stream for Pairs {
             *fetching = None;
             let (asked, fetched) = (scan.take(), fetched?);
             let rest = asked.and_then(|asked| asked.next(&fetched));
-            *scan = rest.map(|rest| Scan { limit: PAGE_PAIRS.min(4 * rest.limit), ..rest });
+            *scan = rest.map(|rest| Scan { limit: SCAN_PAGE_PAIRS_MAX.min(4 * rest.limit), ..rest });
             *page = fetched.pairs.into_iter();
         }
         Poll::Ready(None)

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use super::error::{Error, Result};
 use super::machine::{CallId, CallOutcome};
 use super::writes::{Written, into_written};
-use super::{Clerk, ForgetOnDrop};
+use super::{Clerk, ForgetCallOnDrop};
 use crate::wire::client::ResponseBody;
 
 /// A write whose outcome is unknown. It keeps its sequence number, so resolving it can never execute it twice. Dropping it
@@ -21,29 +21,29 @@ pub struct Pending {
     /// Boxed, to keep every `Result` small.
     clerk: Box<Clerk>,
     id: Option<CallId>,
-    doubt: UnknownCause,
+    doubt: UnknownOutcomeCause,
 }
 
 /// Why a write's outcome is unknown.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum UnknownCause {
+pub(super) enum UnknownOutcomeCause {
     Deadline,
     /// The client is closed; or the in-process node has stopped, and the client knows no other server.
     Stopped,
     RuntimeEnded,
 }
 
-impl UnknownCause {
+impl UnknownOutcomeCause {
     /// Why the outcome is unknown, and what to do.
     pub(super) fn message(self) -> &'static str {
         match self {
-            UnknownCause::Deadline => {
+            UnknownOutcomeCause::Deadline => {
                 "the deadline passed after the write had been sent; resolve its Pending to learn the outcome"
             }
-            UnknownCause::Stopped => {
+            UnknownOutcomeCause::Stopped => {
                 "the map was closed, or its node stopped, before the answer came; open it again and read the data"
             }
-            UnknownCause::RuntimeEnded => {
+            UnknownOutcomeCause::RuntimeEnded => {
                 "the tokio runtime of this client has ended; read the data with a client on a running one"
             }
         }
@@ -138,20 +138,20 @@ impl Clerk {
         &self,
         (id, ending): (CallId, oneshot::Receiver<CallOutcome>),
     ) -> Result<ResponseBody> {
-        let guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
+        let guard = ForgetCallOnDrop { shared: &self.shared, id: Some(id) };
         let mut ending = ending.await;
         if matches!(ending, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {
             ending = self.resume_call(id, self.resolves_for).await;
         }
         guard.disarm();
         let doubt = match ending {
-            Ok(CallOutcome::Unknown) if self.shared.has_no_server_left() => UnknownCause::Stopped,
-            Ok(CallOutcome::Unknown) => UnknownCause::Deadline,
+            Ok(CallOutcome::Unknown) if self.shared.has_no_server_left() => UnknownOutcomeCause::Stopped,
+            Ok(CallOutcome::Unknown) => UnknownOutcomeCause::Deadline,
             Ok(ending) => return ending.into_result(self.deadline),
             Err(_) if self.is_forked() => return Err(Error::Forked),
-            Err(_) if self.shared.is_closed() => UnknownCause::Stopped,
+            Err(_) if self.shared.is_closed() => UnknownOutcomeCause::Stopped,
             // Without its runtime the client has no connection on which a response could arrive.
-            Err(_) => UnknownCause::RuntimeEnded,
+            Err(_) => UnknownOutcomeCause::RuntimeEnded,
         };
         Err(Error::Unknown(Pending { clerk: self.clone().into(), id: Some(id), doubt }))
     }

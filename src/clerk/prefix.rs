@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes};
 
 use super::Clerk;
 use super::error::Result;
-use crate::kv::{Page, Scan, Selected, SnapshotResponse};
+use crate::kv::{Page, ReadSnapshotResponse, Scan, SelectResult};
 use crate::wire::client::ResponseBody;
 
 impl Clerk {
@@ -30,11 +30,13 @@ impl Clerk {
         let strip = |key: &mut Bytes| key.advance(self.prefix.len().min(key.len()));
         let strip_all = |page: &mut Page| page.pairs.iter_mut().for_each(|pair| strip(&mut pair.key));
         if let ResponseBody::Page { page, .. }
-        | ResponseBody::Selected { selected: Selected::Page(page), .. }
-        | ResponseBody::Snapshot { response: SnapshotResponse::Page(page), .. } = answer
+        | ResponseBody::Selected { selected: SelectResult::Page(page), .. }
+        | ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. } = answer
         {
             strip_all(page);
-        } else if let ResponseBody::Snapshot { response: SnapshotResponse::Counted { last, .. }, .. } = answer
+        } else if let ResponseBody::Snapshot {
+            response: ReadSnapshotResponse::Counted { last, .. }, ..
+        } = answer
         {
             last.iter_mut().for_each(strip);
         } else if let ResponseBody::WatchResponse(followed) = answer {

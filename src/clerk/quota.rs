@@ -1,6 +1,6 @@
 //! Calls that show and set the quota of the map.
 
-use super::deadline::Countdown;
+use super::deadline::DeadlineCountdown;
 use super::error::Result;
 use super::{Clerk, MemberError, unexpected_response};
 use crate::wire::client::{Metrics, RequestBody, ResponseBody};
@@ -8,9 +8,9 @@ use crate::wire::members::AdminRequest;
 use crate::wire::quota::{Quota, QuotaSource};
 
 /// The smallest quota that has room for a key: one byte, and the overhead of a pair.
-const QUOTA_MIN: u64 = 65;
+const QUOTA_BYTES_MIN: u64 = 65;
 /// The quota that freezes the map's size.
-const FREEZING_QUOTA: u64 = 1;
+const QUOTA_FORBIDDING_GROWTH: u64 = 1;
 
 impl Clerk {
     /// How large the map is, and the size at which writes that grow it fail with
@@ -19,7 +19,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota: [`Error::Unsupported`](crate::Error::Unsupported).
     pub async fn quota(&self) -> Result<Quota> {
-        let end = Countdown::start(self.deadline);
+        let end = DeadlineCountdown::start(self.deadline);
         // Only the leader serves a read index, so this directs the next request to the leader.
         self.read_index().await?;
         let left = self.with_deadline(end.remaining());
@@ -70,12 +70,14 @@ impl Clerk {
     /// See [`MemberError`]. Needs a member's or an operator's identity, and no member may run version 0.2.0 or earlier, nor
     /// keep the way back to it open with [`NodeOptions::max_protocol`](crate::NodeOptions::max_protocol).
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
-        if let Some(bytes) = bytes.filter(|bytes| *bytes < QUOTA_MIN && *bytes != FREEZING_QUOTA) {
+        if let Some(bytes) =
+            bytes.filter(|bytes| *bytes < QUOTA_BYTES_MIN && *bytes != QUOTA_FORBIDDING_GROWTH)
+        {
             return Err(MemberError::Refused(format!(
-                "a quota of {bytes} bytes has no room for a single key: give a size of at least {QUOTA_MIN} bytes"
+                "a quota of {bytes} bytes has no room for a single key: give a size of at least {QUOTA_BYTES_MIN} bytes"
             )));
         }
-        let end = Countdown::start(self.deadline);
+        let end = DeadlineCountdown::start(self.deadline);
         // Checks the leader's version first: an old leader would not understand the admin request, and would not report that.
         self.quota().await?;
         self.with_deadline(end.remaining()).admin_request(AdminRequest::Quota(bytes)).await

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::error::{Error, Limit, Result};
-use super::machine::CLOSE_TIMEOUT;
-use super::pairs::{PageSource, Pairs};
+use super::machine::READ_SNAPSHOT_CLOSE_TIMEOUT;
+use super::pairs::{Pairs, ScanPageSource};
 use super::transaction::calls::{check_read_size, values_too_long_error};
-use super::{Clerk, Reads, copy, random_u64, unexpected_response};
+use super::{Clerk, Reads, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    Keys, Page, ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, SnapshotResponse, Versioned, WantedKey,
+    Keys, Page, ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse, Scan,
+    SelectedKey, Versioned,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -56,13 +57,14 @@ impl Clerk {
     /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: it is too old.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let (clerk, token) = (self.with_one_cluster(), random_u64());
-        let mut opening = OpeningGuard { clerk: self, token, taken: None };
-        match clerk.run_query(Query::Snapshot(SnapshotRequest::Open { token }.into()), self.reads).await? {
-            ResponseBody::Snapshot { index, response: SnapshotResponse::Opened } => {
+        let mut opening = ReadSnapshotOpenGuard { clerk: self, token, taken: None };
+        match clerk.run_query(Query::Snapshot(ReadSnapshotRequest::Open { token }.into()), self.reads).await?
+        {
+            ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened } => {
                 let id = *opening.taken.insert(ReadSnapshotId { index, token });
                 Ok(Snapshot { open: Arc::new(OpenReadSnapshot { clerk, id }), prefix: self.prefix.clone() })
             }
-            ResponseBody::Snapshot { response: SnapshotResponse::TooMany, .. } => {
+            ResponseBody::Snapshot { response: ReadSnapshotResponse::TooMany, .. } => {
                 Err(Error::busy(Limit::Snapshots))
             }
             other => Err(unexpected_response(&other)),
@@ -80,10 +82,10 @@ impl Clerk {
             let part = |scan| async {
                 // The parts of a large range let the thread's other tasks run between them.
                 tokio::task::coop::consume_budget().await;
-                self.read_page_from_loan(&loan, SnapshotRead::Count, scan).ok_or(Error::SnapshotExpired)
+                self.read_page_from_loan(&loan, ReadSnapshotQuery::Count, scan).ok_or(Error::SnapshotExpired)
             };
             // A part that needs the disk is for the node, which then counts the whole range.
-            if let Ok(count) = count_in_parts(keys.clone(), part).await {
+            if let Ok(count) = count_keys_in_parts(keys.clone(), part).await {
                 return Ok(count);
             }
         }
@@ -115,11 +117,13 @@ impl Snapshot {
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Option<Versioned>>> {
         match self
-            .read(SnapshotRead::Keys(keys.into_iter().map(|key| WantedKey(copy(key))).collect()))
+            .read(ReadSnapshotQuery::Keys(
+                keys.into_iter().map(|key| SelectedKey(copy_to_bytes(key))).collect(),
+            ))
             .await?
         {
-            ResponseBody::Snapshot { response: SnapshotResponse::Values(values), .. } => Ok(values),
-            ResponseBody::Snapshot { response: SnapshotResponse::TooLong, .. } => {
+            ResponseBody::Snapshot { response: ReadSnapshotResponse::Values(values), .. } => Ok(values),
+            ResponseBody::Snapshot { response: ReadSnapshotResponse::TooLong, .. } => {
                 Err(values_too_long_error())
             }
             other => Err(unexpected_response(&other)),
@@ -128,13 +132,13 @@ impl Snapshot {
 
     /// The pairs of a range in ascending key order, read page by page.
     pub fn range(&self, keys: Keys) -> Pairs {
-        Pairs::new(PageSource::Snapshot(self.clone(), SnapshotRead::Page), keys)
+        Pairs::new(ScanPageSource::Snapshot(self.clone(), ReadSnapshotQuery::Page), keys)
     }
 
     /// The pairs of a range in descending key order, read page by page.
     #[doc(alias("rev", "reverse", "last"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
-        Pairs::new(PageSource::Snapshot(self.clone(), SnapshotRead::PageBack), keys)
+        Pairs::new(ScanPageSource::Snapshot(self.clone(), ReadSnapshotQuery::PageBack), keys)
     }
 
     /// The number of pairs in a range. The member counts them, 50,000 per request, and sends none.
@@ -142,7 +146,7 @@ impl Snapshot {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn count(&self, keys: Keys) -> Result<u64> {
-        count_in_parts(keys, |scan| self.read(SnapshotRead::Count(scan))).await
+        count_keys_in_parts(keys, |scan| self.read(ReadSnapshotQuery::Count(scan))).await
     }
 
     /// A handle to this snapshot whose keys are under the prefix of `clerk`.
@@ -155,21 +159,21 @@ impl Snapshot {
         &self.open.clerk
     }
 
-    pub(super) async fn read_page(&self, read: SnapshotRead) -> Result<Page> {
+    pub(super) async fn read_page(&self, read: ReadSnapshotQuery) -> Result<Page> {
         match self.read(read).await? {
-            ResponseBody::Snapshot { response: SnapshotResponse::Page(page), .. } => Ok(page),
+            ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. } => Ok(page),
             other => Err(unexpected_response(&other)),
         }
     }
 
-    async fn read(&self, read: SnapshotRead) -> Result<ResponseBody> {
+    async fn read(&self, read: ReadSnapshotQuery) -> Result<ResponseBody> {
         let clerk = Clerk { prefix: self.prefix.clone(), ..self.open.clerk.clone() };
-        let request = SnapshotRequest::Read(self.open.id, read);
+        let request = ReadSnapshotRequest::Read(self.open.id, read);
         let keys = request.keys_and_scan().0.len();
         check_read_size(keys, request.memory_bytes() + keys * clerk.prefix.len())?;
         match clerk.run_query(Query::Snapshot(request.into()), clerk.reads).await {
             // A member that is too old for read snapshots is asked only once the holder is disconnected.
-            Ok(ResponseBody::Snapshot { response: SnapshotResponse::Gone, .. })
+            Ok(ResponseBody::Snapshot { response: ReadSnapshotResponse::Gone, .. })
             | Err(Error::Unsupported(_)) => Err(Error::SnapshotExpired),
             result => result,
         }
@@ -177,14 +181,14 @@ impl Snapshot {
 }
 
 /// Adds up the parts of a count, which must all come from one state.
-async fn count_in_parts<F: Future<Output = Result<ResponseBody>>>(
+async fn count_keys_in_parts<F: Future<Output = Result<ResponseBody>>>(
     keys: Keys,
     part: impl Fn(Scan) -> F,
 ) -> Result<u64> {
     let (mut scan, mut count) = (Scan { keys, after: None, limit: u32::MAX }, 0_u64);
     loop {
         match part(scan.clone()).await? {
-            ResponseBody::Snapshot { response: SnapshotResponse::Counted { pairs, last }, .. } => {
+            ResponseBody::Snapshot { response: ReadSnapshotResponse::Counted { pairs, last }, .. } => {
                 (count, scan.after) = (count.saturating_add(pairs), last)
             }
             other => return Err(unexpected_response(&other)),
@@ -196,14 +200,14 @@ async fn count_in_parts<F: Future<Output = Result<ResponseBody>>>(
 }
 
 /// Closes what an open has left on a member if its future is dropped between the response and the next poll.
-struct OpeningGuard<'a> {
+struct ReadSnapshotOpenGuard<'a> {
     clerk: &'a Clerk,
     token: u64,
     /// The snapshot that the caller gets.
     taken: Option<ReadSnapshotId>,
 }
 
-impl Drop for OpeningGuard<'_> {
+impl Drop for ReadSnapshotOpenGuard<'_> {
     fn drop(&mut self) {
         // A stale read may also have opened snapshots on members that turned out to lag.
         if self.taken.is_none() || self.clerk.reads == Reads::Any {
@@ -217,8 +221,8 @@ impl Drop for OpeningGuard<'_> {
 impl Drop for OpenReadSnapshot {
     /// Sends the request without waiting. If it is lost, the snapshot expires.
     fn drop(&mut self) {
-        let (close, reads) = (Query::Snapshot(SnapshotRequest::Close(self.id).into()), self.clerk.reads);
-        let clerk = self.clerk.with_internal_deadline(CLOSE_TIMEOUT);
+        let (close, reads) = (Query::Snapshot(ReadSnapshotRequest::Close(self.id).into()), self.clerk.reads);
+        let clerk = self.clerk.with_internal_deadline(READ_SNAPSHOT_CLOSE_TIMEOUT);
         let _unawaited =
             clerk.start_call(|machine, now, deadline| machine.start_read(now, deadline, close, reads));
     }

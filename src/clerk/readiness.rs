@@ -9,7 +9,7 @@ use super::error::{Error, Result};
 use crate::wire::report::{NodeReport, Readiness};
 
 /// Between two looks at a node that is catching up. A follower learns of a commit a tick or two after the leader.
-const POLL_INTERVAL: Duration = Duration::from_millis(30);
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 impl Clerk {
     /// Has a quorum confirm the commit index, then gives the node that `report` asks the rest of `timeout` to apply it.
@@ -28,7 +28,9 @@ impl Clerk {
         };
         loop {
             match report().await?.readiness(committed) {
-                Readiness::CatchingUp { .. } if begun.elapsed() < timeout => sleep(POLL_INTERVAL).await,
+                Readiness::CatchingUp { .. } if begun.elapsed() < timeout => {
+                    sleep(READINESS_POLL_INTERVAL).await
+                }
                 verdict => return Ok(verdict),
             }
         }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use raftmap_storage::types::Index;
 use tokio::task::coop::consume_budget;
 
-use super::connection::shelf::Loan;
+use super::connection::shelf::LentMapHandle;
 use super::error::Result;
-use super::{Clerk, Reads, copy, too_large_error, unexpected_response};
-use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, SnapshotRead, Versioned};
+use super::{Clerk, Reads, copy_to_bytes, too_large_error, unexpected_response};
+use crate::kv::{KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotQuery, Scan, Versioned};
 use crate::wire::client::{Query, ResponseBody};
 
 impl Clerk {
@@ -199,7 +199,7 @@ impl Clerk {
         if !self.prefix.is_empty() || key.len() > KEY_BYTES_MAX as usize {
             return None;
         }
-        self.read_lent(reads, |loan| {
+        self.read_from_lent_map(reads, |loan| {
             let map = &loan.lent.map;
             let found = map
                 .get(key)
@@ -211,7 +211,7 @@ impl Clerk {
 
     /// Boxed, so that the future of a get stays small.
     fn get_by_query<'a>(&'a self, key: &[u8], reads: Reads) -> ReadFuture<'a, (u64, Option<Versioned>)> {
-        let query = Query::Get { key: copy(key) };
+        let query = Query::Get { key: copy_to_bytes(key) };
         Box::pin(async move {
             match self.run_query(query, reads).await? {
                 ResponseBody::Got { index, found } => Ok((index.0, found)),
@@ -228,8 +228,9 @@ impl Clerk {
         consume_budget().await;
         // The state of a read snapshot is fixed, so it needs no quorum.
         let is_fixed = matches!(&query, Query::Snapshot(request) if request.id().is_some());
-        let lent = self
-            .read_lent(if is_fixed { Reads::Any } else { reads }, |loan| self.query_lent_map(loan, &query));
+        let lent = self.read_from_lent_map(if is_fixed { Reads::Any } else { reads }, |loan| {
+            self.query_lent_map(loan, &query)
+        });
         let mut answer = match lent {
             Some(answer) => answer,
             None => {
@@ -242,17 +243,17 @@ impl Clerk {
     }
 
     /// The lent map, to be read in place of a read snapshot within the range of `scan`.
-    pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<Loan>>> {
+    pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<LentMapHandle>>> {
         check_key_length(self.prefix.len() + scan.longest_key())?;
         consume_budget().await;
-        Ok(self.read_lent(self.reads, |loan| Some(loan.clone())))
+        Ok(self.read_from_lent_map(self.reads, |loan| Some(loan.clone())))
     }
 
     /// Reads from a [`lent_map_for_scan`](Self::lent_map_for_scan), as a server would from a read snapshot. `None`: the node must.
     pub(super) fn read_page_from_loan(
         &self,
-        loan: &Loan,
-        read: fn(Scan) -> SnapshotRead,
+        loan: &LentMapHandle,
+        read: fn(Scan) -> ReadSnapshotQuery,
         mut scan: Scan,
     ) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);
@@ -267,7 +268,7 @@ impl Clerk {
     }
 
     /// The answer of a lent map. `None`: the node must give it, which also deals with any error of a table.
-    pub(super) fn query_lent_map(&self, loan: &Loan, query: &Query) -> Option<ResponseBody> {
+    pub(super) fn query_lent_map(&self, loan: &LentMapHandle, query: &Query) -> Option<ResponseBody> {
         let age = || loan.since.elapsed();
         match loan.lent.serve_query(query, age) {
             Err(_) if self.may_read_tables() => {
@@ -283,9 +284,13 @@ impl Clerk {
     }
 
     /// Applies `read` to the map that the in-process node has lent. `None`: there is none that is as fresh as `reads` requires.
-    pub(super) fn read_lent<T>(&self, reads: Reads, read: impl FnOnce(&Arc<Loan>) -> Option<T>) -> Option<T> {
+    pub(super) fn read_from_lent_map<T>(
+        &self,
+        reads: Reads,
+        read: impl FnOnce(&Arc<LentMapHandle>) -> Option<T>,
+    ) -> Option<T> {
         self.check_usable().ok()?;
-        self.shared.read_lent(reads, self.bound, read)
+        self.shared.read_from_lent_map(reads, self.bound, read)
     }
 }
 

@@ -22,12 +22,12 @@ use bytes::Bytes;
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::Reads;
-use super::connection::driver::{Connection, DriverState};
-use super::connection::link::{Link, LocalServer, SendOutcome};
+use super::connection::driver::{ClientDriverState, Connection};
+use super::connection::link::{LocalServer, SendOutcome, ServerLink};
 use super::error::{Error, Limit};
 use super::machine::{
-    CallId, CallOutcome, ClientMachine, ConnectFailure, ConnectFailureKind, Output, ServerAddress, ServerId,
-    UnsentReason,
+    CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailure, ConnectFailureKind, ServerAddress,
+    ServerId, UnsentRequestReason,
 };
 use crate::kv::{Command, LimitError, Reply, RequestId, SessionId, Transaction, Write};
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
@@ -60,14 +60,14 @@ fn put_command(value: &str) -> Command {
 fn client_with_session() -> ClientMachine {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2), remote_server(3)], 4);
     let call = machine.start_write(ms(0), ms(1_000), put_command("first"));
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(A)]);
     machine.on_link_up(ms(1), A);
     let open = take_only_request(&mut machine, A);
     assert_eq!(open.body, RequestBody::Open);
     respond(&mut machine, 2, A, open.id, Ok(ResponseBody::Opened { session: SessionId(7) }));
     let first = take_only_request(&mut machine, A);
     respond_written(&mut machine, 3, A, first.id);
-    assert_eq!(machine.take_outputs(), vec![Output::Finish(call, CallOutcome::Done(put_response()))]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Finish(call, CallOutcome::Done(put_response()))]);
     machine
 }
 
@@ -94,7 +94,7 @@ fn respond_written(machine: &mut ClientMachine, at: u64, server: ServerId, id: u
 fn take_only_request(machine: &mut ClientMachine, server: ServerId) -> Request {
     let mut outputs = machine.take_outputs();
     match (outputs.pop(), outputs.is_empty()) {
-        (Some(Output::Send(to, request)), true) if to == server => request,
+        (Some(ClientAction::Send(to, request)), true) if to == server => request,
         (last, _) => panic!("{outputs:?} {last:?}"),
     }
 }
@@ -113,7 +113,7 @@ fn session_sequence_and_ack(request: &Request) -> (u64, u64, u64) {
 fn take_outcome_of(machine: &mut ClientMachine, call: CallId) -> CallOutcome {
     let outputs = machine.take_outputs();
     let mut endings = outputs.into_iter().filter_map(|output| match output {
-        Output::Finish(id, ending) if id == call => Some(ending),
+        ClientAction::Finish(id, ending) if id == call => Some(ending),
         _ => None,
     });
     let ending = endings.next().expect("the call has ended");
@@ -202,7 +202,7 @@ fn a_write_whose_every_attempt_was_refused_is_not_in_doubt() {
         let call = machine.start_write(ms(10), ms(60_000), put_command("x"));
         let first = take_only_request(&mut machine, A);
         machine.tick(ms(400));
-        assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+        assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
         machine.on_link_up(ms(401), B);
         let second = take_only_request(&mut machine, B);
         respond(&mut machine, 402, B, second.id, Err(refusal.clone()));
@@ -230,7 +230,7 @@ fn a_write_beyond_the_session_window_waits_until_the_oldest_write_completes() {
         .take_outputs()
         .into_iter()
         .map(|output| match output {
-            Output::Send(_, request) => request.id,
+            ClientAction::Send(_, request) => request.id,
             other => panic!("{other:?}"),
         })
         .collect();
@@ -240,7 +240,7 @@ fn a_write_beyond_the_session_window_waits_until_the_oldest_write_completes() {
     respond_written(&mut machine, 21, A, requests[0]);
     let outputs = machine.take_outputs();
     assert!(
-        matches!(outputs.as_slice(), [Output::Finish(..), Output::Send(_, request)] if session_sequence_and_ack(request) == (7, 6, 4)),
+        matches!(outputs.as_slice(), [ClientAction::Finish(..), ClientAction::Send(_, request)] if session_sequence_and_ack(request) == (7, 6, 4)),
         "{outputs:?}"
     );
 }
@@ -257,7 +257,7 @@ fn a_lease_renewal_overtakes_writes_that_wait_for_a_sequence_number() {
     let outputs = machine.take_outputs();
     let is_renewal = |request: &Request| matches!(request.body, RequestBody::Transact(_));
     assert!(
-        matches!(&outputs[..], [Output::Finish(..), Output::Send(_, next)] if is_renewal(next)),
+        matches!(&outputs[..], [ClientAction::Finish(..), ClientAction::Send(_, next)] if is_renewal(next)),
         "{outputs:?}"
     );
 }
@@ -272,7 +272,7 @@ fn a_response_is_cheap_to_handle_while_many_writes_wait_for_a_sequence_number() 
     let mut asked = std::collections::VecDeque::new();
     for _ in 0..10_000 {
         asked.extend(machine.take_outputs().into_iter().filter_map(|output| match output {
-            Output::Send(_, request) => Some(request.id),
+            ClientAction::Send(_, request) => Some(request.id),
             _ => None,
         }));
         assert_eq!(asked.len(), 4, "the window is 4");
@@ -342,7 +342,7 @@ fn every_call_ends_by_its_deadline() {
         now = now.max(wake);
         machine.tick(now);
         for output in machine.take_outputs() {
-            if let Output::Finish(call, _) = output {
+            if let ClientAction::Finish(call, _) = output {
                 assert!(ended.insert(call), "{call:?} ended twice");
             }
         }
@@ -356,12 +356,12 @@ fn a_write_that_meets_a_full_send_queue_is_retried_and_is_not_in_doubt() {
     let mut machine = client_with_session();
     let call = machine.start_write(ms(10), ms(100), put_command("x"));
     let first = take_only_request(&mut machine, A);
-    machine.on_request_unsent(ms(10), first.id, UnsentReason::NoRoom);
+    machine.on_request_unsent(ms(10), first.id, UnsentRequestReason::NoRoom);
     assert!(machine.take_outputs().is_empty(), "the connection is given time");
     machine.tick(ms(15));
     let again = take_only_request(&mut machine, A);
     assert_eq!(session_sequence_and_ack(&again), session_sequence_and_ack(&first));
-    machine.on_request_unsent(ms(15), again.id, UnsentReason::NoRoom);
+    machine.on_request_unsent(ms(15), again.id, UnsentRequestReason::NoRoom);
     machine.tick(ms(16));
     assert!(machine.take_outputs().is_empty(), "each pause is longer");
     machine.tick(ms(100));
@@ -378,11 +378,11 @@ fn a_send_failure_of_an_earlier_attempt_does_not_affect_the_attempt_in_flight() 
     machine.on_link_up(ms(2), B);
     machine.on_link_down(ms(3), A);
     let second = take_only_request(&mut machine, B);
-    machine.on_request_unsent(ms(4), first.id, UnsentReason::NoLink);
+    machine.on_request_unsent(ms(4), first.id, UnsentRequestReason::NoLink);
     machine.tick(ms(5));
     assert!(machine.take_outputs().is_empty(), "the attempt at B is still in flight");
     respond(&mut machine, 6, B, second.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
-    assert!(matches!(machine.take_outputs().as_slice(), [Output::Finish(_, CallOutcome::Done(_))]));
+    assert!(matches!(machine.take_outputs().as_slice(), [ClientAction::Finish(_, CallOutcome::Done(_))]));
 }
 
 #[test]
@@ -390,7 +390,7 @@ fn a_write_that_was_unsent_for_lack_of_a_connection_fails_definitely() {
     let mut machine = client_with_session();
     let call = machine.start_write(ms(10), ms(100), put_command("x"));
     let first = take_only_request(&mut machine, A);
-    machine.on_request_unsent(ms(10), first.id, UnsentReason::NoLink);
+    machine.on_request_unsent(ms(10), first.id, UnsentRequestReason::NoLink);
     machine.on_link_down(ms(10), A);
     machine.tick(ms(100));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NoAnswer);
@@ -433,7 +433,9 @@ fn a_window_full_of_writes_in_flight_reports_the_writes_limit_and_not_the_unreso
     assert_eq!(take_outcome_of(&mut machine, parked), CallOutcome::Unknown);
     let calls: Vec<CallId> = (0..3).map(|_| machine.start_write(ms(30), ms(200), put_command("x"))).collect();
     let read = machine.start_read(ms(30), ms(1_000), Query::Len, Reads::Newest);
-    let Some(Output::Send(A, request)) = machine.take_outputs().pop() else { panic!("the read is sent") };
+    let Some(ClientAction::Send(A, request)) = machine.take_outputs().pop() else {
+        panic!("the read is sent")
+    };
     respond(&mut machine, 190, A, request.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
     take_outcome_of(&mut machine, read);
     machine.tick(ms(200));
@@ -464,10 +466,10 @@ fn a_call_timeout_is_cheap_to_handle_while_many_calls_wait_for_a_connection() {
         machine.tick(us(at));
         for output in machine.take_outputs() {
             match output {
-                Output::Disconnect(_) => panic!("no server reports a cluster id"),
-                Output::Connect(server) => machine.on_connect_failed(us(at), server, "refused".into()),
-                Output::Finish(..) => ended += 1,
-                Output::Send(..) => panic!("no server is connected"),
+                ClientAction::Disconnect(_) => panic!("no server reports a cluster id"),
+                ClientAction::Connect(server) => machine.on_connect_failed(us(at), server, "refused".into()),
+                ClientAction::Finish(..) => ended += 1,
+                ClientAction::Send(..) => panic!("no server is connected"),
             }
         }
     }

@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use super::error::{Error, Result};
-use super::{Clerk, copy, unexpected_response};
-use crate::kv::{PARTS_MAX, Pair, Select, Selected, Transacted, Transaction, Wanted, WantedKey, WithTtl};
+use super::{Clerk, copy_to_bytes, unexpected_response};
+use crate::kv::{
+    CONDITIONS_AND_STEPS_MAX, ConditionalSelect, Pair, SelectResult, SelectTarget, SelectedKey, Transacted,
+    Transaction, WithTtl,
+};
 
 impl Clerk {
     /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, in as many reads as that takes.
     #[doc(hidden)]
     pub async fn ttls_of(&self, pairs: &[Pair]) -> Result<Vec<Option<WithTtl>>> {
-        let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), PARTS_MAX);
+        let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), CONDITIONS_AND_STEPS_MAX);
         while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
             match self.get_with_ttl(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
                 Ok(ttls) if ttls.len() == part.len() => found.extend(ttls),
@@ -112,9 +115,10 @@ impl Clerk {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Option<WithTtl>>> {
-        let wanted = Wanted::Ttls(keys.into_iter().map(|key| WantedKey(copy(key))).collect());
-        match self.select(Select { conditions: Vec::new(), wanted }).await? {
-            (_, Selected::Ttls(ttls)) => Ok(ttls),
+        let wanted =
+            SelectTarget::Ttls(keys.into_iter().map(|key| SelectedKey(copy_to_bytes(key))).collect());
+        match self.select(ConditionalSelect { conditions: Vec::new(), wanted }).await? {
+            (_, SelectResult::Ttls(ttls)) => Ok(ttls),
             (_, other) => Err(unexpected_response(&other)),
         }
     }

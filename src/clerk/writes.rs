@@ -3,9 +3,11 @@
 use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
-use super::machine::{BATCHED_BYTES_MAX, CallId, CallOutcome};
-use super::{Clerk, copy, too_large_error, unexpected_response};
-use crate::kv::{Command, CommandRef, CommandVerb, Limits, Prefixed, Reply, Transacted, UnencodedWrite};
+use super::machine::{BATCHABLE_WRITE_BYTES_MAX, CallId, CallOutcome};
+use super::{Clerk, copy_to_bytes, too_large_error, unexpected_response};
+use crate::kv::{
+    Command, CommandRef, Limits, MapCommandKind, PrefixableKeys, Reply, Transacted, UnencodedWrite,
+};
 use crate::wire::client::ResponseBody;
 
 impl Clerk {
@@ -45,7 +47,7 @@ impl Clerk {
     /// # Errors
     /// As [`put`](Self::put); also [`Error::TooLarge`] if the result would exceed the limit on value size.
     pub async fn append(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
-        self.write(Command::Append { key: copy(key), value: copy(value) }).await?.append()
+        self.write(Command::Append { key: copy_to_bytes(key), value: copy_to_bytes(value) }).await?.append()
     }
 
     /// Removes `key`, and returns whether it existed.
@@ -63,7 +65,7 @@ impl Clerk {
     /// # Errors
     /// As [`put`](Self::put).
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool> {
-        self.write(Command::Delete { key: copy(key) }).await?.delete()
+        self.write(Command::Delete { key: copy_to_bytes(key) }).await?.delete()
     }
 
     /// Compare-and-swap: stores `value` if `key` is at `version`, where 0 means absent. Versions are log indexes, so they
@@ -91,7 +93,9 @@ impl Clerk {
         version: u64,
         value: impl AsRef<[u8]>,
     ) -> Result<Compared> {
-        self.write(Command::CompareAndPut { key: copy(key), version, value: copy(value) }).await?.compared()
+        self.write(Command::CompareAndPut { key: copy_to_bytes(key), version, value: copy_to_bytes(value) })
+            .await?
+            .compared()
     }
 
     /// Executes any single-key write, given as a [`Command`].
@@ -119,8 +123,8 @@ impl Clerk {
         key: &[u8],
         value: &[u8],
     ) -> Result<(CallId, oneshot::Receiver<CallOutcome>)> {
-        let put = CommandRef { verb: CommandVerb::Put, key, value };
-        if !self.prefix.is_empty() || key.len() + value.len() > BATCHED_BYTES_MAX {
+        let put = CommandRef { verb: MapCommandKind::Put, key, value };
+        if !self.prefix.is_empty() || key.len() + value.len() > BATCHABLE_WRITE_BYTES_MAX {
             return self.begin_write(put.into());
         }
         put.check(&Limits::WIDEST).map_err(|error| too_large_error(&error))?;

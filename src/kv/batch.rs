@@ -6,18 +6,18 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{Owner, Request, RequestId};
+use super::command::{Request, RequestId, SessionOwner};
 use super::command_ref::CommandRef;
-use super::operation::{OPERATION_OVERHEAD, Operation, TRANSACTION_TAG, WriteRef};
+use super::operation::{BATCHED_TRANSACTION_TAG, OPERATION_OVERHEAD_BYTES, WriteOperation, WriteRef};
 use super::transaction::{Transact, Transaction};
 use crate::codec::{self, Reader, octets};
 
 /// The most writes in a batch.
-pub const BATCH_WRITES_MAX: usize = 128;
+pub const WRITES_PER_BATCH_MAX: usize = 128;
 /// The most bytes of encoded writes in a batch.
 pub const BATCH_BYTES_MAX: usize = 64 << 10;
 
-/// From 1 to [`BATCH_WRITES_MAX`] writes with consecutive sequence numbers.
+/// From 1 to [`WRITES_PER_BATCH_MAX`] writes with consecutive sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "UncheckedBatch")]
 pub struct WriteBatch {
@@ -34,19 +34,19 @@ pub struct WriteBatch {
 }
 
 #[derive(Deserialize)]
-struct UncheckedBatch {
+struct UncheckedWriteBatch {
     first: RequestId,
     #[serde(with = "octets")]
     commands: Bytes,
 }
 
-impl TryFrom<UncheckedBatch> for WriteBatch {
+impl TryFrom<UncheckedWriteBatch> for WriteBatch {
     type Error = &'static str;
 
-    fn try_from(UncheckedBatch { first, commands }: UncheckedBatch) -> Result<Self, Self::Error> {
+    fn try_from(UncheckedWriteBatch { first, commands }: UncheckedWriteBatch) -> Result<Self, Self::Error> {
         let (mut rest, mut count, mut transactions) = (Reader(&commands), 0, 0);
-        while !rest.0.is_empty() && count < BATCH_WRITES_MAX {
-            let operation = Operation::read(&mut rest).ok_or("a write of the batch is malformed")?;
+        while !rest.0.is_empty() && count < WRITES_PER_BATCH_MAX {
+            let operation = WriteOperation::read(&mut rest).ok_or("a write of the batch is malformed")?;
             transactions += usize::from(operation.is_transaction());
             count += 1;
         }
@@ -70,7 +70,7 @@ impl WriteBatch {
     }
 
     fn from_writes<'a>(first: RequestId, writes: impl Iterator<Item = UnencodedWrite<'a>>) -> Option<Self> {
-        let mut builder = BatchBuilder::default();
+        let mut builder = WriteBatchBuilder::default();
         writes.take_while(|write| builder.try_push(*write)).for_each(drop);
         (builder.count > 0).then(|| builder.take_batch(first))
     }
@@ -78,7 +78,7 @@ impl WriteBatch {
     /// A batch of one transaction that has passed its [check](Transaction::check). It may be too long to be sent.
     pub(crate) fn from_one_transaction(Transact { id, transaction }: &Transact) -> Self {
         let write = UnencodedWrite::Transaction(transaction);
-        let mut commands = Vec::with_capacity(write.length() + OPERATION_OVERHEAD);
+        let mut commands = Vec::with_capacity(write.length() + OPERATION_OVERHEAD_BYTES);
         write.encode(&mut commands);
         Self { first: *id, commands: commands.into(), count: 1, transactions: 1 }
     }
@@ -104,14 +104,14 @@ impl WriteBatch {
     }
 
     /// The writes in order, without copies.
-    pub(crate) fn operations(&self) -> impl Iterator<Item = (RequestId, Operation<'_>)> {
+    pub(crate) fn operations(&self) -> impl Iterator<Item = (RequestId, WriteOperation<'_>)> {
         let mut rest = Reader(&self.commands);
         (0..self.count)
-            .map_while(move |position| Some((self.request_id_at(position), Operation::read(&mut rest)?)))
+            .map_while(move |position| Some((self.request_id_at(position), WriteOperation::read(&mut rest)?)))
     }
 
     /// Copies of the writes, in order, as requests of `owner`.
-    pub fn requests(&self, owner: Owner) -> impl Iterator<Item = Request> {
+    pub fn requests(&self, owner: SessionOwner) -> impl Iterator<Item = Request> {
         self.operations().map(move |(id, operation)| WriteRef { owner, id, operation }.into())
     }
 }
@@ -124,20 +124,20 @@ pub(crate) enum UnencodedWrite<'a> {
 }
 
 impl UnencodedWrite<'_> {
-    /// At least [`Operation::length`].
+    /// At least [`WriteOperation::length`].
     pub(crate) fn length(&self) -> usize {
         match self {
-            Self::Command(change) => Operation::Command(*change).length(),
+            Self::Command(change) => WriteOperation::Command(*change).length(),
             Self::Transaction(transaction) => transaction.encoded_length_bound(),
         }
     }
 
-    /// As [`Operation::encode`].
+    /// As [`WriteOperation::encode`].
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Command(change) => change.encode(out),
             Self::Transaction(transaction) => {
-                out.push(TRANSACTION_TAG);
+                out.push(BATCHED_TRANSACTION_TAG);
                 let encoded = codec::encode_into(transaction, out, usize::MAX);
                 debug_assert!(encoded.is_ok(), "its length was checked: {encoded:?}");
             }
@@ -147,18 +147,18 @@ impl UnencodedWrite<'_> {
 
 /// The writes of a batch that is being filled.
 #[derive(Debug, Default)]
-pub(crate) struct BatchBuilder {
+pub(crate) struct WriteBatchBuilder {
     /// Kept from batch to batch.
     commands: Vec<u8>,
     count: usize,
     transactions: usize,
 }
 
-impl BatchBuilder {
+impl WriteBatchBuilder {
     /// Adds a write, if there is room for it.
     pub(crate) fn try_push(&mut self, write: UnencodedWrite<'_>) -> bool {
-        let bytes = self.commands.len() + write.length() + OPERATION_OVERHEAD;
-        let has_room = self.count < BATCH_WRITES_MAX && bytes <= BATCH_BYTES_MAX;
+        let bytes = self.commands.len() + write.length() + OPERATION_OVERHEAD_BYTES;
+        let has_room = self.count < WRITES_PER_BATCH_MAX && bytes <= BATCH_BYTES_MAX;
         if has_room {
             write.encode(&mut self.commands);
             self.count += 1;
@@ -192,8 +192,11 @@ mod tests {
     #[test]
     fn decoding_rejects_a_write_batch_that_is_empty_truncated_or_over_a_limit() {
         let delete = [2, 1, b'k'];
-        assert_eq!(decode_batch(FIRST, &delete.repeat(BATCH_WRITES_MAX)).unwrap().count(), BATCH_WRITES_MAX);
-        assert_eq!(decode_batch(FIRST, &delete.repeat(BATCH_WRITES_MAX + 1)), None);
+        assert_eq!(
+            decode_batch(FIRST, &delete.repeat(WRITES_PER_BATCH_MAX)).unwrap().count(),
+            WRITES_PER_BATCH_MAX
+        );
+        assert_eq!(decode_batch(FIRST, &delete.repeat(WRITES_PER_BATCH_MAX + 1)), None);
         assert_eq!(decode_batch(FIRST, &[]), None);
         assert_eq!(decode_batch(FIRST, &[2, 1, b'k', 2, 1]), None);
         assert_eq!(decode_batch(FIRST, &[4, 0, 1, 2, 1, b'k']).unwrap().transaction_count(), 1);
@@ -214,8 +217,11 @@ mod tests {
             let expected = (2..)
                 .zip(commands)
                 .map(|(sequence, command)| Write { id: RequestId { sequence, ..FIRST }, command })
-                .map(|write| Request::Write { owner: Owner::default(), write });
-            assert!(batch.count() > 10 && batch.requests(Owner::default()).eq(expected.take(batch.count())));
+                .map(|write| Request::Write { owner: SessionOwner::default(), write });
+            assert!(
+                batch.count() > 10
+                    && batch.requests(SessionOwner::default()).eq(expected.take(batch.count()))
+            );
             assert_eq!(decode_batch(FIRST, &batch.commands), Some(batch));
         }
     }

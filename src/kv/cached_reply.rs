@@ -13,7 +13,7 @@
 
 use super::command::Reply;
 use super::limits::LimitError;
-use super::snapshot::format::FIRST_FORMAT_VERSION;
+use super::snapshot::format::FIRST_SNAPSHOT_FORMAT_VERSION;
 use super::transaction::{AbortReason, Aborted, Transacted};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +98,7 @@ impl CachedReply {
 
     /// Whether this is a valid reply in the given snapshot format version.
     pub(super) fn is_valid_in_format(self, version: u8) -> bool {
-        self.to_reply().is_some() || version > FIRST_FORMAT_VERSION && self.to_transaction_result().is_some()
+        self.to_reply().is_some()
+            || version > FIRST_SNAPSHOT_FORMAT_VERSION && self.to_transaction_result().is_some()
     }
 }

@@ -7,7 +7,7 @@
 //! | `Command`  | one change of the map                                                  |
 //! | `Write`    | a command with its request id, executed exactly once                   |
 //! | `Reply`    | what the command did; small, kept until the client acknowledges it     |
-//! | `Outcome`  | the result of the request                                             |
+//! | `ApplyOutcome`  | the result of the request                                             |
 //!
 //! Encoded by bincode: new variants and fields go to the end.
 
@@ -46,7 +46,7 @@ impl fmt::Display for SessionId {
 
 /// A session's owner: a hash of the identity in the client's certificate. Set by the server, never by the client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Owner(pub [u8; 16]);
+pub struct SessionOwner(pub [u8; 16]);
 
 /// One change to the map. A key's version is the log index of its last change: it increases, with gaps; 0 means absent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,11 +90,11 @@ pub enum Command {
 
 /// A checksum that distinguishes commands. Kept in memory only, never in a file or a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Fingerprint(pub u32);
+pub struct WriteFingerprint(pub u32);
 
 impl Command {
     /// Equal for equal commands; different commands collide with a chance of about 1 in 2^32.
-    pub fn fingerprint(&self) -> Fingerprint {
+    pub fn fingerprint(&self) -> WriteFingerprint {
         CommandRef::from(self).fingerprint()
     }
 
@@ -198,19 +198,19 @@ pub enum Request {
     /// Open a session. Not idempotent: a retry opens a second session, and the first is left to expire.
     Open {
         /// The new session's owner.
-        owner: Owner,
+        owner: SessionOwner,
     },
     /// Close a session and drop its cached replies.
     Close {
         /// The requesting client.
-        owner: Owner,
+        owner: SessionOwner,
         /// The session.
         session: SessionId,
     },
     /// Execute a command exactly once.
     Write {
         /// The requesting client.
-        owner: Owner,
+        owner: SessionOwner,
         /// The command and its request id.
         write: Write,
     },
@@ -219,7 +219,7 @@ pub enum Request {
     /// Execute a transaction exactly once. Requires cluster version 2: members running 0.1.0 stop at this entry.
     Transact {
         /// The requesting client.
-        owner: Owner,
+        owner: SessionOwner,
         /// The transaction and its request id.
         transact: Transact,
     },
@@ -227,7 +227,7 @@ pub enum Request {
 
 impl Request {
     /// The owner and id of a request that is executed exactly once.
-    pub fn id(&self) -> Option<(Owner, RequestId)> {
+    pub fn id(&self) -> Option<(SessionOwner, RequestId)> {
         match self {
             Self::Write { owner, write: Write { id, .. } }
             | Self::Transact { owner, transact: Transact { id, .. } } => Some((*owner, *id)),
@@ -236,7 +236,7 @@ impl Request {
     }
 
     /// The fingerprint of the request's command or transaction, if it has one.
-    pub fn fingerprint(&self) -> Option<Fingerprint> {
+    pub fn fingerprint(&self) -> Option<WriteFingerprint> {
         match self {
             Self::Write { write, .. } => Some(write.command.fingerprint()),
             Self::Transact { transact, .. } => Some(transact.transaction.fingerprint()),
@@ -265,7 +265,7 @@ impl Proposal {
 
 /// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum ApplyOutcome {
     /// The session is open.
     Opened {
         /// The session id: the index of this entry.

@@ -5,21 +5,21 @@
 
 use bytes::Bytes;
 
-use super::command::{Command, Fingerprint};
+use super::command::{Command, WriteFingerprint};
 use super::limits::{LimitError, Limits};
 use crate::codec::{Reader, put_number, put_octets};
 
 /// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommandRef<'a> {
-    pub(crate) verb: CommandVerb,
+    pub(crate) verb: MapCommandKind,
     pub(crate) key: &'a [u8],
     /// Empty for a delete.
     pub(crate) value: &'a [u8],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CommandVerb {
+pub(crate) enum MapCommandKind {
     Put,
     Append,
     Delete,
@@ -29,11 +29,11 @@ pub(crate) enum CommandVerb {
 impl<'a> From<&'a Command> for CommandRef<'a> {
     fn from(command: &'a Command) -> Self {
         match command {
-            Command::Put { key, value } => Self { verb: CommandVerb::Put, key, value },
-            Command::Append { key, value } => Self { verb: CommandVerb::Append, key, value },
-            Command::Delete { key } => Self { verb: CommandVerb::Delete, key, value: &[] },
+            Command::Put { key, value } => Self { verb: MapCommandKind::Put, key, value },
+            Command::Append { key, value } => Self { verb: MapCommandKind::Append, key, value },
+            Command::Delete { key } => Self { verb: MapCommandKind::Delete, key, value: &[] },
             Command::CompareAndPut { key, version, value } => {
-                Self { verb: CommandVerb::CompareAndPut { version: *version }, key, value }
+                Self { verb: MapCommandKind::CompareAndPut { version: *version }, key, value }
             }
         }
     }
@@ -45,10 +45,10 @@ impl From<CommandRef<'_>> for Command {
         let mut value = Bytes::from([key, value].concat());
         let key = value.split_to(key.len());
         match verb {
-            CommandVerb::Put => Self::Put { key, value },
-            CommandVerb::Append => Self::Append { key, value },
-            CommandVerb::Delete => Self::Delete { key },
-            CommandVerb::CompareAndPut { version } => Self::CompareAndPut { key, version, value },
+            MapCommandKind::Put => Self::Put { key, value },
+            MapCommandKind::Append => Self::Append { key, value },
+            MapCommandKind::Delete => Self::Delete { key },
+            MapCommandKind::CompareAndPut { version } => Self::CompareAndPut { key, version, value },
         }
     }
 }
@@ -60,46 +60,46 @@ impl<'a> CommandRef<'a> {
         let tag = rest.number()?;
         let key = rest.octets()?;
         let verb = match tag {
-            0 => CommandVerb::Put,
-            1 => CommandVerb::Append,
-            2 => CommandVerb::Delete,
-            3 => CommandVerb::CompareAndPut { version: rest.number()? },
+            0 => MapCommandKind::Put,
+            1 => MapCommandKind::Append,
+            2 => MapCommandKind::Delete,
+            3 => MapCommandKind::CompareAndPut { version: rest.number()? },
             _ => return None,
         };
-        let value = if verb == CommandVerb::Delete { &[] } else { rest.octets()? };
+        let value = if verb == MapCommandKind::Delete { &[] } else { rest.octets()? };
         Some(Self { verb, key, value })
     }
 
     /// Appends the encoding of the [`Command`].
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(match self.verb {
-            CommandVerb::Put => 0,
-            CommandVerb::Append => 1,
-            CommandVerb::Delete => 2,
-            CommandVerb::CompareAndPut { .. } => 3,
+            MapCommandKind::Put => 0,
+            MapCommandKind::Append => 1,
+            MapCommandKind::Delete => 2,
+            MapCommandKind::CompareAndPut { .. } => 3,
         });
         put_octets(out, self.key);
-        if let CommandVerb::CompareAndPut { version } = self.verb {
+        if let MapCommandKind::CompareAndPut { version } = self.verb {
             put_number(out, version);
         }
-        if self.verb != CommandVerb::Delete {
+        if self.verb != MapCommandKind::Delete {
             put_octets(out, self.value);
         }
     }
 
     /// See [`Command::fingerprint`].
-    pub(super) fn fingerprint(&self) -> Fingerprint {
+    pub(super) fn fingerprint(&self) -> WriteFingerprint {
         let (kind, version) = match self.verb {
-            CommandVerb::Put => (0, 0),
-            CommandVerb::Append => (1, 0),
-            CommandVerb::Delete => (2, 0),
-            CommandVerb::CompareAndPut { version } => (3, version),
+            MapCommandKind::Put => (0, 0),
+            MapCommandKind::Append => (1, 0),
+            MapCommandKind::Delete => (2, 0),
+            MapCommandKind::CompareAndPut { version } => (3, version),
         };
         let sum = hash_bytes(
             hash_bytes(folded_multiply(kind ^ HASH_CONSTANTS[0], version ^ HASH_CONSTANTS[1]), self.key),
             self.value,
         );
-        Fingerprint((sum ^ sum >> 32) as u32)
+        WriteFingerprint((sum ^ sum >> 32) as u32)
     }
 
     /// See [`Command::check`].

@@ -5,11 +5,12 @@
 
 use bytes::Bytes;
 
-use super::command::Fingerprint;
+use super::command::WriteFingerprint;
 use super::limits::Limits;
 use super::query::scan::Keys;
 use super::transaction::{
-    COUNTED_MAX, Condition, PARTS_MAX, PUSHED_DIGITS, Step, Transaction, TransactionError,
+    CONDITIONS_AND_STEPS_MAX, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, PUSHED_KEY_SUFFIX_DIGITS, Transaction,
+    TransactionError, TransactionStep,
 };
 use crate::codec::Reader;
 
@@ -24,10 +25,10 @@ pub(crate) struct TransactionRef<'a> {
     counted: u32,
 }
 
-/// A [`Step`] that borrows its key and value.
+/// A [`TransactionStep`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StepRef<'a> {
-    pub(crate) verb: StepVerb<'a>,
+pub(crate) struct TransactionStepRef<'a> {
+    pub(crate) verb: TransactionStepKind<'a>,
     /// Of an insert: the prefix. Of a clear: where the range starts.
     pub(crate) key: &'a [u8],
     /// Empty if the step has none.
@@ -36,20 +37,20 @@ pub(crate) struct StepRef<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StepVerb<'a> {
+pub(crate) enum TransactionStepKind<'a> {
     Put,
     Append,
     Delete,
     Add { by: i64 },
     Insert,
-    Clear(RangeEnd<'a>),
+    Clear(KeyRangeEnd<'a>),
     Touch,
     Replace,
 }
 
 /// Where a range of [`Keys`] ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RangeEnd<'a> {
+pub(crate) enum KeyRangeEnd<'a> {
     WithPrefix,
     Before(Option<&'a [u8]>),
 }
@@ -57,41 +58,41 @@ pub(crate) enum RangeEnd<'a> {
 impl<'a> TransactionRef<'a> {
     pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
         let (start, mut counted) = (rest.0, 0_u32);
-        for _ in 0..read_count(rest)? {
-            counted = counted.saturating_add(read_condition(rest, |_| Bytes::new())?.counted_pairs_max());
+        for _ in 0..decode_part_count(rest)? {
+            counted = counted.saturating_add(decode_condition(rest, |_| Bytes::new())?.counted_pairs_max());
         }
-        let (step_count, steps_at) = (read_count(rest)?, start.len() - rest.0.len());
-        (0..step_count).try_for_each(|_| StepRef::read(rest).map(drop))?;
+        let (step_count, steps_at) = (decode_part_count(rest)?, start.len() - rest.0.len());
+        (0..step_count).try_for_each(|_| TransactionStepRef::read(rest).map(drop))?;
         Some(Self { bytes: start.get(..start.len() - rest.0.len())?, steps_at, step_count, counted })
     }
 
     /// Copies of its conditions.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = Condition> + use<'a> {
         let mut rest = Reader(self.bytes);
-        (0..read_count(&mut rest).unwrap_or(0))
-            .map_while(move |_| read_condition(&mut rest, Bytes::copy_from_slice))
+        (0..decode_part_count(&mut rest).unwrap_or(0))
+            .map_while(move |_| decode_condition(&mut rest, Bytes::copy_from_slice))
     }
 
-    pub(crate) fn steps(&self) -> impl Iterator<Item = StepRef<'a>> + use<'a> {
+    pub(crate) fn steps(&self) -> impl Iterator<Item = TransactionStepRef<'a>> + use<'a> {
         let mut rest = Reader(self.bytes.get(self.steps_at..).unwrap_or_default());
-        (0..self.step_count).map_while(move |_| StepRef::read(&mut rest))
+        (0..self.step_count).map_while(move |_| TransactionStepRef::read(&mut rest))
     }
 
     /// See [`Transaction::fingerprint`].
-    pub(super) fn fingerprint(&self) -> Fingerprint {
-        Fingerprint(crc32fast::hash(self.bytes))
+    pub(super) fn fingerprint(&self) -> WriteFingerprint {
+        WriteFingerprint(crc32fast::hash(self.bytes))
     }
 
     /// Whether [`Transaction::check`] is sure to pass.
     pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
-        let parts = read_count(&mut Reader(self.bytes)).unwrap_or(0) + self.step_count;
+        let parts = decode_part_count(&mut Reader(self.bytes)).unwrap_or(0) + self.step_count;
         let (key_bytes, value_bytes) = (limits.key_bytes as usize, limits.value_bytes as usize);
-        let fits = |StepRef { verb, key, value, .. }| {
-            let added = if verb == StepVerb::Insert { PUSHED_DIGITS } else { 0 };
+        let fits = |TransactionStepRef { verb, key, value, .. }| {
+            let added = if verb == TransactionStepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
             (1..=key_bytes).contains(&(key.len() + added)) && value.len() <= value_bytes
         };
-        parts <= PARTS_MAX
-            && self.counted <= COUNTED_MAX
+        parts <= CONDITIONS_AND_STEPS_MAX
+            && self.counted <= PAIRS_COUNTED_OR_CLEARED_MAX
             && self.bytes.len() <= limits.transaction_bytes_max()
             && self.steps().all(fits)
     }
@@ -106,59 +107,65 @@ impl From<TransactionRef<'_>> for Transaction {
     fn from(transaction: TransactionRef<'_>) -> Self {
         Self {
             conditions: transaction.conditions().collect(),
-            steps: transaction.steps().map(Step::from).collect(),
+            steps: transaction.steps().map(TransactionStep::from).collect(),
         }
     }
 }
 
-impl<'a> StepRef<'a> {
-    /// Decodes a [`Step`], whose variants are matched by their bincode tags.
+impl<'a> TransactionStepRef<'a> {
+    /// Decodes a [`TransactionStep`], whose variants are matched by their bincode tags.
     #[inline]
     fn read(rest: &mut Reader<'a>) -> Option<Self> {
         let tag = rest.number()?;
         if tag == 5 {
-            let (key, end) = read_range(rest)?;
-            return Some(Self { verb: StepVerb::Clear(end), key, value: &[], ttl_ms: None });
+            let (key, end) = decode_key_range(rest)?;
+            return Some(Self { verb: TransactionStepKind::Clear(end), key, value: &[], ttl_ms: None });
         }
         let key = rest.octets()?;
         let (verb, value, has_ttl) = match tag {
-            0 => (StepVerb::Put, rest.octets()?, true),
-            1 => (StepVerb::Append, rest.octets()?, false),
-            2 => (StepVerb::Delete, &[][..], false),
-            3 => (StepVerb::Add { by: rest.signed()? }, &[][..], true),
-            4 => (StepVerb::Insert, rest.octets()?, true),
-            6 => (StepVerb::Touch, &[][..], true),
-            7 => (StepVerb::Replace, rest.octets()?, false),
+            0 => (TransactionStepKind::Put, rest.octets()?, true),
+            1 => (TransactionStepKind::Append, rest.octets()?, false),
+            2 => (TransactionStepKind::Delete, &[][..], false),
+            3 => (TransactionStepKind::Add { by: rest.signed()? }, &[][..], true),
+            4 => (TransactionStepKind::Insert, rest.octets()?, true),
+            6 => (TransactionStepKind::Touch, &[][..], true),
+            7 => (TransactionStepKind::Replace, rest.octets()?, false),
             _ => return None,
         };
         let ttl_ms = if has_ttl { rest.optional(Reader::number)? } else { None };
         Some(Self { verb, key, value, ttl_ms })
     }
 
-    /// See [`Step::length`].
+    /// See [`TransactionStep::length`].
     pub(super) fn length(&self) -> usize {
-        let end = if let StepVerb::Clear(RangeEnd::Before(Some(end))) = self.verb { end.len() } else { 0 };
+        let end = if let TransactionStepKind::Clear(KeyRangeEnd::Before(Some(end))) = self.verb {
+            end.len()
+        } else {
+            0
+        };
         self.key.len() + self.value.len() + end
     }
 }
 
-impl From<StepRef<'_>> for Step {
-    fn from(StepRef { verb, key, value, ttl_ms }: StepRef<'_>) -> Self {
+impl From<TransactionStepRef<'_>> for TransactionStep {
+    fn from(TransactionStepRef { verb, key, value, ttl_ms }: TransactionStepRef<'_>) -> Self {
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         match verb {
-            StepVerb::Put => Self::Put { key, value, ttl_ms },
-            StepVerb::Append => Self::Append { key, value },
-            StepVerb::Delete => Self::Delete { key },
-            StepVerb::Add { by } => Self::Add { key, by, ttl_ms },
-            StepVerb::Insert => Self::Insert { prefix: key, value, ttl_ms },
-            StepVerb::Clear(end) => Self::Clear { keys: end.into_keys(key, Bytes::copy_from_slice) },
-            StepVerb::Touch => Self::Touch { key, ttl_ms },
-            StepVerb::Replace => Self::Replace { key, value },
+            TransactionStepKind::Put => Self::Put { key, value, ttl_ms },
+            TransactionStepKind::Append => Self::Append { key, value },
+            TransactionStepKind::Delete => Self::Delete { key },
+            TransactionStepKind::Add { by } => Self::Add { key, by, ttl_ms },
+            TransactionStepKind::Insert => Self::Insert { prefix: key, value, ttl_ms },
+            TransactionStepKind::Clear(end) => {
+                Self::Clear { keys: end.into_keys(key, Bytes::copy_from_slice) }
+            }
+            TransactionStepKind::Touch => Self::Touch { key, ttl_ms },
+            TransactionStepKind::Replace => Self::Replace { key, value },
         }
     }
 }
 
-impl RangeEnd<'_> {
+impl KeyRangeEnd<'_> {
     fn into_keys(self, start: Bytes, copy: impl Fn(&[u8]) -> Bytes) -> Keys {
         match self {
             Self::WithPrefix => Keys::Prefix(start),
@@ -167,26 +174,26 @@ impl RangeEnd<'_> {
     }
 }
 
-fn read_count(rest: &mut Reader<'_>) -> Option<usize> {
-    usize::try_from(rest.number()?).ok().filter(|count| *count <= PARTS_MAX)
+fn decode_part_count(rest: &mut Reader<'_>) -> Option<usize> {
+    usize::try_from(rest.number()?).ok().filter(|count| *count <= CONDITIONS_AND_STEPS_MAX)
 }
 
-fn read_range<'a>(rest: &mut Reader<'a>) -> Option<(&'a [u8], RangeEnd<'a>)> {
+fn decode_key_range<'a>(rest: &mut Reader<'a>) -> Option<(&'a [u8], KeyRangeEnd<'a>)> {
     match (rest.number()?, rest.octets()?) {
-        (0, prefix) => Some((prefix, RangeEnd::WithPrefix)),
-        (1, start) => Some((start, RangeEnd::Before(rest.optional(Reader::octets)?))),
+        (0, prefix) => Some((prefix, KeyRangeEnd::WithPrefix)),
+        (1, start) => Some((start, KeyRangeEnd::Before(rest.optional(Reader::octets)?))),
         _ => None,
     }
 }
 
 /// Decodes a [`Condition`]. A caller that needs no keys and values passes a `copy` that drops them.
-fn read_condition(rest: &mut Reader<'_>, copy: impl Fn(&[u8]) -> Bytes) -> Option<Condition> {
+fn decode_condition(rest: &mut Reader<'_>, copy: impl Fn(&[u8]) -> Bytes) -> Option<Condition> {
     Some(match rest.number()? {
         0 => Condition::At { key: copy(rest.octets()?), version: rest.number()? },
         1 => Condition::Present { key: copy(rest.octets()?) },
         2 => Condition::Holds { key: copy(rest.octets()?), value: copy(rest.octets()?) },
         3 => {
-            let (start, end) = read_range(rest)?;
+            let (start, end) = decode_key_range(rest)?;
             let pairs = u32::try_from(rest.number()?).ok()?..=u32::try_from(rest.number()?).ok()?;
             Condition::Count { keys: end.into_keys(copy(start), copy), pairs, since: rest.number()? }
         }

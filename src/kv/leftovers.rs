@@ -6,14 +6,14 @@
 
 use bytes::Bytes;
 
-use super::command::{LogTime, Owner, SessionId};
+use super::command::{LogTime, SessionId, SessionOwner};
 use super::machine::StateMachine;
 use super::query::scan::Keys;
-use super::store::ttl::EXPIRED_PER_TICK;
+use super::store::ttl::KEYS_EXPIRED_PER_TICK_MAX;
 use super::transaction::{Condition, Transaction};
 
 /// The version bound of the mark's condition. No log reaches this index.
-const LEASE_MARK: u64 = u64::from_be_bytes(*b"\xffleased!");
+const LEASE_MARKER_VERSION: u64 = u64::from_be_bytes(*b"\xffleased!");
 
 /// A leased key, with the expiry time that its lease has set.
 pub type LeasedKeyExpiry = (Bytes, LogTime);
@@ -22,7 +22,7 @@ impl Transaction {
     /// Marks the TTLs that this transaction sets as those of a lease.
     pub(crate) fn with_lease_mark(self) -> Self {
         let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
-        self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK })
+        self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARKER_VERSION })
     }
 
     pub(super) fn has_lease_mark(&self) -> bool {
@@ -33,13 +33,13 @@ impl Transaction {
 impl Condition {
     /// Whether this is the mark, which counts as a transaction's last condition.
     pub(super) fn is_lease_mark(&self) -> bool {
-        matches!(self, Self::Count { since: LEASE_MARK, .. })
+        matches!(self, Self::Count { since: LEASE_MARKER_VERSION, .. })
     }
 }
 
 impl StateMachine {
     /// All sessions, each with its owner.
-    pub(crate) fn session_owners(&self) -> impl Iterator<Item = (SessionId, Owner)> {
+    pub(crate) fn session_owners(&self) -> impl Iterator<Item = (SessionId, SessionOwner)> {
         self.sessions.table.iter().map(|(id, session)| (*id, session.owner))
     }
 
@@ -57,8 +57,13 @@ impl StateMachine {
     }
 
     /// How many ticks, up to `most`, remove all keys that have expired by `now`.
-    pub(crate) fn ticks_to_expire(&self, now: LogTime, most: usize) -> usize {
-        self.pairs.ttls.expired_keys(now).take(most * EXPIRED_PER_TICK).count().div_ceil(EXPIRED_PER_TICK)
+    pub(crate) fn ticks_needed_to_expire_keys(&self, now: LogTime, most: usize) -> usize {
+        self.pairs
+            .ttls
+            .expired_keys(now)
+            .take(most * KEYS_EXPIRED_PER_TICK_MAX)
+            .count()
+            .div_ceil(KEYS_EXPIRED_PER_TICK_MAX)
     }
 }
 
@@ -69,11 +74,12 @@ mod tests {
     use raftmap_storage::types::Position;
 
     use super::*;
-    use crate::kv::{Limits, Prefixed, Proposal, Request, RequestId, Transact};
+    use crate::kv::{Limits, PrefixableKeys, Proposal, Request, RequestId, Transact};
 
     #[test]
     fn a_key_counts_as_leased_only_if_a_lease_transaction_last_set_its_ttl() {
-        let (mut map, owner, ttl) = (StateMachine::new(Limits::default()), Owner::default(), Duration::MAX);
+        let (mut map, owner, ttl) =
+            (StateMachine::new(Limits::default()), SessionOwner::default(), Duration::MAX);
         map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })
             .unwrap();
         let mut check = |mut transaction: Transaction, is_leased: bool| {

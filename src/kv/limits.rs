@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::query::scan::{PAGE_BYTES, PAGE_PAIRS};
+use super::query::scan::{SCAN_PAGE_BYTES_MAX, SCAN_PAGE_PAIRS_MAX};
 use crate::codec::{self, CodecError};
 
 /// The longest key that any cluster may allow: 64 KiB.
@@ -14,16 +14,16 @@ pub const KEY_BYTES_MAX: u32 = 64 * 1024;
 pub const VALUE_BYTES_MAX: u32 = 1024 * 1024;
 
 /// The smallest window that any cluster may have: a client may have this many writes in flight.
-pub const WINDOW_MIN: u32 = 1_024;
+pub const SESSION_WINDOW_MIN: u32 = 1_024;
 
 /// Bytes that a [`Proposal`](super::Proposal) takes beyond its key and its value, at most.
-const PROPOSAL_OVERHEAD: usize = 96;
+const PROPOSAL_OVERHEAD_BYTES: usize = 96;
 /// Bytes that a proposal takes beyond the transaction in it, at most: log time, two kinds, owner, three numbers.
-const TRANSACT_OVERHEAD: usize = 54;
+const TRANSACTION_PROPOSAL_OVERHEAD_BYTES: usize = 54;
 /// Bytes that a pair of a page takes beyond its key and its value, at most: two lengths and a version.
-const PAIR_OVERHEAD: usize = 19;
+const SCAN_PAIR_OVERHEAD_BYTES: usize = 19;
 /// Bytes that encoded [`Limits`] take, at most.
-const ENCODED_MAX: usize = 64;
+const ENCODED_LIMITS_BYTES_MAX: usize = 64;
 
 /// The replicated limits, equal on every member for the life of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ impl Limits {
     /// # Errors
     /// [`LimitsError`] names the first one that is not, and its range.
     pub fn validate(&self) -> Result<(), LimitsError> {
-        self.check_ranges(WINDOW_MIN)
+        self.check_ranges(SESSION_WINDOW_MIN)
     }
 
     /// Checks that a map can work with these limits. [`validate`](Self::validate) also requires the window that clients need.
@@ -120,12 +120,12 @@ impl Limits {
 
     /// Bytes of the longest encoded [`Proposal`](super::Proposal) under these limits.
     pub const fn proposal_bytes(&self) -> usize {
-        self.pair_bytes_max() + PROPOSAL_OVERHEAD
+        self.pair_bytes_max() + PROPOSAL_OVERHEAD_BYTES
     }
 
     /// Bytes of the longest encoded [`Transaction`](super::Transaction) under these limits.
     pub(super) const fn transaction_bytes_max(&self) -> usize {
-        self.proposal_bytes() - TRANSACT_OVERHEAD
+        self.proposal_bytes() - TRANSACTION_PROPOSAL_OVERHEAD_BYTES
     }
 
     /// Bytes of all values that one transaction may store.
@@ -141,8 +141,8 @@ impl Limits {
     /// Bytes of the longest encoded [`Page`](super::Page) under these limits.
     pub const fn page_bytes(&self) -> usize {
         let pair = self.pair_bytes_max();
-        let data = if pair > PAGE_BYTES as usize { pair } else { PAGE_BYTES as usize };
-        data + (PAGE_PAIRS as usize + 1) * PAIR_OVERHEAD
+        let data = if pair > SCAN_PAGE_BYTES_MAX as usize { pair } else { SCAN_PAGE_BYTES_MAX as usize };
+        data + (SCAN_PAGE_PAIRS_MAX as usize + 1) * SCAN_PAIR_OVERHEAD_BYTES
     }
 
     /// Encodes the limits; equal limits give equal bytes.
@@ -150,7 +150,7 @@ impl Limits {
     /// # Errors
     /// None in practice; the codec's are passed on.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        codec::encode(self, ENCODED_MAX)
+        codec::encode(self, ENCODED_LIMITS_BYTES_MAX)
     }
 
     /// Decodes limits. Call [`Limits::validate`] before use.
@@ -158,7 +158,7 @@ impl Limits {
     /// # Errors
     /// [`CodecError`] if `bytes` are not exactly one encoded set of limits.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        codec::decode(bytes, ENCODED_MAX)
+        codec::decode(bytes, ENCODED_LIMITS_BYTES_MAX)
     }
 }
 

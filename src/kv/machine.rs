@@ -7,21 +7,22 @@ use raftmap_storage::types::{Index, Position};
 
 use super::cached_reply::CachedReply;
 use super::command::{
-    Fingerprint, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionError, SessionId,
+    ApplyOutcome, LogTime, Proposal, Request, RequestId, SessionError, SessionId, SessionOwner,
+    WriteFingerprint,
 };
 use super::command_ref::CommandRef;
 use super::layers::ReadResult;
 use super::limits::Limits;
-use super::operation::{Operation, WriteRef};
-use super::query::history::{Effect, Observer};
+use super::operation::{WriteOperation, WriteRef};
+use super::query::history::{KeyChangeObserver, KeyEffect};
 use super::query::scan::{Page, Scan};
 use super::session::{ExecutedRequest, Sessions};
-use super::snapshot::format::{FIRST_FORMAT_VERSION, FORMAT_VERSION};
-use super::snapshot::write::Image;
-use super::span::Span;
+use super::snapshot::format::{FIRST_SNAPSHOT_FORMAT_VERSION, NEWEST_SNAPSHOT_FORMAT_VERSION};
+use super::snapshot::write::SnapshotImage;
+use super::span::MultiWriteSpan;
 use super::store::pairs::{PairStore, Versioned};
-use super::store::tree::PREFETCH_KEYS;
-use super::store::ttl::{EXPIRED_PER_ENTRY, expiries_allowed_for};
+use super::store::tree::KEYS_PER_PREFETCH_MAX;
+use super::store::ttl::{KEYS_EXPIRED_PER_WRITE_MAX, max_keys_expired_by};
 use super::transaction::{Aborted, Transact, Transacted};
 use crate::codec::CodecError;
 
@@ -72,7 +73,7 @@ impl StateMachine {
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
-            version: FIRST_FORMAT_VERSION,
+            version: FIRST_SNAPSHOT_FORMAT_VERSION,
             log_time: LogTime::default(),
             applied: Position::ZERO,
             pairs: PairStore::default(),
@@ -88,24 +89,24 @@ impl StateMachine {
     /// # Panics
     /// If `position` does not directly follow [`StateMachine::applied`]: skipping or repeating an entry would make this replica
     /// diverge.
-    pub fn apply(&mut self, position: Position, proposal: Proposal) -> ReadResult<Outcome> {
-        self.apply_decoded(position, proposal, &mut |_: &[u8], _: Effect<'_>| {})
+    pub fn apply(&mut self, position: Position, proposal: Proposal) -> ReadResult<ApplyOutcome> {
+        self.apply_decoded(position, proposal, &mut |_: &[u8], _: KeyEffect<'_>| {})
     }
 
     pub(super) fn apply_decoded(
         &mut self,
         position: Position,
         proposal: Proposal,
-        observer: &mut impl Observer,
-    ) -> ReadResult<Outcome> {
-        self.begin_entry(position, proposal.at, expiries_allowed_for(&proposal.request), observer)?;
+        observer: &mut impl KeyChangeObserver,
+    ) -> ReadResult<ApplyOutcome> {
+        self.begin_entry(position, proposal.at, max_keys_expired_by(&proposal.request), observer)?;
         match proposal.request {
             Request::Open { owner } => Ok(self.open_session(owner)),
             Request::Close { owner, session } => Ok(self.close_session(owner, session)),
             Request::Write { owner, write } => {
                 self.execute_command(owner, write.id, (&write.command).into(), observer)
             }
-            Request::Tick => Ok(Outcome::Ticked),
+            Request::Tick => Ok(ApplyOutcome::Ticked),
             Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
                 owner,
                 id,
@@ -129,8 +130,8 @@ impl StateMachine {
         &mut self,
         position: Position,
         bytes: &[u8],
-        mut observer: impl FnMut(&[u8], Effect<'_>),
-    ) -> Result<Outcome, ApplyError> {
+        mut observer: impl FnMut(&[u8], KeyEffect<'_>),
+    ) -> Result<ApplyOutcome, ApplyError> {
         Ok(match WriteRef::read_proposal(bytes, &self.limits) {
             Some((at, write)) => self.apply_write(position, at, write, &mut observer)?,
             None => self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer)?,
@@ -147,11 +148,11 @@ impl StateMachine {
     pub fn apply_from_span(
         &mut self,
         position: Position,
-        span: &Span<'_>,
+        span: &MultiWriteSpan<'_>,
         offset: usize,
-        mut observer: impl FnMut(&[u8], Effect<'_>),
-    ) -> ReadResult<Outcome> {
-        if offset.is_multiple_of(PREFETCH_KEYS) {
+        mut observer: impl FnMut(&[u8], KeyEffect<'_>),
+    ) -> ReadResult<ApplyOutcome> {
+        if offset.is_multiple_of(KEYS_PER_PREFETCH_MAX) {
             self.prefetch_keys(span.writes[offset..].iter().flat_map(|write| write.operation.keys()));
         }
         self.apply_write(position, span.at, span.writes[offset], &mut observer)
@@ -162,15 +163,20 @@ impl StateMachine {
         position: Position,
         at: LogTime,
         WriteRef { owner, id, operation }: WriteRef<'_>,
-        observer: &mut impl Observer,
-    ) -> ReadResult<Outcome> {
+        observer: &mut impl KeyChangeObserver,
+    ) -> ReadResult<ApplyOutcome> {
         match operation {
-            Operation::Command(change) => {
-                self.begin_entry(position, at, EXPIRED_PER_ENTRY, observer)?;
+            WriteOperation::Command(change) => {
+                self.begin_entry(position, at, KEYS_EXPIRED_PER_WRITE_MAX, observer)?;
                 self.execute_command(owner, id, change, observer)
             }
-            Operation::Transaction(transaction) => {
-                self.begin_entry(position, at, EXPIRED_PER_ENTRY + transaction.step_count, observer)?;
+            WriteOperation::Transaction(transaction) => {
+                self.begin_entry(
+                    position,
+                    at,
+                    KEYS_EXPIRED_PER_WRITE_MAX + transaction.step_count,
+                    observer,
+                )?;
                 self.execute_transaction(
                     owner,
                     id,
@@ -192,7 +198,7 @@ impl StateMachine {
         }
     }
 
-    /// Brings into the processor's cache what reads or writes of the first [`PREFETCH_KEYS`] of these keys will need, so that
+    /// Brings into the processor's cache what reads or writes of the first [`KEYS_PER_PREFETCH_MAX`] of these keys will need, so that
     /// their cache misses overlap. Changes nothing.
     pub fn prefetch_keys<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         self.pairs.tree.prefetch(keys);
@@ -204,12 +210,7 @@ impl StateMachine {
             return write.operation.keys().map(<[u8]>::to_vec).collect();
         }
         let Ok(Proposal { at, request }) = Proposal::decode(bytes, &self.limits) else { return Vec::new() };
-        self.pairs
-            .ttls
-            .expired_keys(at)
-            .take(expiries_allowed_for(&request))
-            .map(|key| key.to_vec())
-            .collect()
+        self.pairs.ttls.expired_keys(at).take(max_keys_expired_by(&request)).map(|key| key.to_vec()).collect()
     }
 
     fn begin_entry(
@@ -217,7 +218,7 @@ impl StateMachine {
         position: Position,
         at: LogTime,
         ended_most: usize,
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<()> {
         self.advance_to_next_entry(position);
         self.log_time = self.log_time.max(at);
@@ -254,61 +255,61 @@ impl StateMachine {
         self.pairs.layers.iter_mut().for_each(|layers| layers.index = position.index.0);
     }
 
-    fn open_session(&mut self, owner: Owner) -> Outcome {
+    fn open_session(&mut self, owner: SessionOwner) -> ApplyOutcome {
         let session = SessionId(self.applied.index.0);
         match self.sessions.open(session, owner, self.log_time, &self.limits) {
-            true => Outcome::Opened { session },
-            false => Outcome::TableFull,
+            true => ApplyOutcome::Opened { session },
+            false => ApplyOutcome::TableFull,
         }
     }
 
-    fn close_session(&mut self, owner: Owner, session: SessionId) -> Outcome {
+    fn close_session(&mut self, owner: SessionOwner, session: SessionId) -> ApplyOutcome {
         match self.sessions.close(session, owner, self.log_time, &self.limits) {
-            Ok(()) => Outcome::Closed,
-            Err(reason) => Outcome::Refused { reason },
+            Ok(()) => ApplyOutcome::Closed,
+            Err(reason) => ApplyOutcome::Refused { reason },
         }
     }
 
     fn execute_command(
         &mut self,
-        owner: Owner,
+        owner: SessionOwner,
         id: RequestId,
         change: CommandRef<'_>,
-        observer: &mut impl Observer,
-    ) -> ReadResult<Outcome> {
+        observer: &mut impl KeyChangeObserver,
+    ) -> ReadResult<ApplyOutcome> {
         let version = self.applied.index.0;
         let run =
             |pairs: &mut PairStore, limits: &Limits| pairs.execute_command(change, version, limits, observer);
         Ok(match self.execute_once(owner, id, change.fingerprint(), |kept| kept.to_reply(), run)? {
-            Ok((at, reply)) if at == self.applied.index => Outcome::Executed { at, reply },
-            Ok((at, reply)) => Outcome::Duplicate { at, reply },
-            Err(reason) => Outcome::Refused { reason },
+            Ok((at, reply)) if at == self.applied.index => ApplyOutcome::Executed { at, reply },
+            Ok((at, reply)) => ApplyOutcome::Duplicate { at, reply },
+            Err(reason) => ApplyOutcome::Refused { reason },
         })
     }
 
     /// `run` gets the pairs, the entry's index, log time and the limits.
     fn execute_transaction(
         &mut self,
-        owner: Owner,
+        owner: SessionOwner,
         id: RequestId,
-        fingerprint: Fingerprint,
+        fingerprint: WriteFingerprint,
         run: impl FnOnce(&mut PairStore, u64, LogTime, &Limits) -> ReadResult<Result<Transacted, Aborted>>,
-    ) -> ReadResult<Outcome> {
-        self.version = FORMAT_VERSION;
+    ) -> ReadResult<ApplyOutcome> {
+        self.version = NEWEST_SNAPSHOT_FORMAT_VERSION;
         let (version, now) = (self.applied.index.0, self.log_time);
         let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, version, now, limits);
         Ok(match self.execute_once(owner, id, fingerprint, |kept| kept.to_transaction_result(), run)? {
-            Ok((at, result)) => Outcome::Transacted { at, result },
-            Err(reason) => Outcome::Refused { reason },
+            Ok((at, result)) => ApplyOutcome::Transacted { at, result },
+            Err(reason) => ApplyOutcome::Refused { reason },
         })
     }
 
     /// Runs a request unless its session has its result already. Returns the index of the entry that executed it, and the result.
     fn execute_once<R: Copy + Into<CachedReply>>(
         &mut self,
-        owner: Owner,
+        owner: SessionOwner,
         id: RequestId,
-        fingerprint: Fingerprint,
+        fingerprint: WriteFingerprint,
         recall: impl FnOnce(CachedReply) -> Option<R>,
         run: impl FnOnce(&mut PairStore, &Limits) -> ReadResult<R>,
     ) -> ReadResult<Result<(Index, R), SessionError>> {
@@ -424,12 +425,12 @@ impl StateMachine {
     }
 
     /// This state, held still while the map goes on: for a snapshot, or for a digest taken elsewhere.
-    pub fn image(&self) -> Image {
-        Image::new(self.clone())
+    pub fn image(&self) -> SnapshotImage {
+        SnapshotImage::new(self.clone())
     }
 
     /// BLAKE3 of the whole state: equal on all replicas that have applied the same entries. Reads everything; a large
-    /// map is better digested from an [`Image`] in another thread.
+    /// map is better digested from an [`SnapshotImage`] in another thread.
     ///
     /// # Errors
     /// A table cannot be read.

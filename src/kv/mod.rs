@@ -29,38 +29,40 @@ mod tests;
 mod transaction;
 mod void;
 
-pub use self::batch::{BATCH_BYTES_MAX, BATCH_WRITES_MAX, WriteBatch};
-pub(crate) use self::batch::{BatchBuilder, UnencodedWrite};
+pub use self::batch::{BATCH_BYTES_MAX, WRITES_PER_BATCH_MAX, WriteBatch};
+pub(crate) use self::batch::{UnencodedWrite, WriteBatchBuilder};
 pub use self::command::{
-    Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
-    SessionId, Write,
+    ApplyOutcome, Command, LogTime, Proposal, Reply, Request, RequestId, SessionError, SessionId,
+    SessionOwner, Write, WriteFingerprint,
 };
-pub(crate) use self::command_ref::{CommandRef, CommandVerb};
+pub(crate) use self::command_ref::{CommandRef, MapCommandKind};
 pub use self::layers::{FrozenTree, ReadResult};
 pub use self::leftovers::LeasedKeyExpiry;
-pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};
+pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, SESSION_WINDOW_MIN, VALUE_BYTES_MAX};
 pub use self::machine::{ApplyError, StateMachine};
-pub(crate) use self::operation::{Operation, WriteRef};
-pub use self::prefix::Prefixed;
-pub use self::query::history::{Effect, History, Observer};
+pub(crate) use self::operation::{WriteOperation, WriteRef};
+pub use self::prefix::PrefixableKeys;
+pub use self::query::history::{ChangeHistory, KeyChangeObserver, KeyEffect};
 pub use self::query::read_snapshot::{
-    HeldStates, ReadSnapshotId, ReadSnapshotLimits, ReadSnapshots, SnapshotRead, SnapshotRequest,
-    SnapshotResponse,
+    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse,
+    ReadSnapshotStates, ReadSnapshots,
 };
-pub use self::query::scan::{Keys, PAGE_BYTES, PAGE_PAIRS, Page, Pair, Scan};
-pub use self::query::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey, WithTtl};
-pub use self::query::watch::{KeyChange, LoadedThrough, WatchRequest, WatchResponse};
-pub(crate) use self::snapshot::read::SnapshotOutline;
-pub use self::snapshot::read::{RestoreError, SnapshotDecoder};
-pub use self::snapshot::write::{Chunks, Image};
-pub(crate) use self::span::SpanBuilder;
-pub use self::span::{MalformedSpan, Span};
-pub use self::store::footprint::{ConditionState, Growth};
+pub use self::query::scan::{Keys, Page, Pair, SCAN_PAGE_BYTES_MAX, SCAN_PAGE_PAIRS_MAX, Scan};
+pub use self::query::select::{
+    ConditionalSelect, SELECT_RESPONSE_BYTES_MAX, SelectResult, SelectTarget, SelectedKey, WithTtl,
+};
+pub use self::query::watch::{KeyChange, MirrorLoadProgress, WatchRequest, WatchResponse};
+pub(crate) use self::snapshot::read::SnapshotWithoutPairs;
+pub use self::snapshot::read::{SnapshotDecodeError, SnapshotDecoder};
+pub use self::snapshot::write::{SnapshotChunks, SnapshotImage};
+pub(crate) use self::span::MultiWriteSpanBuilder;
+pub use self::span::{MalformedMultiWriteSpan, MultiWriteSpan};
+pub use self::store::footprint::{FootprintGrowth, WriteConditionState};
 pub use self::store::pairs::Versioned;
-pub use self::store::tree::PREFETCH_KEYS;
+pub use self::store::tree::KEYS_PER_PREFETCH_MAX;
 pub use self::transaction::{
-    AbortReason, Aborted, COUNTED_MAX, Condition, PARTS_MAX, Step, Transact, Transacted, Transaction,
-    TransactionError,
+    AbortReason, Aborted, CONDITIONS_AND_STEPS_MAX, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, Transact,
+    Transacted, Transaction, TransactionError, TransactionStep,
 };
 pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range};
 pub use crate::codec::CodecError;

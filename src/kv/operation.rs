@@ -1,7 +1,7 @@
 //! A write of either kind, a command or a transaction, borrowed from the request or the entry that holds it. Batches, spans, the
 //! leader and the map all handle writes in this form.
 
-use super::command::{Fingerprint, LogTime, Owner, Request, RequestId, SessionId, Write};
+use super::command::{LogTime, Request, RequestId, SessionId, SessionOwner, Write, WriteFingerprint};
 use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
@@ -9,18 +9,18 @@ use super::transaction::{Transact, TransactionError};
 use crate::codec::{Reader, put_number};
 
 /// The bincode tags of [`Request::Write`] and [`Request::Transact`].
-const WRITE_TAG: u8 = 2;
-const TRANSACT_TAG: u8 = 4;
+const WRITE_REQUEST_TAG: u8 = 2;
+const TRANSACT_REQUEST_TAG: u8 = 4;
 /// Precedes a transaction in a batch or a span, where a command begins with its own tag, 0 to 3.
-pub(super) const TRANSACTION_TAG: u8 = 4;
-/// The most bytes that the encoding adds to [`Operation::length`]: a tag, two lengths and a version.
-pub(super) const OPERATION_OVERHEAD: usize = 1 + 3 * 9;
+pub(super) const BATCHED_TRANSACTION_TAG: u8 = 4;
+/// The most bytes that the encoding adds to [`WriteOperation::length`]: a tag, two lengths and a version.
+pub(super) const OPERATION_OVERHEAD_BYTES: usize = 1 + 3 * 9;
 /// The same for a write that is the first of a span, or a proposal: also the log time, a byte, the owner and the id.
-pub(super) const WRITE_OVERHEAD: usize = 9 + (1 + 16 + 3 * 9) + OPERATION_OVERHEAD;
+pub(super) const ENCODED_WRITE_OVERHEAD_BYTES: usize = 9 + (1 + 16 + 3 * 9) + OPERATION_OVERHEAD_BYTES;
 
 /// What a write does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation<'a> {
+pub(crate) enum WriteOperation<'a> {
     Command(CommandRef<'a>),
     Transaction(TransactionRef<'a>),
 }
@@ -28,28 +28,28 @@ pub(crate) enum Operation<'a> {
 /// An operation that is executed exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteRef<'a> {
-    pub(crate) owner: Owner,
+    pub(crate) owner: SessionOwner,
     pub(crate) id: RequestId,
-    pub(crate) operation: Operation<'a>,
+    pub(crate) operation: WriteOperation<'a>,
 }
 
-impl<'a> Operation<'a> {
+impl<'a> WriteOperation<'a> {
     /// Decodes a write of a batch or a span.
     #[inline]
     pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
-        let Some(after) = rest.0.strip_prefix(&[TRANSACTION_TAG]) else {
+        let Some(after) = rest.0.strip_prefix(&[BATCHED_TRANSACTION_TAG]) else {
             return CommandRef::read(rest).map(Self::Command);
         };
         rest.0 = after;
         TransactionRef::read(rest).map(Self::Transaction)
     }
 
-    /// Appends what [`Operation::read`] reads.
+    /// Appends what [`WriteOperation::read`] reads.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Command(change) => change.encode(out),
             Self::Transaction(transaction) => {
-                out.push(TRANSACTION_TAG);
+                out.push(BATCHED_TRANSACTION_TAG);
                 out.extend_from_slice(transaction.bytes);
             }
         }
@@ -77,7 +77,7 @@ impl<'a> Operation<'a> {
     }
 
     /// See [`Request::fingerprint`].
-    pub(crate) fn fingerprint(&self) -> Fingerprint {
+    pub(crate) fn fingerprint(&self) -> WriteFingerprint {
         match self {
             Self::Command(change) => change.fingerprint(),
             Self::Transaction(transaction) => transaction.fingerprint(),
@@ -100,8 +100,8 @@ impl<'a> WriteRef<'a> {
         let mut rest = Reader(Some(bytes).filter(|bytes| bytes.len() <= limits.proposal_bytes())?);
         let (at, [tag], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_request_id(&mut rest)?);
         let operation = match tag {
-            WRITE_TAG => Operation::Command(CommandRef::read(&mut rest)?),
-            TRANSACT_TAG => Operation::Transaction(TransactionRef::read(&mut rest)?),
+            WRITE_REQUEST_TAG => WriteOperation::Command(CommandRef::read(&mut rest)?),
+            TRANSACT_REQUEST_TAG => WriteOperation::Transaction(TransactionRef::read(&mut rest)?),
             _ => return None,
         };
         rest.0.is_empty().then_some((at, Self { owner, id, operation }))
@@ -109,14 +109,14 @@ impl<'a> WriteRef<'a> {
 
     /// An entry's `kind`, and then the encoding of this write's [`Proposal`](super::Proposal).
     pub(crate) fn encode_entry_payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
-        let mut out = Vec::with_capacity(1 + WRITE_OVERHEAD + self.operation.length());
+        let mut out = Vec::with_capacity(1 + ENCODED_WRITE_OVERHEAD_BYTES + self.operation.length());
         out.push(kind);
         put_number(&mut out, at.0);
-        out.push(if self.operation.is_transaction() { TRANSACT_TAG } else { WRITE_TAG });
-        put_request_id(&mut out, self.owner, self.id);
+        out.push(if self.operation.is_transaction() { TRANSACT_REQUEST_TAG } else { WRITE_REQUEST_TAG });
+        encode_request_id(&mut out, self.owner, self.id);
         match self.operation {
-            Operation::Command(change) => change.encode(&mut out),
-            Operation::Transaction(transaction) => out.extend_from_slice(transaction.bytes),
+            WriteOperation::Command(change) => change.encode(&mut out),
+            WriteOperation::Transaction(transaction) => out.extend_from_slice(transaction.bytes),
         }
         out
     }
@@ -125,20 +125,22 @@ impl<'a> WriteRef<'a> {
 impl From<WriteRef<'_>> for Request {
     fn from(WriteRef { owner, id, operation }: WriteRef<'_>) -> Self {
         match operation {
-            Operation::Command(change) => Self::Write { owner, write: Write { id, command: change.into() } },
-            Operation::Transaction(transaction) => {
+            WriteOperation::Command(change) => {
+                Self::Write { owner, write: Write { id, command: change.into() } }
+            }
+            WriteOperation::Transaction(transaction) => {
                 Self::Transact { owner, transact: Transact { id, transaction: transaction.into() } }
             }
         }
     }
 }
 
-pub(super) fn read_request_id(rest: &mut Reader<'_>) -> Option<(Owner, RequestId)> {
-    let (owner, session) = (Owner(rest.array()?), SessionId(rest.number()?));
+pub(super) fn read_request_id(rest: &mut Reader<'_>) -> Option<(SessionOwner, RequestId)> {
+    let (owner, session) = (SessionOwner(rest.array()?), SessionId(rest.number()?));
     Some((owner, RequestId { session, sequence: rest.number()?, acked_below: rest.number()? }))
 }
 
-pub(super) fn put_request_id(out: &mut Vec<u8>, owner: Owner, id: RequestId) {
+pub(super) fn encode_request_id(out: &mut Vec<u8>, owner: SessionOwner, id: RequestId) {
     out.extend_from_slice(&owner.0);
     [id.session.0, id.sequence, id.acked_below].into_iter().for_each(|number| put_number(out, number));
 }

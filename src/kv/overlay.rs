@@ -10,15 +10,16 @@ use raftmap_storage::table::TableError;
 use super::command::LogTime;
 use super::layers::ReadResult;
 use super::limits::Limits;
-use super::query::history::Observer;
+use super::query::history::KeyChangeObserver;
 use super::query::scan::Keys;
 use super::store::pairs::PairStore;
 use super::transaction::{
-    AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction, add_to_decimal, pushed_key,
+    AbortReason, Aborted, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, Transacted, Transaction, TransactionStep,
+    add_to_decimal, pushed_key,
 };
 
 /// The pending changes of the steps so far.
-struct Overlay<'a> {
+struct TransactionOverlay<'a> {
     pairs: &'a PairStore,
     limits: &'a Limits,
     version: u64,
@@ -35,18 +36,18 @@ struct Overlay<'a> {
 }
 
 /// Why a step has ended its transaction.
-enum StepFailure {
+enum TransactionStepFailure {
     Aborted(AbortReason),
     TableRead(TableError),
 }
 
-impl From<AbortReason> for StepFailure {
+impl From<AbortReason> for TransactionStepFailure {
     fn from(reason: AbortReason) -> Self {
         Self::Aborted(reason)
     }
 }
 
-impl From<TableError> for StepFailure {
+impl From<TableError> for TransactionStepFailure {
     fn from(error: TableError) -> Self {
         Self::TableRead(error)
     }
@@ -90,7 +91,7 @@ impl PairStore {
         version: u64,
         now: LogTime,
         limits: &Limits,
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<Result<Transacted, Aborted>> {
         if transaction.check_parts(limits).is_err() {
             return Ok(Err(Aborted { step: 0, why: AbortReason::Outside }));
@@ -98,15 +99,15 @@ impl PairStore {
         if let Some((condition, current)) = self.first_unmet_condition(&transaction.conditions)? {
             return Ok(Ok(Transacted::Unmet { condition, current }));
         }
-        let mut overlay = Overlay::new(self, version, now, limits);
+        let mut overlay = TransactionOverlay::new(self, version, now, limits);
         for (position, step) in transaction.steps.iter().enumerate() {
             match overlay.apply_step(position, step) {
                 Ok(()) => {}
-                Err(StepFailure::Aborted(why)) => return Ok(Err(Aborted { step: position, why })),
-                Err(StepFailure::TableRead(error)) => return Err(error),
+                Err(TransactionStepFailure::Aborted(why)) => return Ok(Err(Aborted { step: position, why })),
+                Err(TransactionStepFailure::TableRead(error)) => return Err(error),
             }
         }
-        let Overlay { changed, expiries, number, .. } = overlay;
+        let TransactionOverlay { changed, expiries, number, .. } = overlay;
         for (key, value) in changed {
             match value {
                 Some(value) => self.put_and_notify(&key, &value, version, observer)?,
@@ -123,28 +124,28 @@ impl PairStore {
     }
 }
 
-impl<'a> Overlay<'a> {
+impl<'a> TransactionOverlay<'a> {
     fn new(pairs: &'a PairStore, version: u64, now: LogTime, limits: &'a Limits) -> Self {
         let (changed, expiries) = (BTreeMap::new(), BTreeMap::new());
         Self { pairs, limits, version, now, changed, expiries, stored: 0, cleared: 0, number: 0 }
     }
 
-    fn apply_step(&mut self, position: usize, step: &Step) -> Result<(), StepFailure> {
+    fn apply_step(&mut self, position: usize, step: &TransactionStep) -> Result<(), TransactionStepFailure> {
         match step {
-            Step::Put { key, value, ttl_ms } => {
+            TransactionStep::Put { key, value, ttl_ms } => {
                 self.set_ttl(key, *ttl_ms);
                 self.store(key.clone(), value.clone())
             }
-            Step::Append { key, value } => {
+            TransactionStep::Append { key, value } => {
                 let whole = [&self.value(key)?.unwrap_or_default(), &value[..]].concat();
                 self.store(key.clone(), whole.into())
             }
-            Step::Replace { key, value } => self.store(key.clone(), value.clone()),
-            Step::Delete { key } => {
+            TransactionStep::Replace { key, value } => self.store(key.clone(), value.clone()),
+            TransactionStep::Delete { key } => {
                 self.remove(key.clone());
                 Ok(())
             }
-            Step::Add { key, by, ttl_ms } => {
+            TransactionStep::Add { key, by, ttl_ms } => {
                 let found = self.value(key)?;
                 if found.is_none() {
                     self.set_ttl(key, *ttl_ms);
@@ -152,12 +153,12 @@ impl<'a> Overlay<'a> {
                 self.number = add_to_decimal(found.as_deref(), *by)?;
                 self.store(key.clone(), self.number.to_string().into())
             }
-            Step::Insert { prefix, value, ttl_ms } => {
+            TransactionStep::Insert { prefix, value, ttl_ms } => {
                 let key = pushed_key(prefix, self.version, position);
                 self.set_ttl(&key, *ttl_ms);
                 self.store(key, value.clone())
             }
-            Step::Touch { key, ttl_ms } => {
+            TransactionStep::Touch { key, ttl_ms } => {
                 let is_there = self.contains_key(key)?;
                 if is_there {
                     self.set_ttl(key, *ttl_ms);
@@ -165,7 +166,7 @@ impl<'a> Overlay<'a> {
                 self.number = is_there.into();
                 Ok(())
             }
-            Step::Clear { keys } => self.clear(keys),
+            TransactionStep::Clear { keys } => self.clear(keys),
         }
     }
 
@@ -194,7 +195,7 @@ impl<'a> Overlay<'a> {
     }
 
     /// The total is limited too: repeated appends to one value could copy far more bytes than the transaction holds.
-    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), StepFailure> {
+    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), TransactionStepFailure> {
         let length = value.len() as u64;
         self.stored += length;
         if self.limits.check_value(length).is_err()
@@ -206,8 +207,8 @@ impl<'a> Overlay<'a> {
         Ok(())
     }
 
-    fn clear(&mut self, keys: &Keys) -> Result<(), StepFailure> {
-        let room = (COUNTED_MAX as usize).saturating_sub(self.cleared);
+    fn clear(&mut self, keys: &Keys) -> Result<(), TransactionStepFailure> {
+        let room = (PAIRS_COUNTED_OR_CLEARED_MAX as usize).saturating_sub(self.cleared);
         let mut there = Vec::new();
         self.pairs.for_each_key(keys, None, |key, _| {
             there.push(Bytes::copy_from_slice(key));

@@ -8,27 +8,27 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use super::command::LogTime;
-use super::encoded::{StepRef, StepVerb, TransactionRef};
+use super::encoded::{TransactionRef, TransactionStepKind, TransactionStepRef};
 use super::layers::ReadResult;
 use super::limits::Limits;
-use super::query::history::{Effect, Observer};
+use super::query::history::{KeyChangeObserver, KeyEffect};
 use super::store::pairs::PairStore;
 use super::transaction::{Transacted, add_to_decimal, pushed_key};
 
 /// From this many puts on, whole pages may go into the tree.
-const BULK_PUTS_MIN: usize = 3;
+const PUTS_FOR_BULK_INSERT_MIN: usize = 3;
 
-type StepPlan<'a> = SmallVec<[PlannedStep<'a>; 2]>;
+type StepPlan<'a> = SmallVec<[PlannedTransactionStep<'a>; 2]>;
 
 /// What one step does to its key.
-struct PlannedStep<'a> {
+struct PlannedTransactionStep<'a> {
     key: Cow<'a, [u8]>,
-    value: PlannedValue<'a>,
+    value: PlannedStepValue<'a>,
     /// The key's new TTL in milliseconds, or that it has none. `None`: unchanged.
     ttl_ms: Option<Option<u64>>,
 }
 
-enum PlannedValue<'a> {
+enum PlannedStepValue<'a> {
     Kept,
     Stored(Cow<'a, [u8]>),
     Removed,
@@ -42,7 +42,7 @@ impl PairStore {
         version: u64,
         now: LogTime,
         limits: &Limits,
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<Option<Transacted>> {
         if !transaction.is_surely_within_limits(limits) {
             return Ok(None);
@@ -54,16 +54,17 @@ impl PairStore {
             }
             is_of_lease = condition.is_lease_mark();
         }
-        let is_put = |step: StepRef<'_>| step.verb == StepVerb::Put && step.ttl_ms.is_none();
-        if transaction.step_count >= BULK_PUTS_MIN && transaction.steps().all(is_put) {
+        let is_put =
+            |step: TransactionStepRef<'_>| step.verb == TransactionStepKind::Put && step.ttl_ms.is_none();
+        if transaction.step_count >= PUTS_FOR_BULK_INSERT_MIN && transaction.steps().all(is_put) {
             return self.apply_bulk_puts(transaction, version, limits, observer);
         }
         let Some((plan, number)) = self.plan_steps(transaction, version, limits)? else { return Ok(None) };
-        for PlannedStep { key, value, ttl_ms } in &plan {
+        for PlannedTransactionStep { key, value, ttl_ms } in &plan {
             match value {
-                PlannedValue::Kept => {}
-                PlannedValue::Stored(value) => self.put_and_notify(key, value, version, observer)?,
-                PlannedValue::Removed => _ = self.delete_and_notify(key, observer)?,
+                PlannedStepValue::Kept => {}
+                PlannedStepValue::Stored(value) => self.put_and_notify(key, value, version, observer)?,
+                PlannedStepValue::Removed => _ = self.delete_and_notify(key, observer)?,
             }
             let Some(ttl_ms) = ttl_ms else { continue };
             self.set_expiry(key, ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl))));
@@ -82,37 +83,39 @@ impl PairStore {
         limits: &Limits,
     ) -> ReadResult<Option<(StepPlan<'a>, i64)>> {
         let (mut plan, mut number, mut stored) = (StepPlan::new(), 0, 0);
-        for (position, StepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
+        for (position, TransactionStepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
             let (value, ttl_ms) = match verb {
-                StepVerb::Put | StepVerb::Insert => (PlannedValue::Stored(value.into()), Some(ttl_ms)),
-                StepVerb::Replace => (PlannedValue::Stored(value.into()), None),
-                StepVerb::Delete => (PlannedValue::Removed, None),
-                StepVerb::Add { by } => {
+                TransactionStepKind::Put | TransactionStepKind::Insert => {
+                    (PlannedStepValue::Stored(value.into()), Some(ttl_ms))
+                }
+                TransactionStepKind::Replace => (PlannedStepValue::Stored(value.into()), None),
+                TransactionStepKind::Delete => (PlannedStepValue::Removed, None),
+                TransactionStepKind::Add { by } => {
                     let found = self.value(key)?;
                     let Ok(sum) = add_to_decimal(found.as_deref(), by) else { return Ok(None) };
                     number = sum;
                     (
-                        PlannedValue::Stored(number.to_string().into_bytes().into()),
+                        PlannedStepValue::Stored(number.to_string().into_bytes().into()),
                         found.is_none().then_some(ttl_ms),
                     )
                 }
-                StepVerb::Touch => {
+                TransactionStepKind::Touch => {
                     number = self.find(key)?.is_some().into();
-                    (PlannedValue::Kept, (number == 1).then_some(ttl_ms))
+                    (PlannedStepValue::Kept, (number == 1).then_some(ttl_ms))
                 }
-                StepVerb::Append | StepVerb::Clear(_) => return Ok(None),
+                TransactionStepKind::Append | TransactionStepKind::Clear(_) => return Ok(None),
             };
-            if let PlannedValue::Stored(value) = &value {
+            if let PlannedStepValue::Stored(value) = &value {
                 if limits.check_value(value.len() as u64).is_err() {
                     return Ok(None);
                 }
                 stored += value.len() as u64;
             }
-            let key = match verb == StepVerb::Insert {
+            let key = match verb == TransactionStepKind::Insert {
                 true => Vec::from(pushed_key(key, version, position)).into(),
                 false => key.into(),
             };
-            plan.push(PlannedStep { key, value, ttl_ms });
+            plan.push(PlannedTransactionStep { key, value, ttl_ms });
         }
         plan.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         let are_distinct = plan.is_sorted_by(|one, next| one.key < next.key);
@@ -125,7 +128,7 @@ impl PairStore {
         transaction: TransactionRef<'_>,
         version: u64,
         limits: &Limits,
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<Option<Transacted>> {
         let mut pairs = Vec::with_capacity(transaction.step_count);
         pairs.extend(transaction.steps().map(|step| (step.key, step.value)));
@@ -141,7 +144,7 @@ impl PairStore {
             pairs.dedup_by_key(|(key, _)| *key);
         }
         self.put_ascending(&pairs, version)?;
-        pairs.iter().for_each(|(key, value)| observer(key, Effect::Stored(value)));
+        pairs.iter().for_each(|(key, value)| observer(key, KeyEffect::Stored(value)));
         Ok(Some(Transacted::Done { version, number: 0 }))
     }
 }

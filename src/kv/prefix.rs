@@ -3,19 +3,19 @@
 use bytes::Bytes;
 
 use super::command::Command;
-use super::query::read_snapshot::{SnapshotRead, SnapshotRequest};
+use super::query::read_snapshot::{ReadSnapshotQuery, ReadSnapshotRequest};
 use super::query::scan::{Keys, Scan};
-use super::query::select::{Select, Wanted};
-use super::query::watch::{LoadedThrough, WatchRequest};
-use super::transaction::{Condition, Step, Transaction};
+use super::query::select::{ConditionalSelect, SelectTarget};
+use super::query::watch::{MirrorLoadProgress, WatchRequest};
+use super::transaction::{Condition, Transaction, TransactionStep};
 
 /// A type that contains keys.
-pub trait Prefixed {
+pub trait PrefixableKeys {
     /// Prepends `prefix` to each key.
     fn prepend_prefix(&mut self, prefix: &[u8]);
 }
 
-impl Prefixed for Bytes {
+impl PrefixableKeys for Bytes {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         if !prefix.is_empty() {
             *self = [prefix, self].concat().into();
@@ -23,7 +23,7 @@ impl Prefixed for Bytes {
     }
 }
 
-impl Prefixed for Keys {
+impl PrefixableKeys for Keys {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
             Self::Prefix(own) => own.prepend_prefix(prefix),
@@ -56,7 +56,7 @@ impl Keys {
     }
 }
 
-impl Prefixed for Command {
+impl PrefixableKeys for Command {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         let (Self::Put { key, .. }
         | Self::Append { key, .. }
@@ -66,7 +66,7 @@ impl Prefixed for Command {
     }
 }
 
-impl Prefixed for Condition {
+impl PrefixableKeys for Condition {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
             Self::At { key, .. } | Self::Present { key } | Self::Holds { key, .. } => {
@@ -77,62 +77,64 @@ impl Prefixed for Condition {
     }
 }
 
-impl Prefixed for Transaction {
+impl PrefixableKeys for Transaction {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         self.conditions.iter_mut().for_each(|condition| condition.prepend_prefix(prefix));
         for step in &mut self.steps {
             match step {
-                Step::Put { key, .. }
-                | Step::Append { key, .. }
-                | Step::Delete { key }
-                | Step::Add { key, .. }
-                | Step::Insert { prefix: key, .. }
-                | Step::Touch { key, .. }
-                | Step::Replace { key, .. } => key.prepend_prefix(prefix),
-                Step::Clear { keys } => keys.prepend_prefix(prefix),
+                TransactionStep::Put { key, .. }
+                | TransactionStep::Append { key, .. }
+                | TransactionStep::Delete { key }
+                | TransactionStep::Add { key, .. }
+                | TransactionStep::Insert { prefix: key, .. }
+                | TransactionStep::Touch { key, .. }
+                | TransactionStep::Replace { key, .. } => key.prepend_prefix(prefix),
+                TransactionStep::Clear { keys } => keys.prepend_prefix(prefix),
             }
         }
     }
 }
 
-impl Prefixed for Scan {
+impl PrefixableKeys for Scan {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         self.keys.prepend_prefix(prefix);
         self.after.iter_mut().for_each(|key| key.prepend_prefix(prefix));
     }
 }
 
-impl Prefixed for Select {
+impl PrefixableKeys for ConditionalSelect {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         self.conditions.iter_mut().for_each(|condition| condition.prepend_prefix(prefix));
         match &mut self.wanted {
-            Wanted::Keys(keys) | Wanted::Ttls(keys) => {
+            SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                 keys.iter_mut().for_each(|key| key.0.prepend_prefix(prefix))
             }
-            Wanted::Page(scan) => scan.prepend_prefix(prefix),
+            SelectTarget::Page(scan) => scan.prepend_prefix(prefix),
         }
     }
 }
 
-impl Prefixed for SnapshotRequest {
+impl PrefixableKeys for ReadSnapshotRequest {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
             Self::Open { .. } | Self::Close(_) => {}
-            Self::Read(_, SnapshotRead::Keys(keys)) => {
+            Self::Read(_, ReadSnapshotQuery::Keys(keys)) => {
                 keys.iter_mut().for_each(|key| key.0.prepend_prefix(prefix))
             }
             Self::Read(
                 _,
-                SnapshotRead::Page(scan) | SnapshotRead::PageBack(scan) | SnapshotRead::Count(scan),
+                ReadSnapshotQuery::Page(scan)
+                | ReadSnapshotQuery::PageBack(scan)
+                | ReadSnapshotQuery::Count(scan),
             ) => scan.prepend_prefix(prefix),
         }
     }
 }
 
-impl Prefixed for WatchRequest {
+impl PrefixableKeys for WatchRequest {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         self.keys.prepend_prefix(prefix);
-        if let LoadedThrough::Key(key) = &mut self.through {
+        if let MirrorLoadProgress::Key(key) = &mut self.through {
             key.prepend_prefix(prefix);
         }
     }

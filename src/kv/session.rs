@@ -27,12 +27,12 @@ use smallvec::SmallVec;
 
 use super::cached_reply::CachedReply;
 use super::command::RequestId;
-use super::command::{Fingerprint, LogTime, Owner, SessionError, SessionId};
+use super::command::{LogTime, SessionError, SessionId, SessionOwner, WriteFingerprint};
 use super::limits::Limits;
 
 /// The maximum number of sessions that one entry takes from the expiry queue, so that no entry takes long. An entry opens at most
 /// one session, so expiry always keeps up.
-const EXPIRED_PER_ENTRY: usize = 64;
+const SESSIONS_EXPIRED_PER_ENTRY_MAX: usize = 64;
 
 /// An executed request with its cached reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,19 +42,19 @@ pub(super) struct ExecutedRequest {
     pub(super) at: Index,
     pub(super) reply: CachedReply,
     /// The request's fingerprint; `None` if the reply was loaded from a snapshot.
-    pub(super) fingerprint: Option<Fingerprint>,
+    pub(super) fingerprint: Option<WriteFingerprint>,
 }
 
 impl ExecutedRequest {
     /// Whether `asked` is known to differ from the executed request.
-    pub(super) fn is_other_request(&self, asked: Fingerprint) -> bool {
+    pub(super) fn is_other_request(&self, asked: WriteFingerprint) -> bool {
         self.fingerprint.is_some_and(|executed| executed != asked)
     }
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Session {
-    pub(super) owner: Owner,
+    pub(super) owner: SessionOwner,
     /// Log time of its last request.
     pub(super) last_used: LogTime,
     /// Its key in the expiry queue; at most `last_used`.
@@ -79,13 +79,13 @@ pub(super) struct Sessions {
 }
 
 /// The place for the reply to a request that has not been executed.
-pub(super) struct ReplySlot<'a> {
+pub(super) struct ReplyCacheSlot<'a> {
     session: &'a mut Session,
     /// [`Sessions::replies`].
     replies: &'a mut usize,
 }
 
-impl ReplySlot<'_> {
+impl ReplyCacheSlot<'_> {
     pub(super) fn record(self, executed: ExecutedRequest) {
         let position = self.session.replies_below(executed.sequence);
         self.session.replies.insert(position, executed);
@@ -117,7 +117,7 @@ impl Sessions {
     }
 
     /// Opens a session, unless the table is full.
-    pub(super) fn open(&mut self, id: SessionId, owner: Owner, now: LogTime, limits: &Limits) -> bool {
+    pub(super) fn open(&mut self, id: SessionId, owner: SessionOwner, now: LogTime, limits: &Limits) -> bool {
         if self.len() as u64 >= u64::from(limits.sessions) {
             sometimes!("there were too many sessions for one more");
             return false;
@@ -138,7 +138,7 @@ impl Sessions {
     pub(super) fn close(
         &mut self,
         id: SessionId,
-        owner: Owner,
+        owner: SessionOwner,
         now: LogTime,
         limits: &Limits,
     ) -> Result<(), SessionError> {
@@ -151,16 +151,16 @@ impl Sessions {
     /// there is none, the caller executes the request and records it in the vacancy.
     pub(super) fn begin_request(
         &mut self,
-        owner: Owner,
+        owner: SessionOwner,
         number: RequestId,
         now: LogTime,
         limits: &Limits,
-    ) -> Result<(Option<ExecutedRequest>, ReplySlot<'_>), SessionError> {
+    ) -> Result<(Option<ExecutedRequest>, ReplyCacheSlot<'_>), SessionError> {
         let session = live_session(&mut self.table, number.session, owner, now, limits)?;
         session.last_used = now;
         self.replies -= session.acknowledge(number.acked_below);
         let found = session.find_cached_reply(number.sequence, limits.window)?;
-        Ok((found, ReplySlot { session, replies: &mut self.replies }))
+        Ok((found, ReplyCacheSlot { session, replies: &mut self.replies }))
     }
 
     fn remove(&mut self, id: SessionId) {
@@ -172,7 +172,7 @@ impl Sessions {
 
     /// Processes the head of the expiry queue: requeues sessions used since they were queued, and removes the others.
     pub(super) fn expire_idle(&mut self, now: LogTime, limits: &Limits) {
-        for _ in 0..EXPIRED_PER_ENTRY {
+        for _ in 0..SESSIONS_EXPIRED_PER_ENTRY_MAX {
             if !self.queued_min.has_expired(limits.session_ttl_ms, now) {
                 return;
             }
@@ -205,7 +205,7 @@ impl Sessions {
 fn live_session<'a>(
     table: &'a mut OrdMap<SessionId, Arc<Session>>,
     id: SessionId,
-    owner: Owner,
+    owner: SessionOwner,
     now: LogTime,
     limits: &Limits,
 ) -> Result<&'a mut Session, SessionError> {

@@ -9,13 +9,15 @@
 //! | … writes  | each a [`Command`](super::Command); from cluster version 4 on, or the byte 4 and a transaction  |
 //! | padding   | zeros                                                                                           |
 
-use super::command::{LogTime, Owner, Proposal, RequestId};
-use super::operation::{Operation, WRITE_OVERHEAD, WriteRef, put_request_id, read_request_id};
+use super::command::{LogTime, Proposal, RequestId, SessionOwner};
+use super::operation::{
+    ENCODED_WRITE_OVERHEAD_BYTES, WriteOperation, WriteRef, encode_request_id, read_request_id,
+};
 use crate::codec::{Reader, put_number};
 
 /// The decoded body of a span entry.
 #[derive(Debug)]
-pub struct Span<'a> {
+pub struct MultiWriteSpan<'a> {
     pub(super) at: LogTime,
     pub(super) writes: Vec<WriteRef<'a>>,
 }
@@ -24,15 +26,15 @@ pub struct Span<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the writes of a span entry are malformed")]
 #[non_exhaustive]
-pub struct MalformedSpan;
+pub struct MalformedMultiWriteSpan;
 
-impl<'a> Span<'a> {
+impl<'a> MultiWriteSpan<'a> {
     /// Decodes a body of `count` writes.
     ///
     /// # Errors
     /// The bytes are anything but that many writes, and zeros.
-    pub fn decode(count: usize, body: &'a [u8]) -> Result<Self, MalformedSpan> {
-        Self::read(count, Reader(body)).ok_or(MalformedSpan)
+    pub fn decode(count: usize, body: &'a [u8]) -> Result<Self, MalformedMultiWriteSpan> {
+        Self::read(count, Reader(body)).ok_or(MalformedMultiWriteSpan)
     }
 
     fn read(count: usize, mut rest: Reader<'a>) -> Option<Self> {
@@ -43,7 +45,7 @@ impl<'a> Span<'a> {
                 writes.push(WriteRef {
                     owner,
                     id: RequestId { sequence, ..first },
-                    operation: Operation::read(&mut rest)?,
+                    operation: WriteOperation::read(&mut rest)?,
                 });
             }
         }
@@ -68,15 +70,15 @@ impl<'a> Span<'a> {
 
 /// The body of a span entry that is being filled.
 #[derive(Debug, Default)]
-pub(crate) struct SpanBuilder {
+pub(crate) struct MultiWriteSpanBuilder {
     /// Kept from span to span.
     bytes: Vec<u8>,
     count: usize,
     /// The offset of the last run, and the write that would continue it.
-    run: Option<(usize, (Owner, RequestId))>,
+    run: Option<(usize, (SessionOwner, RequestId))>,
 }
 
-impl SpanBuilder {
+impl MultiWriteSpanBuilder {
     pub(crate) fn count(&self) -> usize {
         self.count
     }
@@ -86,8 +88,8 @@ impl SpanBuilder {
     }
 
     /// An upper bound of its bytes with one more write.
-    pub(crate) fn bytes_bound_with(&self, operation: Operation<'_>) -> usize {
-        self.bytes.len() + operation.length() + WRITE_OVERHEAD
+    pub(crate) fn bytes_bound_with(&self, operation: WriteOperation<'_>) -> usize {
+        self.bytes.len() + operation.length() + ENCODED_WRITE_OVERHEAD_BYTES
     }
 
     /// Adds a write. All writes get the log time of the first.
@@ -107,10 +109,10 @@ impl SpanBuilder {
         self.count += 1;
     }
 
-    fn begin_run(&mut self, owner: Owner, id: RequestId) -> usize {
+    fn begin_run(&mut self, owner: SessionOwner, id: RequestId) -> usize {
         let offset = self.bytes.len();
         self.bytes.push(0);
-        put_request_id(&mut self.bytes, owner, id);
+        encode_request_id(&mut self.bytes, owner, id);
         offset
     }
 
@@ -118,7 +120,7 @@ impl SpanBuilder {
     pub(crate) fn single_write(&self) -> Option<(LogTime, WriteRef<'_>)> {
         let mut rest = Reader(Some(&self.bytes).filter(|_| self.count == 1)?);
         let (at, [_], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_request_id(&mut rest)?);
-        Some((at, WriteRef { owner, id, operation: Operation::read(&mut rest)? }))
+        Some((at, WriteRef { owner, id, operation: WriteOperation::read(&mut rest)? }))
     }
 
     pub(crate) fn clear(&mut self) {
@@ -130,20 +132,20 @@ impl SpanBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::{CommandRef, CommandVerb, SessionId};
+    use crate::kv::{CommandRef, MapCommandKind, SessionId};
 
-    fn write(owner: u8, sequence: u64, verb: CommandVerb) -> WriteRef<'static> {
+    fn write(owner: u8, sequence: u64, verb: MapCommandKind) -> WriteRef<'static> {
         let id = RequestId { session: SessionId(7), sequence, acked_below: 1 };
-        let value: &[u8] = if verb == CommandVerb::Delete { b"" } else { b"v" };
+        let value: &[u8] = if verb == MapCommandKind::Delete { b"" } else { b"v" };
         WriteRef {
-            owner: Owner([owner; 16]),
+            owner: SessionOwner([owner; 16]),
             id,
-            operation: Operation::Command(CommandRef { verb, key: b"k", value }),
+            operation: WriteOperation::Command(CommandRef { verb, key: b"k", value }),
         }
     }
 
-    fn build_span(writes: &[WriteRef<'_>]) -> SpanBuilder {
-        let mut builder = SpanBuilder::default();
+    fn build_span(writes: &[WriteRef<'_>]) -> MultiWriteSpanBuilder {
+        let mut builder = MultiWriteSpanBuilder::default();
         for write in writes {
             let bound = builder.bytes_bound_with(write.operation);
             builder.push(LogTime(9), *write);
@@ -155,9 +157,9 @@ mod tests {
     #[test]
     fn a_span_entry_matches_its_golden_bytes_and_is_rejected_if_truncated_or_miscounted() {
         let writes = [
-            write(1, 2, CommandVerb::Put),
-            write(1, 3, CommandVerb::Delete),
-            write(2, 4, CommandVerb::CompareAndPut { version: 5 }),
+            write(1, 2, MapCommandKind::Put),
+            write(1, 3, MapCommandKind::Delete),
+            write(2, 4, MapCommandKind::CompareAndPut { version: 5 }),
         ];
         let golden = [
             &[9, 1][..],
@@ -172,38 +174,39 @@ mod tests {
         ]
         .concat();
         assert_eq!(build_span(&writes).bytes(), golden);
-        assert_eq!(Span::decode(3, &[&golden[..], &[0; 5]].concat()).unwrap().writes, writes);
-        assert!((0..golden.len()).all(|length| Span::decode(3, &golden[..length]).is_err()));
-        assert!([1, 2, 4].iter().all(|count| Span::decode(*count, &golden).is_err()));
-        assert!(Span::decode(3, &[&golden[..], &[0, 1]].concat()).is_err());
+        assert_eq!(MultiWriteSpan::decode(3, &[&golden[..], &[0; 5]].concat()).unwrap().writes, writes);
+        assert!((0..golden.len()).all(|length| MultiWriteSpan::decode(3, &golden[..length]).is_err()));
+        assert!([1, 2, 4].iter().all(|count| MultiWriteSpan::decode(*count, &golden).is_err()));
+        assert!(MultiWriteSpan::decode(3, &[&golden[..], &[0, 1]].concat()).is_err());
     }
 
     #[test]
     fn a_span_entry_with_a_transaction_and_a_command_matches_its_golden_bytes() {
         // One condition: "k" exists. One step: add -1 to "n", without a TTL.
         let transaction = b"\x04\x01\x01\x01k\x01\x03\x01n\x01\0";
-        let operation = Operation::read(&mut Reader(transaction)).unwrap();
+        let operation = WriteOperation::read(&mut Reader(transaction)).unwrap();
         let writes =
-            [WriteRef { operation, ..write(1, 2, CommandVerb::Put) }, write(1, 3, CommandVerb::Delete)];
+            [WriteRef { operation, ..write(1, 2, MapCommandKind::Put) }, write(1, 3, MapCommandKind::Delete)];
         let golden = [&[9, 1][..], &[1; 16], &[7, 2, 1], transaction, b"\x02\x01k"].concat();
         assert_eq!(build_span(&writes).bytes(), golden);
-        let span = Span::decode(2, &golden).unwrap();
+        let span = MultiWriteSpan::decode(2, &golden).unwrap();
         assert_eq!((span.transaction_count(), &span.writes[..]), (1, &writes[..]));
         let expected = crate::kv::Transaction::new().when(crate::kv::Condition::present("k")).add("n", -1);
         let first = span.proposals().next().unwrap().request;
         assert!(
             matches!(first, crate::kv::Request::Transact { transact, .. } if transact.transaction == expected)
         );
-        assert!((0..golden.len()).all(|length| Span::decode(2, &golden[..length]).is_err()));
+        assert!((0..golden.len()).all(|length| MultiWriteSpan::decode(2, &golden[..length]).is_err()));
         assert_eq!(build_span(&writes[..1]).single_write(), Some((LogTime(9), writes[0])));
     }
 
     #[test]
     fn a_span_entry_round_trips_writes_with_sequence_gaps_changed_acks_and_overlong_runs() {
         let sequences = [1, 2, 4, 4, u64::MAX - 1, u64::MAX, 0].into_iter().chain(10..310);
-        let mut writes: Vec<_> = sequences.map(|sequence| write(1, sequence, CommandVerb::Append)).collect();
+        let mut writes: Vec<_> =
+            sequences.map(|sequence| write(1, sequence, MapCommandKind::Append)).collect();
         writes[1].id.acked_below = 2;
-        assert_eq!(Span::decode(writes.len(), build_span(&writes).bytes()).unwrap().writes, writes);
+        assert_eq!(MultiWriteSpan::decode(writes.len(), build_span(&writes).bytes()).unwrap().writes, writes);
         assert_eq!(build_span(&writes[..1]).single_write(), Some((LogTime(9), writes[0])));
         assert_eq!(build_span(&writes[..2]).single_write(), None);
     }

@@ -7,22 +7,22 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::command::Fingerprint;
+use super::command::WriteFingerprint;
 use super::limits::{LimitError, Limits};
 use super::query::scan::Keys;
 use crate::codec::{self, octets};
 
 /// The maximum number of conditions and steps in one transaction.
-pub const PARTS_MAX: usize = 1_024;
+pub const CONDITIONS_AND_STEPS_MAX: usize = 1_024;
 /// The maximum number of pairs that one condition counts, and that all steps of a transaction clear in total.
-pub const COUNTED_MAX: u32 = 1_024;
+pub const PAIRS_COUNTED_OR_CLEARED_MAX: u32 = 1_024;
 /// The maximum number of pairs that all conditions of a transaction count in total.
-const COUNTED_TOGETHER_MAX: u64 = 4_096;
+const PAIRS_COUNTED_PER_TRANSACTION_MAX: u64 = 4_096;
 /// The most bytes that the encoding adds to the keys and the value of a part. A count has two tags, a byte, two lengths, two
 /// bounds and a version.
-const PART_OVERHEAD: usize = 3 + 2 * 9 + 2 * 5 + 9;
+const TRANSACTION_PART_OVERHEAD_BYTES: usize = 3 + 2 * 9 + 2 * 5 + 9;
 /// The number of digits that [`Transaction::push`] appends to a prefix.
-pub(super) const PUSHED_DIGITS: usize = 19;
+pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 
 /// Several changes that are applied atomically, and only if all conditions are met: see [`Clerk::commit`](crate::Clerk::commit).
 ///
@@ -45,7 +45,7 @@ pub struct Transaction {
     #[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")]
     pub(super) conditions: Vec<Condition>,
     #[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")]
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<TransactionStep>,
 }
 
 /// A precondition of a [`Transaction`].
@@ -89,7 +89,7 @@ pub enum Condition {
 
 /// One change within a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum TransactionStep {
     /// Store a value.
     Put {
         /// The key.
@@ -230,7 +230,7 @@ pub enum TransactionError {
     Outside(#[from] LimitError),
     /// The transaction has too many conditions and steps.
     #[error(
-        "transaction of {found} conditions and steps is over the limit of {PARTS_MAX}: split it, if its parts need not be \
+        "transaction of {found} conditions and steps is over the limit of {CONDITIONS_AND_STEPS_MAX}: split it, if its parts need not be \
          atomic together"
     )]
     Parts {
@@ -249,8 +249,8 @@ pub enum TransactionError {
     },
     /// The transaction's conditions count too many pairs.
     #[error(
-        "conditions that count up to {found} pairs are over the limit: {COUNTED_MAX} for each condition, \
-         {COUNTED_TOGETHER_MAX} together in one transaction; count fewer pairs"
+        "conditions that count up to {found} pairs are over the limit: {PAIRS_COUNTED_OR_CLEARED_MAX} for each condition, \
+         {PAIRS_COUNTED_PER_TRANSACTION_MAX} together in one transaction; count fewer pairs"
     )]
     Counted {
         /// The count of one condition, or the total.
@@ -261,7 +261,7 @@ pub enum TransactionError {
 impl Condition {
     /// The key has this version; 0: it is absent.
     pub fn at(key: impl AsRef<[u8]>, version: u64) -> Self {
-        Self::At { key: copy(key), version }
+        Self::At { key: copy_to_bytes(key), version }
     }
 
     /// The key does not exist.
@@ -271,12 +271,12 @@ impl Condition {
 
     /// The key exists.
     pub fn present(key: impl AsRef<[u8]>) -> Self {
-        Self::Present { key: copy(key) }
+        Self::Present { key: copy_to_bytes(key) }
     }
 
     /// The key has this value, byte for byte.
     pub fn holds(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        Self::Holds { key: copy(key), value: copy(value) }
+        Self::Holds { key: copy_to_bytes(key), value: copy_to_bytes(value) }
     }
 
     /// The maximum number of pairs that the condition counts.
@@ -304,7 +304,7 @@ impl Condition {
     }
 }
 
-impl Step {
+impl TransactionStep {
     fn check(&self, limits: &Limits) -> Result<(), LimitError> {
         match self {
             Self::Put { key, value, .. } | Self::Append { key, value } | Self::Replace { key, value } => {
@@ -313,7 +313,7 @@ impl Step {
             }
             Self::Delete { key } | Self::Add { key, .. } | Self::Touch { key, .. } => limits.check_key(key),
             Self::Insert { prefix, value, .. } => {
-                let length = (prefix.len() + PUSHED_DIGITS) as u64;
+                let length = (prefix.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64;
                 if length > u64::from(limits.key_bytes) {
                     return Err(LimitError::KeyTooLong { length, limit: limits.key_bytes });
                 }
@@ -352,58 +352,70 @@ impl Transaction {
     /// Stores `value` under `key`, replacing any old value and removing any TTL.
     #[must_use]
     pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.with_step(Step::Put { key: copy(key), value: copy(value), ttl_ms: None })
+        self.with_step(TransactionStep::Put {
+            key: copy_to_bytes(key),
+            value: copy_to_bytes(value),
+            ttl_ms: None,
+        })
     }
 
     /// Stores `value` under `key`, which expires after `ttl`.
     #[must_use]
     pub fn put_for(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.with_step(Step::Put { key: copy(key), value: copy(value), ttl_ms: Some(ttl_as_millis(ttl)) })
+        self.with_step(TransactionStep::Put {
+            key: copy_to_bytes(key),
+            value: copy_to_bytes(value),
+            ttl_ms: Some(ttl_as_millis(ttl)),
+        })
     }
 
     /// Stores `value` under `key` and keeps the key's TTL.
     #[must_use]
     pub fn replace(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.with_step(Step::Replace { key: copy(key), value: copy(value) })
+        self.with_step(TransactionStep::Replace { key: copy_to_bytes(key), value: copy_to_bytes(value) })
     }
 
     /// Appends `value` to the value of `key`, creating the key if it is absent.
     #[must_use]
     pub fn append(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.with_step(Step::Append { key: copy(key), value: copy(value) })
+        self.with_step(TransactionStep::Append { key: copy_to_bytes(key), value: copy_to_bytes(value) })
     }
 
     /// Removes `key` if it exists.
     #[must_use]
     pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
-        self.with_step(Step::Delete { key: copy(key) })
+        self.with_step(TransactionStep::Delete { key: copy_to_bytes(key) })
     }
 
     /// Adds to the decimal number that `key` holds; an absent key counts as 0.
     #[must_use]
     pub fn add(self, key: impl AsRef<[u8]>, by: i64) -> Self {
-        self.with_step(Step::Add { key: copy(key), by, ttl_ms: None })
+        self.with_step(TransactionStep::Add { key: copy_to_bytes(key), by, ttl_ms: None })
     }
 
     /// As [`add`](Self::add). If this creates the key, the key expires after `ttl`; later additions do not extend the TTL.
     #[must_use]
     pub fn add_for(self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Self {
-        self.with_step(Step::Add { key: copy(key), by, ttl_ms: Some(ttl_as_millis(ttl)) })
+        self.with_step(TransactionStep::Add { key: copy_to_bytes(key), by, ttl_ms: Some(ttl_as_millis(ttl)) })
     }
 
     /// Stores `value` under a new key that sorts after all keys previously pushed with this prefix: `prefix`, then 19
     /// hexadecimal digits (16 for the transaction's version, 3 for the step). See [`pushed_keys`](Self::pushed_keys).
     #[must_use]
     pub fn push(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.with_step(Step::Insert { prefix: copy(prefix), value: copy(value), ttl_ms: None })
+        self.with_step(TransactionStep::Insert {
+            prefix: copy_to_bytes(prefix),
+            value: copy_to_bytes(value),
+            ttl_ms: None,
+        })
     }
 
     /// As [`push`](Self::push), but the new key expires after `ttl`.
     #[must_use]
     pub fn push_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.with_step(Step::Insert {
-            prefix: copy(prefix),
-            value: copy(value),
+        self.with_step(TransactionStep::Insert {
+            prefix: copy_to_bytes(prefix),
+            value: copy_to_bytes(value),
             ttl_ms: Some(ttl_as_millis(ttl)),
         })
     }
@@ -411,34 +423,34 @@ impl Transaction {
     /// Sets `key`, if it exists, to expire `ttl` from now. Its value and version are unchanged.
     #[must_use]
     pub fn touch(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.with_step(Step::Touch { key: copy(key), ttl_ms: Some(ttl_as_millis(ttl)) })
+        self.with_step(TransactionStep::Touch { key: copy_to_bytes(key), ttl_ms: Some(ttl_as_millis(ttl)) })
     }
 
     /// Removes the TTL of `key`, if the key exists. Its value and version are unchanged.
     #[must_use]
     pub fn keep(self, key: impl AsRef<[u8]>) -> Self {
-        self.with_step(Step::Touch { key: copy(key), ttl_ms: None })
+        self.with_step(TransactionStep::Touch { key: copy_to_bytes(key), ttl_ms: None })
     }
 
     /// Removes all keys in a range, which may hold at most 1,024.
     #[must_use]
     pub fn clear(self, keys: Keys) -> Self {
-        self.with_step(Step::Clear { keys })
+        self.with_step(TransactionStep::Clear { keys })
     }
 
-    pub(crate) fn from_steps(steps: Vec<Step>) -> Self {
+    pub(crate) fn from_steps(steps: Vec<TransactionStep>) -> Self {
         Self { conditions: Vec::new(), steps }
     }
 
-    pub(crate) fn with_step(mut self, step: Step) -> Self {
+    pub(crate) fn with_step(mut self, step: TransactionStep) -> Self {
         self.steps.push(step);
         self
     }
 
     /// The keys that the push steps create, in their order, if the transaction is committed at `version`.
     pub fn pushed_keys(&self, version: u64) -> Vec<Bytes> {
-        let pushed = |(position, step): (usize, &Step)| {
-            if let Step::Insert { prefix, .. } = step {
+        let pushed = |(position, step): (usize, &TransactionStep)| {
+            if let TransactionStep::Insert { prefix, .. } = step {
                 Some(pushed_key(prefix, version, position))
             } else {
                 None
@@ -449,7 +461,7 @@ impl Transaction {
 
     /// The conditions and steps, for tests that model the map.
     #[doc(hidden)]
-    pub fn parts(&self) -> (&[Condition], &[Step]) {
+    pub fn parts(&self) -> (&[Condition], &[TransactionStep]) {
         (&self.conditions, &self.steps)
     }
 
@@ -464,20 +476,25 @@ impl Transaction {
     /// The approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let conditions = self.conditions.iter().map(|condition| size_of::<Condition>() + condition.length());
-        let steps = self.steps.iter().map(|step| size_of::<Step>() + step.length());
+        let steps = self.steps.iter().map(|step| size_of::<TransactionStep>() + step.length());
         conditions.chain(steps).sum()
     }
 
     /// An upper bound of its encoded length.
     pub(super) fn encoded_length_bound(&self) -> usize {
-        let lengths =
-            self.conditions.iter().map(Condition::length).chain(self.steps.iter().map(Step::length));
-        lengths.fold(PART_OVERHEAD, |bound, length| bound + length + PART_OVERHEAD)
+        let lengths = self
+            .conditions
+            .iter()
+            .map(Condition::length)
+            .chain(self.steps.iter().map(TransactionStep::length));
+        lengths.fold(TRANSACTION_PART_OVERHEAD_BYTES, |bound, length| {
+            bound + length + TRANSACTION_PART_OVERHEAD_BYTES
+        })
     }
 
     /// Equal for equal transactions; different transactions collide with a chance of about 1 in 2^32.
-    pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint(codec::checksum(self))
+    pub fn fingerprint(&self) -> WriteFingerprint {
+        WriteFingerprint(codec::checksum(self))
     }
 
     /// Checks the transaction against `limits`, as far as is possible without the map; call this before proposing it.
@@ -499,13 +516,13 @@ impl Transaction {
     /// As [`check`](Self::check).
     pub fn check_parts(&self, limits: &Limits) -> Result<(), TransactionError> {
         let found = self.conditions.len() + self.steps.len();
-        if found > PARTS_MAX {
+        if found > CONDITIONS_AND_STEPS_MAX {
             return Err(TransactionError::Parts { found });
         }
         self.steps.iter().try_for_each(|step| step.check(limits))?;
         let counted = || self.conditions.iter().map(|condition| u64::from(condition.counted_pairs_max()));
-        let alone = counted().find(|pairs| *pairs > u64::from(COUNTED_MAX));
-        let together = Some(counted().sum()).filter(|pairs| *pairs > COUNTED_TOGETHER_MAX);
+        let alone = counted().find(|pairs| *pairs > u64::from(PAIRS_COUNTED_OR_CLEARED_MAX));
+        let together = Some(counted().sum()).filter(|pairs| *pairs > PAIRS_COUNTED_PER_TRANSACTION_MAX);
         alone.or(together).map_or(Ok(()), |found| Err(TransactionError::Counted { found }))
     }
 }
@@ -534,6 +551,6 @@ fn ttl_as_millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
+fn copy_to_bytes(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }

@@ -7,43 +7,44 @@
 
 use raftmap_storage::types::Position;
 
-use super::command::{Outcome, Proposal, Request};
+use super::command::{ApplyOutcome, Proposal, Request};
 use super::machine::StateMachine;
-use super::operation::Operation;
+use super::operation::WriteOperation;
 use super::store::pairs::PairStore;
-use super::transaction::{Condition, Step, Transaction};
+use super::transaction::{Condition, Transaction, TransactionStep};
 
 /// No key ever has this version.
-const NO_VERSION: u64 = u64::MAX;
+const IMPOSSIBLE_KEY_VERSION: u64 = u64::MAX;
 /// A void names this much of a key: the longest prefix that a certificate's rights can have.
-const KEY_BYTES: usize = 256;
+const VOID_WRITE_KEY_BYTES_MAX: usize = 256;
 
 impl Transaction {
     /// The void for a write of `key`. A client that may write the key may send it.
     pub(crate) fn void_for_key(key: &[u8]) -> Self {
-        Self::new().when(Condition::at(key.get(..KEY_BYTES).unwrap_or(key), NO_VERSION))
+        Self::new()
+            .when(Condition::at(key.get(..VOID_WRITE_KEY_BYTES_MAX).unwrap_or(key), IMPOSSIBLE_KEY_VERSION))
     }
 
     pub(crate) fn is_void(&self) -> bool {
-        matches!(self.parts(), ([Condition::At { key, version: NO_VERSION }], []) if key.len() <= KEY_BYTES)
+        matches!(self.parts(), ([Condition::At { key, version: IMPOSSIBLE_KEY_VERSION }], []) if key.len() <= VOID_WRITE_KEY_BYTES_MAX)
     }
 
     /// The key of the first step, or where its range starts. `None`: there is no step.
     pub(crate) fn first_written_key(&self) -> Option<&[u8]> {
         Some(match self.parts().1.first()? {
-            Step::Put { key, .. }
-            | Step::Append { key, .. }
-            | Step::Delete { key }
-            | Step::Add { key, .. }
-            | Step::Touch { key, .. }
-            | Step::Replace { key, .. }
-            | Step::Insert { prefix: key, .. } => key,
-            Step::Clear { keys } => keys.start_key(),
+            TransactionStep::Put { key, .. }
+            | TransactionStep::Append { key, .. }
+            | TransactionStep::Delete { key }
+            | TransactionStep::Add { key, .. }
+            | TransactionStep::Touch { key, .. }
+            | TransactionStep::Replace { key, .. }
+            | TransactionStep::Insert { prefix: key, .. } => key,
+            TransactionStep::Clear { keys } => keys.start_key(),
         })
     }
 }
 
-impl Operation<'_> {
+impl WriteOperation<'_> {
     pub(crate) fn is_void(&self) -> bool {
         matches!(self, Self::Transaction(it) if it.step_count == 0 && Transaction::from(*it).is_void())
     }
@@ -51,7 +52,7 @@ impl Operation<'_> {
 
 impl StateMachine {
     /// The outcome of a request whose sequence number was executed before, which needs no new entry. `None`: it was not.
-    pub(crate) fn cached_outcome(&self, request: &Request) -> Option<Outcome> {
+    pub(crate) fn cached_outcome(&self, request: &Request) -> Option<ApplyOutcome> {
         request.id().filter(|(_, id)| self.sessions.has_executed(*id))?;
         let next = Position { index: self.applied.index.next(), term: self.applied.term };
         // The session alone answers it.

@@ -1,7 +1,7 @@
 //! Compaction on request.
 
 use super::Node;
-use super::replica::{CompactCondition, Input};
+use super::replica::{CompactCondition, ReplicaInput};
 use crate::clerk::error::{Error, Result};
 
 impl Node {
@@ -33,13 +33,13 @@ impl Node {
         if self.options.is_read_only() {
             return Err(Error::ReadOnly);
         }
-        self.monitor.compact(CompactCondition::Always).await
+        self.monitor.request_compaction(CompactCondition::Always).await
     }
 
     /// Keeps the directory of a private map in proportion to its pairs, however short the program's runs are.
     pub(super) async fn compact_if_wasteful(&self) {
         if !self.options.is_read_only()
-            && let Err(error) = self.monitor.compact(CompactCondition::IfWasteful).await
+            && let Err(error) = self.monitor.request_compaction(CompactCondition::IfWasteful).await
         {
             tracing::debug!(%error, "the directory was not compacted");
         }
@@ -47,9 +47,9 @@ impl Node {
 }
 
 impl super::Monitor {
-    async fn compact(&self, condition: CompactCondition) -> Result<()> {
+    async fn request_compaction(&self, condition: CompactCondition) -> Result<()> {
         self.await_unless_stopped(
-            self.clients.send_input(|requester| Input::Compact { requester, condition }),
+            self.clients.send_input(|requester| ReplicaInput::Compact { requester, condition }),
         )
         .await
         .map(drop)

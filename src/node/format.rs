@@ -12,7 +12,7 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 
 /// The format that a cluster version needs, if it is later than what storage sees to.
-fn format_for_version(version: Version) -> Option<Format> {
+fn directory_format_for_version(version: Version) -> Option<Format> {
     if version >= Version::V4 { Some(Format::Fourth) } else { version.has_spans().then_some(Format::Spans) }
 }
 
@@ -20,7 +20,7 @@ fn format_for_version(version: Version) -> Option<Format> {
 pub(super) fn format_required_by_entry(payload: &[u8]) -> Format {
     Configuration::decode(payload)
         .ok()
-        .and_then(|it| format_for_version(it.cluster_version))
+        .and_then(|it| directory_format_for_version(it.cluster_version))
         .unwrap_or(Format::First)
 }
 
@@ -30,7 +30,7 @@ pub(super) fn require_format_for<F: Fs>(
     configuration: &Configuration,
 ) -> Result<(), SnapshotError> {
     directory
-        .zip(format_for_version(configuration.cluster_version))
+        .zip(directory_format_for_version(configuration.cluster_version))
         .map_or(Ok(()), |(it, format)| it.require(format))
 }
 

@@ -1,4 +1,4 @@
-//! A replica's inputs, and the [`Host`] interface for its side effects.
+//! A replica's inputs, and the [`ReplicaHost`] interface for its side effects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use raftmap_storage::{Counters, Reclaim, Reclaimed, SealedSegment};
 
 use super::log::evicted::SegmentJob;
 use super::membership::files::{StateFile, StateFileError};
-use super::membership::{Admission, LeaderRequest, LeaderResponse, PeerEvent, ProbeResult};
+use super::membership::{AddressProbeResult, LeaderResponse, PeerAdmission, PeerEvent, RequestToLeader};
 use super::monitor::ClusterView;
-use super::replica::ClockAnchor;
-use super::snapshot::stream::OutgoingStream;
+use super::replica::WallClockAnchor;
+use super::snapshot::stream::OutgoingSnapshotStream;
 use super::stop::StopReason;
 use super::tables::jobs::{TableEvent, TableJob};
 use crate::clerk::machine::LentMap;
-use crate::kv::{Image, Owner, StateMachine};
+use crate::kv::{SessionOwner, SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Incarnation, Message, Outbound, ReadError, SoftState};
 use crate::wire::client::{Refusal, Request, Response, ResponseBody};
@@ -38,14 +38,14 @@ pub struct Requester {
 }
 
 impl Requester {
-    pub(super) fn reply(self, body: Result<ResponseBody, Refusal>, host: &mut impl Effects) {
+    pub(super) fn reply(self, body: Result<ResponseBody, Refusal>, host: &mut impl ReplicaEffects) {
         host.reply(self.client, Response { id: self.id, body });
     }
 }
 
 /// An event for the replica.
 #[derive(Debug)]
-pub enum Input {
+pub enum ReplicaInput {
     /// One tick of the clock has passed.
     Tick,
     /// A Raft message from a peer.
@@ -60,18 +60,18 @@ pub enum Input {
     /// The leader's response to [`MembershipEffects::send_to_leader`].
     LeaderResponded(LeaderResponse),
     /// Who answers at an address: the result of [`MembershipEffects::probe_address`], or of the probe that precedes a join request.
-    ProbeFinished(Address, ProbeResult),
+    ProbeFinished(Address, AddressProbeResult),
     /// A client request.
     Client {
         /// The connection for the response.
         client: ClientId,
         /// The owner of the sessions that the client may use.
-        owner: Owner,
+        owner: SessionOwner,
         /// The request.
         request: Request,
     },
     /// The log writer made everything up to this batch durable.
-    Durable(SyncReport),
+    Durable(LogSyncReport),
     /// The node's own handle asks for a compaction. The response is the node's status afterwards.
     Compact {
         /// The request.
@@ -79,14 +79,14 @@ pub enum Input {
         /// When it is wanted.
         condition: CompactCondition,
     },
-    /// The log writer has ended the step of [`Effects::reclaim_log_space`].
+    /// The log writer has ended the step of [`ReplicaEffects::reclaim_log_space`].
     Reclaimed {
         /// How it ended.
         outcome: Reclaimed,
-        /// As [`Input::NoSpace`].
+        /// As [`ReplicaInput::NoSpace`].
         no_space: bool,
         /// The state of the log's files.
-        disk: Box<SyncReport>,
+        disk: Box<LogSyncReport>,
     },
     /// Evicted log entries were read back from disk.
     EvictedRead(Result<Vec<Entry>, ReadError>),
@@ -127,7 +127,7 @@ pub enum CompactCondition {
 
 /// What the log writer reports after a sync.
 #[derive(Debug, Default)]
-pub struct SyncReport {
+pub struct LogSyncReport {
     /// The newest fully durable batch, if this sync advanced it.
     pub through: Option<BatchNumber>,
     /// A segment that this sync sealed.
@@ -159,7 +159,7 @@ pub struct ReceivedSnapshot {
     pub snapshot: SnapshotId,
     /// The configuration at that point.
     pub configuration: Arc<Configuration>,
-    /// The snapshot's content. If it came as changes, it [lacks](StateMachine::lacks_tables_through) the tables before them.
+    /// The snapshot's content. If it came as changes, it [lacks](StateMachine::missing_tables_through_index) the tables before them.
     pub map: StateMachine,
     /// The length of the stream, if the pairs have come beside the file.
     pub streamed_bytes: Option<u64>,
@@ -167,15 +167,15 @@ pub struct ReceivedSnapshot {
 
 /// Slow work that runs outside the replica's task.
 #[derive(Debug)]
-pub enum Job {
-    /// Write a snapshot file and report [`Input::SnapshotWritten`]. An image with a frozen tree first gets its table.
+pub enum BackgroundJob {
+    /// Write a snapshot file and report [`ReplicaInput::SnapshotWritten`]. An image with a frozen tree first gets its table.
     WriteSnapshot {
         /// The map to write.
-        image: Image,
+        image: SnapshotImage,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
-    /// Send the snapshot to a member and report [`Input::SnapshotSent`].
+    /// Send the snapshot to a member and report [`ReplicaInput::SnapshotSent`].
     SendSnapshot {
         /// The member.
         peer: Incarnation,
@@ -186,7 +186,7 @@ pub enum Job {
         /// The tables that it may need, unless it is streamed.
         tables: Vec<Table>,
         /// What is sent with the file. `None`: one file with all pairs is sent.
-        stream: Option<Arc<OutgoingStream>>,
+        stream: Option<Arc<OutgoingSnapshotStream>>,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
@@ -205,7 +205,7 @@ pub enum Job {
         /// The request.
         requester: Requester,
         /// The image to hold.
-        image: Image,
+        image: SnapshotImage,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
@@ -225,7 +225,7 @@ pub enum Job {
         /// The request's id.
         id: u64,
         /// The image to hash.
-        image: Image,
+        image: SnapshotImage,
     },
 }
 
@@ -241,22 +241,22 @@ pub enum LatencyKind {
 }
 
 /// Everything that a replica needs from outside.
-pub trait Host: Effects + MembershipEffects + Observation {}
+pub trait ReplicaHost: ReplicaEffects + MembershipEffects + HostMeasurements {}
 
-impl<H: Effects + MembershipEffects + Observation> Host for H {}
+impl<H: ReplicaEffects + MembershipEffects + HostMeasurements> ReplicaHost for H {}
 
 /// The replica's side effects. No method may block, except [`submit_batch_inline`](Self::submit_batch_inline), and
 /// [`store_clock_anchor`](Self::store_clock_anchor) for the file that it makes durable.
 ///
 /// No effect has a default, so a host cannot omit one unnoticed.
-pub trait Effects {
+pub trait ReplicaEffects {
     /// Sends a message to a member, now. It may be lost.
     fn send(&mut self, outbound: Outbound);
-    /// Gives a batch to the log writer, in order; answered by [`Input::Durable`].
+    /// Gives a batch to the log writer, in order; answered by [`ReplicaInput::Durable`].
     fn submit_batch(&mut self, number: BatchNumber, batch: Batch);
     /// Like [`submit_batch`](Self::submit_batch), but may block for the sync on a fast disk, which saves two thread switches.
     fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch);
-    /// Gives the log writer a step of a compaction; answered by [`Input::Reclaimed`].
+    /// Gives the log writer a step of a compaction; answered by [`ReplicaInput::Reclaimed`].
     fn reclaim_log_space(&mut self, step: Reclaim);
     /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);
@@ -266,7 +266,7 @@ pub trait Effects {
     /// may see it.
     fn lend_map(&mut self, lent: Option<LentMap>);
     /// Starts a background job.
-    fn start_job(&mut self, job: Job);
+    fn start_job(&mut self, job: BackgroundJob);
     /// Lets the snapshot or the merge that is being written pause once, in favour of the log.
     fn pause_snapshot(&mut self);
     /// Role, term or leader changed.
@@ -279,7 +279,7 @@ pub trait Effects {
     ///
     /// # Errors
     /// The disk has failed.
-    fn store_clock_anchor(&mut self, anchor: ClockAnchor) -> Result<bool, StopReason>;
+    fn store_clock_anchor(&mut self, anchor: WallClockAnchor) -> Result<bool, StopReason>;
     /// Records that this data directory has lost state that peers remember, so that the next start treats it as damaged.
     fn record_stale_directory(&mut self, why: &str);
 }
@@ -288,16 +288,16 @@ pub trait Effects {
 /// the few files that it makes durable.
 pub trait MembershipEffects {
     /// Handshakes are answered from this admission from now on, and its addresses are dialled.
-    fn publish_admission(&mut self, admission: &Arc<Admission>);
+    fn publish_admission(&mut self, admission: &Arc<PeerAdmission>);
     /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
     fn send_note(&mut self, to: NodeId, note: PeerNote);
     /// Closes the connection to a member, and sends it the reason.
     fn disconnect(&mut self, peer: NodeId, why: &str);
     /// Ends all connections to members, so that each gets a new handshake.
     fn reconnect_peers(&mut self);
-    /// Sends a request to the current leader. The response, if any, arrives as [`Input::LeaderResponded`].
-    fn send_to_leader(&mut self, question: LeaderRequest);
-    /// Dials an address, to find out who answers there. The result arrives as [`Input::ProbeFinished`].
+    /// Sends a request to the current leader. The response, if any, arrives as [`ReplicaInput::LeaderResponded`].
+    fn send_to_leader(&mut self, question: RequestToLeader);
+    /// Dials an address, to find out who answers there. The result arrives as [`ReplicaInput::ProbeFinished`].
     fn probe_address(&mut self, address: Address);
     /// Writes one of the files beside the log.
     ///
@@ -309,7 +309,7 @@ pub trait MembershipEffects {
 }
 
 /// Measurements of the machine and of the components outside the replica. No method may block. By default nothing is known.
-pub trait Observation {
+pub trait HostMeasurements {
     /// The free bytes on the disk, if they can be found out.
     fn free_bytes(&self) -> Option<u64> {
         None

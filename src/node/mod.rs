@@ -44,14 +44,14 @@ use tokio::task::JoinError;
 
 pub use self::authority::authority_for;
 pub use self::error::StartError;
-use self::io::inbox::Lane;
+use self::io::inbox::InboxLane;
 use self::io::renewal::IdentityReloader;
 use self::io::runtime::{NodeRuntime, SHUTDOWN_FLUSH_DELAY};
 pub use self::monitor::{ClusterChanges, ClusterView, Monitor};
 pub use self::open_options::OpenOptions;
 pub use self::options::{NodeOptions, OptionsError, Repair};
-use self::replica::Input;
-use self::shared::{SharedState, lock};
+use self::replica::ReplicaInput;
+use self::shared::{SharedNodeState, lock};
 use self::start::assemble;
 use self::start::assemble::BoundNetwork;
 use self::start::directory;
@@ -81,7 +81,7 @@ type StartFuture = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>
 pub struct Node {
     clerk: Clerk,
     monitor: Monitor,
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     /// `None` once it stops, and for a private map.
     peers: Mutex<Option<Arc<Peers>>>,
     identity_reloader: Option<IdentityReloader>,
@@ -129,7 +129,7 @@ impl Node {
         let first = directory::start_in_directory(options, Self::start_on);
         Box::pin(async move {
             let node = first.await?;
-            if !restored::yields_to_sibling(&node).await {
+            if !restored::yields_to_sibling_cluster(&node).await {
                 return Ok(node);
             }
             let options = NodeOptions::clone(&node.options);
@@ -405,7 +405,7 @@ impl Node {
             self.compact_if_wasteful().await;
         }
         let peers = lock(&self.peers).take();
-        let _ended_already = self.shared.inbox.push(Lane::Internal, Input::BeginShutdown);
+        let _ended_already = self.shared.inbox.push(InboxLane::Internal, ReplicaInput::BeginShutdown);
         let fault = self.stopped().await;
         if let Some(peers) = peers {
             // Closing a connection drops its send queue, so give the last responses time to leave.
@@ -478,7 +478,7 @@ impl Drop for Node {
         }
         // Other handles may have writes in flight, and no other member could tell their outcome.
         self.clerk.refuse_new_calls();
-        let _ended_already = self.shared.inbox.push(Lane::Internal, Input::BeginShutdown);
+        let _ended_already = self.shared.inbox.push(InboxLane::Internal, ReplicaInput::BeginShutdown);
     }
 }
 
@@ -488,7 +488,9 @@ async fn open_on_blocking_thread<F: Fs>(
     cluster: ClusterId,
 ) -> Result<OpenedNode<F>, StartError> {
     let (fs, options) = (fs.clone(), options.clone());
-    tokio::task::spawn_blocking(move || open::open(&fs, &options, cluster)).await.map_err(open_task_error)?
+    tokio::task::spawn_blocking(move || open::open_node(&fs, &options, cluster))
+        .await
+        .map_err(open_task_error)?
 }
 
 /// The error for a task that panicked or was cancelled while it opened the directory.

@@ -7,14 +7,14 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::OpenOptions;
-use super::io::worker::ThreadPolicy;
-use super::replica::LogGrowth;
+use super::io::worker::ThreadStartPolicy;
+use super::replica::LogGrowthPolicy;
 use crate::config::{MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MEMORY_MIN, ticks};
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::WantedRole;
 
-const SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const DEFAULT_SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// All options of a node. [`Node::start`](crate::Node::start) also takes a plain [`NodeConfig`].
 ///
@@ -43,7 +43,7 @@ pub struct NodeOptions {
     pub(crate) startup_wait: Duration,
     wait_unit: Option<Duration>,
     pub(crate) max_protocol: Version,
-    pub(crate) log_growth: LogGrowth,
+    pub(crate) log_growth: LogGrowthPolicy,
     pub(crate) memory: Option<u64>,
     pub(crate) no_lead: bool,
     pub(crate) scrub_period: Duration,
@@ -115,8 +115,8 @@ impl From<NodeConfig> for NodeOptions {
 
 impl NodeOptions {
     /// When the node's background threads exist.
-    pub(super) fn thread_policy(&self) -> ThreadPolicy {
-        if self.private.is_some() { ThreadPolicy::OnDemand } else { ThreadPolicy::Permanent }
+    pub(super) fn thread_policy(&self) -> ThreadStartPolicy {
+        if self.private.is_some() { ThreadStartPolicy::OnDemand } else { ThreadStartPolicy::Permanent }
     }
 
     /// A node with these settings, and everything else at its default.
@@ -131,10 +131,10 @@ impl NodeOptions {
             startup_wait: Duration::ZERO,
             wait_unit: None,
             max_protocol: Version::NEWEST,
-            log_growth: LogGrowth::Fixed,
+            log_growth: LogGrowthPolicy::Fixed,
             memory: None,
             no_lead: false,
-            scrub_period: SCRUB_PERIOD,
+            scrub_period: DEFAULT_SCRUB_PERIOD,
             private: None,
         }
     }
@@ -187,7 +187,7 @@ impl NodeOptions {
     /// for both. Each snapshot writes all of a map in memory, so a large one is then written less often. A restart has more log to read.
     #[must_use]
     pub fn let_log_follow_map(self) -> Self {
-        Self { log_growth: LogGrowth::WithinMap, ..self }
+        Self { log_growth: LogGrowthPolicy::WithinMap, ..self }
     }
 
     /// What to do if the directory is damaged.

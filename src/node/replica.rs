@@ -1,5 +1,5 @@
 //! One member's replica: the Raft core, the map and the pending requests, without a clock, a thread or a socket.
-//! [`Replica::step`] takes inputs; [`Replica::advance`] carries out their effects through a [`Host`], in the order that safety
+//! [`Replica::step`] takes inputs; [`Replica::advance`] carries out their effects through a [`ReplicaHost`], in the order that safety
 //! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
 
 mod apply;
@@ -33,42 +33,43 @@ use self::apply::ApplyBacklog;
 pub use self::apply::batch::{AppliedBatch, ApplyBatch, ApplyBatchError};
 use self::earlier_runs::StartupCleanup;
 use self::expiry::LogClock;
-pub use self::idle::SLEEP_TICKS_MAX;
+pub use self::idle::IDLE_SLEEP_TICKS_MAX;
 use self::leaving::ShutdownTimers;
 use self::members::MemberListRequests;
-use self::no_lead::NoLeadTransfers;
+use self::no_lead::LeaderTransferSchedule;
 use self::pending::PendingRequests;
-use self::private_time::PrivateTime;
-pub use self::private_time::{ClockAnchor, WallClock};
+use self::private_time::PrivateMapClocks;
+pub use self::private_time::{WallClockAnchor, WallClockMapping};
 use self::reads::cold_reads::ColdReads;
-use self::reads::lending::MapLoan;
+use self::reads::lending::LentMapState;
 use self::reads::watches::Watches;
-pub use self::ready::AdvanceOutcome;
+pub use self::ready::ReplicaAdvanceOutcome;
 use self::snapshots::SnapshotState;
-use self::snapshots::compaction::Compaction;
-pub use self::snapshots::log_growth::LogGrowth;
+use self::snapshots::compaction::CompactionState;
+pub use self::snapshots::log_growth::LogGrowthPolicy;
 use self::snapshots::transfers::SnapshotTransfers;
 use self::status::ReplicaCounters;
 use self::tables::TableState;
-use self::tables::repair::RepairState;
-use self::tables::repair_requests::RepairRequests;
-use self::tables::scrub::Scrub;
+use self::tables::repair::TableRepairState;
+use self::tables::repair_requests::PeerRepairRequests;
 pub use self::tables::scrub::ScrubProgress;
-use self::turns::TurnQueue;
+use self::tables::scrub::TableScrubState;
+use self::turns::TransactionTurnQueue;
 use self::writes::quota::QuotaAccounting;
 pub use self::writes::quota::automatic_quota;
 use self::writes::rounds::WriteRounds;
-use self::writes::spans::OpenSpan;
+use self::writes::spans::OpenMultiWriteSpan;
 use self::writes::stages::WriteLatencies;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 pub use crate::node::host::{
-    ClientId, CompactCondition, Host, Input, Job, LatencyKind, ReceivedSnapshot, Requester, SyncReport,
+    BackgroundJob, ClientId, CompactCondition, LatencyKind, LogSyncReport, ReceivedSnapshot, ReplicaHost,
+    ReplicaInput, Requester,
 };
-use crate::node::log::evicted::EvictedLog;
-use crate::node::log::sync_times::SyncTimes;
+use crate::node::log::evicted::EvictedLogReader;
+use crate::node::log::sync_times::LogSyncLatencies;
 use crate::node::membership::Membership;
 use crate::node::stop::StopReason;
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::raft::{Raft, Regression, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 
@@ -78,7 +79,7 @@ pub struct ReplicaConfig {
     /// The bound of Raft state in bytes; `None` never snapshots.
     pub max_raft_state: Option<u64>,
     /// How far that bound grows with the map.
-    pub log_growth: LogGrowth,
+    pub log_growth: LogGrowthPolicy,
     /// Bytes of frames on disk, of any kind, at which a snapshot is due: elections and truncations write
     /// frames too, and a log may grow by them alone.
     pub log_bytes_max: u64,
@@ -97,7 +98,7 @@ pub struct ReplicaConfig {
     /// The bounds of the read snapshots that are held for clients.
     pub read_snapshots: ReadSnapshotLimits,
     /// The bounds of a map that outgrows memory.
-    pub tables: TableSizes,
+    pub tables: TableSizeLimits,
     /// Whether this node transfers leadership as soon as it can.
     pub no_lead: bool,
     /// The time in which the scrub reads all tables; `None`: there is no scrub.
@@ -114,33 +115,33 @@ pub struct Replica {
     tables: TableState,
     transfers: SnapshotTransfers,
     cold_reads: ColdReads,
-    scrub: Scrub,
-    repair: RepairState,
-    repair_requests: RepairRequests,
+    scrub: TableScrubState,
+    repair: TableRepairState,
+    repair_requests: PeerRepairRequests,
     membership: Membership,
-    evicted: EvictedLog,
+    evicted: EvictedLogReader,
     config: ReplicaConfig,
     expiry: LogClock,
     /// `Some` in a private map.
-    private_time: Option<PrivateTime>,
+    private_time: Option<PrivateMapClocks>,
     /// `Some` while a private map removes what earlier runs have left.
     cleanup: Option<StartupCleanup>,
-    no_lead: NoLeadTransfers,
+    no_lead: LeaderTransferSchedule,
     rounds: WriteRounds,
-    open_span: OpenSpan,
+    open_span: OpenMultiWriteSpan,
     pending: PendingRequests,
-    turns: TurnQueue,
+    turns: TransactionTurnQueue,
     watches: Watches,
     read_snapshots: ReadSnapshots,
     /// `Some` while the map is lent.
-    map_loan: Option<MapLoan>,
+    map_loan: Option<LentMapState>,
     member_requests: MemberListRequests,
     quota_accounting: QuotaAccounting,
     snapshot: SnapshotState,
-    compaction: Compaction,
+    compaction: CompactionState,
     /// Snapshots that arrived since the last `advance`, or while there is no leader. The core installs at most one.
     received_snapshots: Vec<ReceivedSnapshot>,
-    disk: DiskStats,
+    disk: LogDiskStats,
     write_latencies: WriteLatencies,
     counters: ReplicaCounters,
     fault: Option<StopReason>,
@@ -162,8 +163,8 @@ pub struct Replica {
 
 /// What the log writer has last reported.
 #[derive(Default)]
-struct DiskStats {
-    syncs: SyncTimes,
+struct LogDiskStats {
+    syncs: LogSyncLatencies,
     counters: Counters,
     disk_bytes: u64,
     log_bytes: u64,
@@ -172,7 +173,7 @@ struct DiskStats {
 
 /// How many requests and snapshots a replica currently holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HeldCounts {
+pub struct HeldResourceCounts {
     /// Requests of clients that wait for the log.
     pub pending_requests: usize,
     /// Turns, and the writes that they hold back.
@@ -200,9 +201,9 @@ impl Replica {
             tables: TableState::new(config.tables, &map),
             transfers: SnapshotTransfers::default(),
             cold_reads: ColdReads::default(),
-            scrub: Scrub::default(),
-            repair: RepairState::default(),
-            repair_requests: RepairRequests::default(),
+            scrub: TableScrubState::default(),
+            repair: TableRepairState::default(),
+            repair_requests: PeerRepairRequests::default(),
             map,
             membership,
             watches,
@@ -210,20 +211,20 @@ impl Replica {
             map_loan: None,
             member_requests: MemberListRequests::default(),
             quota_accounting: QuotaAccounting::new(config.tables),
-            evicted: EvictedLog::new(sealed),
-            no_lead: NoLeadTransfers::default(),
+            evicted: EvictedLogReader::new(sealed),
+            no_lead: LeaderTransferSchedule::default(),
             rounds: WriteRounds::default(),
-            open_span: OpenSpan::default(),
+            open_span: OpenMultiWriteSpan::default(),
             pending: PendingRequests::new(config.pending_max),
-            turns: TurnQueue::default(),
+            turns: TransactionTurnQueue::default(),
             config,
             expiry,
             private_time: None,
             cleanup: None,
             snapshot: SnapshotState::new(latest),
-            compaction: Compaction::default(),
+            compaction: CompactionState::default(),
             received_snapshots: Vec::new(),
-            disk: DiskStats { free_bytes: u64::MAX, ..DiskStats::default() },
+            disk: LogDiskStats { free_bytes: u64::MAX, ..LogDiskStats::default() },
             write_latencies: WriteLatencies::default(),
             counters: ReplicaCounters::default(),
             fault: None,
@@ -255,8 +256,8 @@ impl Replica {
     }
 
     /// How many requests and snapshots this replica holds. None is held forever.
-    pub fn held_counts(&self) -> HeldCounts {
-        HeldCounts {
+    pub fn held_counts(&self) -> HeldResourceCounts {
+        HeldResourceCounts {
             pending_requests: self.pending.count() + self.rounds.queued_writes() + self.cold_reads.count(),
             turns: self.turns.count(),
             received_snapshots: self.received_snapshots.len(),

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap_storage::types::{DiskId, NodeId};
 
-use super::io::clients::Clients;
+use super::io::clients::ConnectedClients;
 use super::io::inbox::{Inbox, InboxLimits};
-use super::membership::Admission;
+use super::membership::PeerAdmission;
 use super::monitor::timings::LatencyHistograms;
 use super::stop::StopReason;
 use crate::clerk::connection::shelf::LentMapCell;
@@ -18,11 +18,11 @@ use crate::wire::members::NodeInfo;
 
 /// The state that the replica, the network and the background threads share.
 #[derive(Debug, Default)]
-pub struct SharedState {
+pub struct SharedNodeState {
     /// The replica's inputs.
     pub inbox: Inbox,
     /// The connected clients.
-    pub clients: Clients,
+    pub clients: ConnectedClients,
     /// The connected peers. The network's threads need them before the replica has processed the handshake.
     pub connected_peers: Mutex<BTreeMap<NodeId, ConnectedPeer>>,
     /// The node must end as if killed: nothing is flushed, and no peer or client is notified.
@@ -36,7 +36,7 @@ pub struct SharedState {
     /// The map, while it is lent to the in-process client.
     pub(crate) shelf: Arc<LentMapCell>,
     fault: Mutex<Option<StopReason>>,
-    admission: Mutex<Option<Arc<Admission>>>,
+    admission: Mutex<Option<Arc<PeerAdmission>>>,
 }
 
 /// A connected member, as its hello describes it.
@@ -48,7 +48,7 @@ pub struct ConnectedPeer {
     pub max_protocol: Version,
 }
 
-impl SharedState {
+impl SharedNodeState {
     /// With an inbox of these bounds.
     pub fn new(bounds: InboxLimits) -> Self {
         Self { inbox: Inbox::new(bounds), ..Self::default() }
@@ -88,12 +88,12 @@ impl SharedState {
     }
 
     /// The replica's latest admission. A running node has one.
-    pub fn admission(&self) -> Option<Arc<Admission>> {
+    pub fn admission(&self) -> Option<Arc<PeerAdmission>> {
         lock(&self.admission).clone()
     }
 
     /// Handshakes are answered from this admission from now on.
-    pub fn set_admission(&self, admission: &Arc<Admission>) {
+    pub fn set_admission(&self, admission: &Arc<PeerAdmission>) {
         *lock(&self.admission) = Some(admission.clone());
     }
 
@@ -114,9 +114,9 @@ impl SharedState {
 }
 
 /// Stops the node when the owning thread ends, for any reason: a panic must not leave a leader that receives nothing.
-pub struct CloseOnDrop(pub Arc<SharedState>);
+pub struct CloseNodeOnDrop(pub Arc<SharedNodeState>);
 
-impl Drop for CloseOnDrop {
+impl Drop for CloseNodeOnDrop {
     fn drop(&mut self) {
         self.0.close();
     }

@@ -8,14 +8,14 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle as Task};
 
 use super::io::runtime::{NodeRuntime, SHUTDOWN_FLUSH_DELAY};
-use super::io::worker::{self, ThreadPolicy, WorkerJoinHandle};
-use super::log::threads::WriterThreads;
-use super::shared::SharedState;
+use super::io::worker::{self, ThreadStartPolicy, WorkerJoinHandle};
+use super::log::threads::LogWriterThreads;
+use super::shared::SharedNodeState;
 use super::stop::StopReason;
 
 pub(super) struct NodeThreads<F: Fs> {
     pub(super) replica: Task<Result<(), StopReason>>,
-    pub(super) writer: WriterThreads<F>,
+    pub(super) writer: LogWriterThreads<F>,
     pub(super) jobs: [WorkerJoinHandle; 3],
 }
 
@@ -23,9 +23,9 @@ pub(super) struct NodeThreads<F: Fs> {
 pub(super) fn supervise_threads<F: Fs>(
     threads: NodeThreads<F>,
     peers: Option<Arc<Peers>>,
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     runtime: NodeRuntime,
-    threading: ThreadPolicy,
+    threading: ThreadStartPolicy,
 ) -> std::io::Result<watch::Receiver<bool>> {
     let (ended, receiver) = watch::channel(false);
     let (NodeThreads { replica, writer, jobs }, handle) = (threads, runtime.handle().clone());
@@ -33,7 +33,7 @@ pub(super) fn supervise_threads<F: Fs>(
         let _runtime = runtime;
         let thread = |name: &str| Some(StopReason::Thread(name.into()));
         let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
-        let WriterThreads { writer, chores, stop } = writer;
+        let LogWriterThreads { writer, chores, stop } = writer;
         drop(stop);
         let writer = writer.join().unwrap_or_else(|_| thread("the log writer"));
         let chores = thread("the segment maintenance thread").filter(|_| chores.join());
@@ -52,14 +52,14 @@ pub(super) fn supervise_threads<F: Fs>(
         }
     });
     let run = move |replica| stop.take().into_iter().zip([replica]).for_each(|(stop, replica)| stop(replica));
-    let (stopper, _detached) = worker::start("raftmap-stop", threading, run)?;
+    let (stopper, _detached) = worker::start_worker("raftmap-stop", threading, run)?;
     handle.spawn(async move { stopper.send(replica.await) });
     Ok(receiver)
 }
 
 /// Stops the node when the runtime that started it ends: the node's client runs there too, and would wait forever.
 pub(super) fn stop_node_with_runtime(
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     mut ended: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> {
     // Created outside the future: a runtime may end before it first polls the task.
@@ -71,7 +71,7 @@ pub(super) fn stop_node_with_runtime(
     }
 }
 
-struct StopNodeOnDrop(Option<Arc<SharedState>>);
+struct StopNodeOnDrop(Option<Arc<SharedNodeState>>);
 
 impl StopNodeOnDrop {
     fn disarm(mut self) {

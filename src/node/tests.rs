@@ -12,17 +12,18 @@ use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, Term,
 };
 
-use super::host::{Effects, MembershipEffects, Observation};
+use super::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
 use super::membership::files::{StateFile, StateFileError};
 use super::membership::tests::NodeSetup;
-use super::membership::{Admission, LeaderRequest, PeerEvent};
+use super::membership::{PeerAdmission, PeerEvent, RequestToLeader};
 use super::monitor::ClusterView;
 use super::replica::{
-    AdvanceOutcome, ClientId, ClockAnchor, Input, Job, LogGrowth, Replica, ReplicaConfig, SyncReport,
+    BackgroundJob, ClientId, LogGrowthPolicy, LogSyncReport, Replica, ReplicaAdvanceOutcome, ReplicaConfig,
+    ReplicaInput, WallClockAnchor,
 };
 use super::stop::StopReason;
 use crate::clerk::machine::LentMap;
-use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
+use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, no_op};
 use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
@@ -49,7 +50,7 @@ mod tolerance;
 mod turns;
 
 const CLIENT: ClientId = ClientId(1);
-const OWNER: Owner = Owner([1; 16]);
+const OWNER: SessionOwner = SessionOwner([1; 16]);
 const TICK: Duration = Duration::from_millis(10);
 
 /// The effects of one replica.
@@ -61,9 +62,9 @@ pub(super) struct RecordingHost {
     /// Given to the disk and not durable yet.
     submitted: VecDeque<BatchNumber>,
     pub(super) replies: Vec<Response>,
-    jobs: Vec<Job>,
+    jobs: Vec<BackgroundJob>,
     /// The snapshot that was written last.
-    last_snapshot: Option<(Image, Arc<Configuration>)>,
+    last_snapshot: Option<(SnapshotImage, Arc<Configuration>)>,
     /// How often it has asked for new handshakes.
     reconnects: u32,
     /// How often it has let a snapshot pause.
@@ -73,12 +74,12 @@ pub(super) struct RecordingHost {
     notes: Vec<(NodeId, PeerNote)>,
     wall_ms: Option<u64>,
     /// Each anchor that was stored.
-    anchors: Vec<ClockAnchor>,
+    anchors: Vec<WallClockAnchor>,
     /// The content of `SCRUB`.
-    scrub_mark: super::tables::damage::ScrubMark,
+    scrub_mark: super::tables::damage::ScrubResumeMark,
 }
 
-impl Effects for RecordingHost {
+impl ReplicaEffects for RecordingHost {
     fn send(&mut self, outbound: Outbound) {
         self.sent.push_back(outbound);
     }
@@ -99,7 +100,7 @@ impl Effects for RecordingHost {
         responses.into_iter().for_each(|(client, response)| self.reply(client, response));
     }
 
-    fn start_job(&mut self, job: Job) {
+    fn start_job(&mut self, job: BackgroundJob) {
         self.jobs.push(job);
     }
 
@@ -109,7 +110,7 @@ impl Effects for RecordingHost {
 
     fn publish_soft_state(&mut self, _state: SoftState) {}
 
-    fn store_clock_anchor(&mut self, anchor: ClockAnchor) -> Result<bool, StopReason> {
+    fn store_clock_anchor(&mut self, anchor: WallClockAnchor) -> Result<bool, StopReason> {
         self.anchors.push(anchor);
         Ok(true)
     }
@@ -130,9 +131,9 @@ impl MembershipEffects for RecordingHost {
         self.reconnects += 1;
     }
 
-    fn publish_admission(&mut self, _admission: &Arc<Admission>) {}
+    fn publish_admission(&mut self, _admission: &Arc<PeerAdmission>) {}
     fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
-    fn send_to_leader(&mut self, _question: LeaderRequest) {}
+    fn send_to_leader(&mut self, _question: RequestToLeader) {}
     fn probe_address(&mut self, _address: Address) {}
     fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
         if let StateFile::Scrub(mark) = file {
@@ -143,7 +144,7 @@ impl MembershipEffects for RecordingHost {
     fn delete_quarantine(&mut self) {}
 }
 
-impl Observation for RecordingHost {
+impl HostMeasurements for RecordingHost {
     fn wall_clock_ms(&self) -> Option<u64> {
         self.wall_ms
     }
@@ -194,17 +195,17 @@ impl TestCluster {
         for _ in 0..ticks {
             self.now += TICK;
             for at in 0..self.nodes.len() {
-                self.step(at, Input::Tick);
+                self.step(at, ReplicaInput::Tick);
             }
             self.run_until_idle();
         }
     }
 
-    fn step(&mut self, at: usize, input: Input) {
+    fn step(&mut self, at: usize, input: ReplicaInput) {
         let (replica, host) = &mut self.nodes[at];
         replica.step(self.now, input, host);
         while replica.advance(self.now, host).expect("nothing is read from a disk here")
-            == AdvanceOutcome::MoreWork
+            == ReplicaAdvanceOutcome::MoreWork
         {}
         replica.raft().check_invariants();
     }
@@ -228,7 +229,10 @@ impl TestCluster {
         }
         let Some(number) = self.nodes[at].1.submitted.pop_front() else { return false };
         let (through, free_bytes) = (Some(number), self.free_bytes);
-        self.step(at, Input::Durable(SyncReport { through, free_bytes, ..SyncReport::default() }));
+        self.step(
+            at,
+            ReplicaInput::Durable(LogSyncReport { through, free_bytes, ..LogSyncReport::default() }),
+        );
         true
     }
 
@@ -237,17 +241,22 @@ impl TestCluster {
         let target = usize::try_from(to.0).expect("small") - 1;
         if !self.partitioned.contains(&at) && !self.partitioned.contains(&target) {
             let from = Incarnation { disk: self.nodes[at].1.disk, ..member_at(at) };
-            self.step(target, Input::Peer { from, message });
+            self.step(target, ReplicaInput::Peer { from, message });
         }
         true
     }
 
     /// What the network reports at `to` when `from` has connected.
-    fn handshake_input(&self, from: usize, to: usize) -> Input {
+    fn handshake_input(&self, from: usize, to: usize) -> ReplicaInput {
         let admission = |at: usize| self.nodes[at].0.membership().admission();
         let (id, handshake) =
             (member_at(from).id, admission(from).handshake_for(member_at(to).id, address(member_at(to).id)));
-        Input::Connection(PeerEvent::Connected(admission(to).new_contact(id, address(id), None, handshake)))
+        ReplicaInput::Connection(PeerEvent::Connected(admission(to).new_contact(
+            id,
+            address(id),
+            None,
+            handshake,
+        )))
     }
 
     #[track_caller]
@@ -263,7 +272,7 @@ impl TestCluster {
         let id = self.next_request_id;
         self.next_request_id += 1;
         let request = Request { id, body };
-        self.step(at, Input::Client { client: CLIENT, owner: OWNER, request });
+        self.step(at, ReplicaInput::Client { client: CLIENT, owner: OWNER, request });
         id
     }
 
@@ -382,12 +391,12 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         history_bytes: 4_096,
         read_snapshots: crate::kv::ReadSnapshotLimits::default(),
         max_raft_state,
-        log_growth: LogGrowth::Fixed,
+        log_growth: LogGrowthPolicy::Fixed,
         log_bytes_max: 1 << 20,
         addresses: membership.voters.iter().map(|id| (*id, address(*id))).collect(),
         pending_max: 8,
         writes_before_batching: 1,
-        tables: super::tables::sizes::TableSizes::for_memory(None),
+        tables: super::tables::sizes::TableSizeLimits::for_memory(None),
         no_lead: false,
         scrub_period: None,
         repair_enabled: true,
@@ -424,9 +433,10 @@ fn value_of(response: Result<ResponseBody, Refusal>) -> String {
 }
 
 /// Node 1 of three, whose disk had a log up to 5, and a constructor of messages from node 2, the leader of term 2.
-fn restarted_follower() -> (Replica, RecordingHost, impl Fn(Body) -> Input) {
+fn restarted_follower() -> (Replica, RecordingHost, impl Fn(Body) -> ReplicaInput) {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let replica = replica_with_log((5, 0), 1, &membership, Limits::default(), None);
-    let from_leader = |body| Input::Peer { from: member_at(1), message: Message { term: Term(2), body } };
+    let from_leader =
+        |body| ReplicaInput::Peer { from: member_at(1), message: Message { term: Term(2), body } };
     (replica, RecordingHost::default(), from_leader)
 }

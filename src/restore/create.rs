@@ -14,7 +14,7 @@ use super::{Found, RestoreError, Restored, target};
 use crate::config::NodeConfig;
 use crate::node::io::state_files::StateFiles;
 use crate::node::membership::files::{ClusterRecord, StateFile, StateFileError};
-use crate::node::membership::lineage::Lineage;
+use crate::node::membership::lineage::RestoreLineage;
 use crate::node::snapshot::save;
 use crate::node::start::{open, sizes};
 use crate::node::{NodeOptions, OptionsError, StartError};
@@ -54,7 +54,7 @@ impl<F: Fs> Found<F> {
             (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
         let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
-        record_id(&files, cluster_id, Lineage::for_restore(&configuration, base), dir)?;
+        record_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
         let target =
             save::SnapshotTarget { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
         let (header, writing) =
@@ -89,7 +89,7 @@ impl<F: Fs> Found<F> {
 fn record_id<F: Fs>(
     files: &StateFiles<F>,
     id: ClusterUuid,
-    lineage: Lineage,
+    lineage: RestoreLineage,
     dir: &Path,
 ) -> Result<(), OpenError> {
     let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };

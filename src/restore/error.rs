@@ -100,7 +100,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Source(SourceError),
     /// A source is the snapshot file of a map that is larger than memory, without its directory.
-    #[error("cannot restore from {}: {}", path.display(), kv::RestoreError::NeedsTables)]
+    #[error("cannot restore from {}: {}", path.display(), kv::SnapshotDecodeError::NeedsTables)]
     #[non_exhaustive]
     NeedsTables {
         /// The file.

@@ -21,7 +21,7 @@ use super::RestoreError;
 use super::source::OpenedSource;
 use crate::kv::{Limits, Proposal, Request, StateMachine};
 use crate::node::io::state_files::read_cluster_id;
-use crate::node::membership::files::{FILE_BYTES_MAX, decode_commit};
+use crate::node::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
 use crate::node::membership::id_entry;
 use crate::raft::entry::{self, Kind};
 use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, Configuration, LOST_DISK};
@@ -125,9 +125,9 @@ impl Evidence {
     fn read_commit_mark(&mut self, fs: &impl Fs, dir: &Path) {
         let read = || {
             let file = fs.open(&dir.join(COMMIT), false).ok()?;
-            let mut bytes = vec![0; file.len().ok()?.min(FILE_BYTES_MAX as u64) as usize];
+            let mut bytes = vec![0; file.len().ok()?.min(STATE_FILE_BYTES_MAX as u64) as usize];
             read_exact_at(&file, &mut bytes, 0).ok()?;
-            let (_, mark) = decode_commit(&bytes)?;
+            let (_, mark) = decode_commit_file(&bytes)?;
             let found = self.entries.get(&mark.position.index)?;
             (found.term == mark.position.term && found.checksum == mark.checksum).then_some(mark.position)
         };

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
-    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{self, ClusterRecord};
@@ -91,7 +91,7 @@ impl Log {
 
     /// A session, and `count` puts of keys that begin with `prefix`.
     fn puts(self, prefix: &str, count: u64) -> Self {
-        let (at, owner, session) = (LogTime(2), Owner::default(), SessionId(self.last() + 1));
+        let (at, owner, session) = (LogTime(2), SessionOwner::default(), SessionId(self.last() + 1));
         (1..=count).fold(self.command(Proposal { at, request: Request::Open { owner } }), |log, sequence| {
             let command =
                 Command::Put { key: format!("{prefix}{sequence}").into(), value: vec![0; 50].into() };
@@ -375,7 +375,7 @@ fn a_restore_refuses_a_newest_log_that_lacks_an_entry_committed_in_another_sourc
     sources.check(&["backup", "longer"], Diverged(14));
     sources.dir("marked", &log);
     sources.check(&["marked", "shorter"], Restores(2, Some(X)));
-    sources.file("marked", COMMIT, |disk| files::encode_commit(disk, CommitMark::of(&log.0[9])));
+    sources.file("marked", COMMIT, |disk| files::encode_commit_file(disk, CommitMark::of(&log.0[9])));
     sources.check(&["marked", "shorter"], Diverged(10));
 }
 
@@ -444,7 +444,7 @@ fn a_restore_reports_a_quarantined_log_that_is_not_among_its_sources() {
 fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
     let sources = Sources::new();
     sources.dir("old", &Log::new(2).id_entry(X).puts("x", 3));
-    sources.file("old", FENCED, |disk| files::encode_fenced(disk, "a test"));
+    sources.file("old", FENCED, |disk| files::encode_fenced_file(disk, "a test"));
     // An empty node that has recorded the old cluster's id.
     sources.write("new", AUTHORITY, |_| Batch::default());
     sources.record("new", X);

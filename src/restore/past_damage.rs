@@ -11,7 +11,7 @@ use raftmap_storage::types::Entry;
 use super::export::Exported;
 use super::snapshot::table_read_error;
 use super::{RestoreError, source};
-use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, Step};
+use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, TransactionStep};
 
 /// A replay that goes on once an entry has needed a damaged block. The outcome of that entry is unknown, and so is that of each
 /// later one, which may depend on it.
@@ -115,14 +115,14 @@ fn keys_of(request: &Request, index: u64) -> Option<Vec<Bytes>> {
             let mut keys = transact.transaction.pushed_keys(index);
             for step in transact.transaction.parts().1 {
                 match step {
-                    Step::Put { key, .. }
-                    | Step::Append { key, .. }
-                    | Step::Delete { key }
-                    | Step::Add { key, .. }
-                    | Step::Replace { key, .. }
-                    | Step::Touch { key, .. } => keys.push(key.clone()),
-                    Step::Insert { .. } => {}
-                    Step::Clear { .. } => return None,
+                    TransactionStep::Put { key, .. }
+                    | TransactionStep::Append { key, .. }
+                    | TransactionStep::Delete { key }
+                    | TransactionStep::Add { key, .. }
+                    | TransactionStep::Replace { key, .. }
+                    | TransactionStep::Touch { key, .. } => keys.push(key.clone()),
+                    TransactionStep::Insert { .. } => {}
+                    TransactionStep::Clear { .. } => return None,
                 }
             }
             Some(keys)
@@ -193,7 +193,7 @@ mod tests {
 
     use super::*;
     use crate::kv::{
-        Condition, Limits, Owner, RequestId, Scan, SessionId, SnapshotDecoder, Transact, Transaction,
+        Condition, Limits, RequestId, Scan, SessionId, SessionOwner, SnapshotDecoder, Transact, Transaction,
     };
     use crate::raft::entry;
 
@@ -209,8 +209,10 @@ mod tests {
             3 => Transaction::new().when(Condition::present(other)).append(one, value),
             _ => Transaction::new().put_for(one, value, std::time::Duration::from_millis(9)),
         };
-        let (owner, id) =
-            (Owner::default(), RequestId { session: SessionId(1), sequence: index, acked_below: index });
+        let (owner, id) = (
+            SessionOwner::default(),
+            RequestId { session: SessionId(1), sequence: index, acked_below: index },
+        );
         let request = match index {
             1 => Request::Open { owner },
             _ => Request::Transact { owner, transact: Transact { id, transaction } },

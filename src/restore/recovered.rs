@@ -114,7 +114,7 @@ fn starting_state<F: Fs>(opened: &mut [&mut OpenedSource<F>]) -> Result<Option<S
     for snapshot in snapshots {
         let stays_in_file = snapshot.needs_copy() && log_end <= snapshot.position().index;
         let map = if stays_in_file { snapshot.outline()? } else { snapshot.map()? };
-        if let (Some(map), Ok(configuration)) = (map, load::read_configuration(&snapshot.reader)) {
+        if let (Some(map), Ok(configuration)) = (map, load::read_snapshot_configuration(&snapshot.reader)) {
             let in_file = stays_in_file.then(|| SnapshotInFile::new(snapshot.clone()));
             return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }

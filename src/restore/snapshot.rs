@@ -12,9 +12,9 @@ use super::RestoreError;
 use super::unnamed::UnnamedFileFs;
 use crate::kv::{SnapshotDecoder, StateMachine};
 use crate::node::snapshot::load::{self, SnapshotLoadError};
-use crate::node::snapshot::tables::{self, SnapshotToTable};
+use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
 use crate::node::start::memory;
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::progress::{Reporter, Step};
 use crate::source::SourceError;
 
@@ -46,7 +46,7 @@ impl ReadOptions {
 
 /// The rule that a node in this process would follow.
 fn fits_in_memory(bytes: u64) -> bool {
-    bytes <= SMALL_BYTES || bytes <= TableSizes::for_memory(memory::usable_memory(None)).map_bytes
+    bytes <= SMALL_BYTES || bytes <= TableSizeLimits::for_memory(memory::usable_memory(None)).map_bytes
 }
 
 /// An intact snapshot file, with intact tables if it needs any.
@@ -78,7 +78,7 @@ impl Snapshot {
         source: &Path,
         reading: &ReadOptions,
     ) -> Result<Self, RestoreError> {
-        if tables::needs_tables(&reader).map_err(RestoreError::Snapshot)? {
+        if tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Err(RestoreError::NeedsTables { path: source.into() });
         }
         let pairs = if (reading.is_loaded)(reader.id().length) { Pairs::Small } else { Pairs::Large };
@@ -91,7 +91,7 @@ impl Snapshot {
         (fs, dir, disk): (&F, &Path, Option<DiskId>),
         reading: &ReadOptions,
     ) -> Result<Self, RestoreError> {
-        if !tables::needs_tables(&reader).map_err(RestoreError::Snapshot)? {
+        if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Self::from_backup(reader, dir, reading);
         }
         let tables = open_tables(fs, dir, disk, reader.id().position).map_err(RestoreError::Snapshot)?;
@@ -135,11 +135,11 @@ impl Snapshot {
     /// `None`: the content is no valid map.
     pub(super) fn map(&mut self) -> Result<Option<StateMachine>, RestoreError> {
         let loaded = match &self.pairs {
-            Pairs::Small => load::read_map(&self.reader),
+            Pairs::Small => load::read_map_from_snapshot(&self.reader),
             Pairs::Large => match self.copy_to_table() {
                 Err(RestoreError::Source(_)) if fits_in_memory(self.reader.id().length) => {
                     self.pairs = Pairs::Small;
-                    load::read_map(&self.reader)
+                    load::read_map_from_snapshot(&self.reader)
                 }
                 copied => copied?.inspect(|map| self.pairs = Pairs::Copied(map.clone().into())),
             },
@@ -159,7 +159,7 @@ impl Snapshot {
     fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
         let dir = std::env::temp_dir();
         let tables = TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(CACHE_BYTES));
-        let mut spilling = SnapshotToTable::new(&tables, self.position().index.0);
+        let mut spilling = SnapshotToTableConverter::new(&tables, self.position().index.0);
         if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
             return Ok(Err(error.into()));
         }

@@ -10,7 +10,7 @@ use raftmap_storage::{Salvaged, salvage};
 
 use super::RestoreError;
 use super::snapshot::{ReadOptions, Snapshot, table_read_error};
-use crate::kv::{self, Limits, Proposal, Span, StateMachine};
+use crate::kv::{self, Limits, MultiWriteSpan, Proposal, StateMachine};
 use crate::node::snapshot::load;
 use crate::node::stop::chain;
 use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
@@ -176,9 +176,9 @@ impl SnapshotHeader {
 fn reject_later_format(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
     let first = snapshot.content().next().transpose().map_err(RestoreError::Snapshot)?.unwrap_or_default();
     let content = kv::SnapshotDecoder::new().feed(first.get(..1).unwrap_or_default());
-    let what = match (load::read_configuration(snapshot), content) {
+    let what = match (load::read_snapshot_configuration(snapshot), content) {
         (Err(ConfigurationError::Version(_)), _) => "a configuration format",
-        (_, Err(kv::RestoreError::Version { .. })) => "a content format",
+        (_, Err(kv::SnapshotDecodeError::Version { .. })) => "a content format",
         _ => return Ok(()),
     };
     Err(RestoreError::Snapshot(SnapshotError::Unsupported { path: path.into(), what }))
@@ -215,7 +215,8 @@ pub(super) fn decode_proposals(
         }
         Kind::Span => {
             let (count, body) = entry::span_body(&entry.payload);
-            let span = Span::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;
+            let span =
+                MultiWriteSpan::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;
             entry::positions(entry).zip(span.proposals()).collect()
         }
     })

@@ -11,7 +11,7 @@ use raftmap_storage::{Identity, OpenError, Options};
 use super::tests::{CLUSTER, LAST, all, committed_entry, maps, write};
 use super::*;
 use crate::kv::{Limits, StateMachine};
-use crate::node::replica::Input;
+use crate::node::replica::ReplicaInput;
 use crate::node::snapshot::save;
 use crate::node::start::open;
 use crate::node::tables::jobs::TableEvent;
@@ -43,9 +43,9 @@ fn member(parent: &Path, id: u64) -> PathBuf {
         map.freeze();
         let target = save::SnapshotTarget { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
         save::run_snapshot_job(target, &tables, (map.image(), &first()), drop, |input| {
-            if let Input::Tables(TableEvent::Flushed(table)) = &input {
+            if let ReplicaInput::Tables(TableEvent::Flushed(table)) = &input {
                 map.replace_frozen(table).unwrap();
-            } else if let Input::SnapshotWritten(written) = input {
+            } else if let ReplicaInput::SnapshotWritten(written) = input {
                 let snapshot = Some(SnapshotMark { snapshot: written.unwrap(), reset: false });
                 wal.push(number, Batch { snapshot, ..Batch::default() }).unwrap();
             }

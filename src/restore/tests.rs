@@ -12,7 +12,7 @@ use super::create::INDEX_GAP;
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
-    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
 use crate::node::snapshot::save;
 use crate::node::start::open;
@@ -31,14 +31,14 @@ pub(super) fn committed_entry(index: u64) -> Entry {
             let limits = Limits::default().encode().unwrap().into();
             Bootstrap { cluster: CLUSTER, voters, limits }.encode().unwrap()
         }
-        2 => command(Request::Open { owner: Owner::default() }),
+        2 => command(Request::Open { owner: SessionOwner::default() }),
         _ => {
             let (key, value) = (vec![index as u8 % 40].into(), vec![index as u8; 60].into());
             let write = Write {
                 id: RequestId { session: SessionId(2), sequence: index, acked_below: index },
                 command: Command::Put { key, value },
             };
-            command(Request::Write { owner: Owner::default(), write })
+            command(Request::Write { owner: SessionOwner::default(), write })
         }
     };
     Entry::new(Position::new(index, term), payload)
@@ -196,11 +196,11 @@ fn a_restore_ignores_overwritten_entries_whose_truncation_record_is_lost() {
 
 /// The writes from `first` to `last`, which are of one term, as one entry.
 fn committed_span(first: u64, last: u64) -> Entry {
-    let mut span = crate::kv::SpanBuilder::default();
+    let mut span = crate::kv::MultiWriteSpanBuilder::default();
     for entry in (first..=last).map(committed_entry) {
         let proposal = Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap();
         let Request::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };
-        let operation = crate::kv::Operation::Command((&write.command).into());
+        let operation = crate::kv::WriteOperation::Command((&write.command).into());
         span.push(proposal.at, crate::kv::WriteRef { owner, id: write.id, operation });
     }
     Entry::new(committed_entry(last).position, entry::span_of(span.count(), span.bytes()))

@@ -51,7 +51,7 @@ impl<const N: usize> MapKey for [u8; N] {
     }
 }
 
-fn write_escaped(bytes: &[u8], out: &mut Vec<u8>) {
+fn write_escaped_key_part(bytes: &[u8], out: &mut Vec<u8>) {
     for byte in bytes {
         out.push(*byte);
         out.extend((*byte == 0).then_some(0xFF));
@@ -61,7 +61,7 @@ fn write_escaped(bytes: &[u8], out: &mut Vec<u8>) {
 
 impl MapKey for Vec<u8> {
     fn write(&self, out: &mut Vec<u8>) {
-        write_escaped(self, out);
+        write_escaped_key_part(self, out);
     }
 
     fn read(bytes: &mut &[u8]) -> Option<Self> {
@@ -89,7 +89,7 @@ impl MapKey for Vec<u8> {
 
 impl MapKey for String {
     fn write(&self, out: &mut Vec<u8>) {
-        write_escaped(self.as_bytes(), out);
+        write_escaped_key_part(self.as_bytes(), out);
     }
 
     fn read(bytes: &mut &[u8]) -> Option<Self> {

@@ -8,7 +8,7 @@ use crate::errors::{LoadCause, LoadError};
 use crate::results::Row;
 
 /// Why a row has no encoded pair.
-enum RowFailure<E, P> {
+enum LoadRowFailure<E, P> {
     Row(E),
     Value(P, TypedError),
 }
@@ -33,23 +33,23 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         R: Row<Key = K, Value = V>,
     {
         let encoded = rows.into_iter().map(|row| {
-            let pair = row.into_pair().map_err(RowFailure::Row)?;
+            let pair = row.into_pair().map_err(LoadRowFailure::Row)?;
             let key = self.key(&pair.0);
             encode_value(&key, &pair.1)
                 .map(|json| (key, json))
-                .map_err(|error| RowFailure::Value(pair, error))
+                .map_err(|error| LoadRowFailure::Value(pair, error))
         });
         self.clerk.load(encoded).await.map_err(|failure| self.decode_load_error(failure))
     }
 
-    fn decode_load_error<E>(&self, failure: LoadError<RowFailure<E, (K, V)>>) -> LoadError<E, (K, V)> {
+    fn decode_load_error<E>(&self, failure: LoadError<LoadRowFailure<E, (K, V)>>) -> LoadError<E, (K, V)> {
         let LoadError { stored, unstored, in_doubt, cause, later } = failure;
         // Each of these has been decoded once already, by `encode_value`.
         let mut unstored: Vec<_> =
             unstored.iter().flat_map(|(key, json)| self.decode_pair(key, json)).collect();
         let mut cause_of = |unencoded| match unencoded {
-            RowFailure::Row(error) => LoadCause::Row(error),
-            RowFailure::Value(pair, error) => {
+            LoadRowFailure::Row(error) => LoadCause::Row(error),
+            LoadRowFailure::Value(pair, error) => {
                 unstored.push(pair);
                 LoadCause::Map(error.into())
             }

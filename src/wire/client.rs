@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use super::WireError;
 use super::addresses::NodeAddresses;
-use super::cluster::{ClusterInfo, InitRequest};
+use super::cluster::{ClusterInfo, ClusterInitRequest};
 use super::members::{Members, NodeInfo};
 use super::quota::{Quota, QuotaSource};
 pub use super::status::{Metrics, NodeStatus};
-use super::turn::TurnRequest;
-pub use super::welcome::{ClientHello, ReportedClusterId, ServerHello, ServerTiming, Welcome};
+use super::turn::TransactionTurnRequest;
+pub use super::welcome::{ClientHello, ReportedClusterId, ServerHello, ServerTiming, ServerWelcome};
 use crate::codec::{self, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
-    self, BATCH_WRITES_MAX, Operation, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId,
-    SnapshotRequest, SnapshotResponse, Transact, Transacted, Versioned, WatchRequest, WatchResponse, Write,
-    WriteBatch,
+    self, ApplyOutcome, ConditionalSelect, Page, PrefixableKeys, ReadSnapshotRequest, ReadSnapshotResponse,
+    Reply, Scan, SelectResult, SessionId, Transact, Transacted, Versioned, WRITES_PER_BATCH_MAX,
+    WatchRequest, WatchResponse, Write, WriteBatch, WriteOperation,
 };
 use crate::raft::membership::request::{AdminError, AdminRequest};
 
@@ -31,7 +31,7 @@ pub const REQUEST_BYTES_MAX: usize = 2 << 20;
 pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// A part of an image ends with the record that fills it to this many bytes.
-pub const IMAGE_PART_BYTES: usize = 1 << 20;
+pub const BACKUP_IMAGE_PART_BYTES: usize = 1 << 20;
 
 /// The name of [`RequestBody`] in the releases up to 0.3.0.
 #[doc(hidden)]
@@ -64,8 +64,8 @@ impl Request {
     pub fn into_singles(self) -> Vec<Self> {
         let RequestBody::WriteBatch(batch) = &self.body else { return vec![self] };
         let bodies = batch.operations().map(|(id, operation)| match operation {
-            Operation::Command(change) => RequestBody::Write(Write { id, command: change.into() }),
-            Operation::Transaction(transaction) => {
+            WriteOperation::Command(change) => RequestBody::Write(Write { id, command: change.into() }),
+            WriteOperation::Transaction(transaction) => {
                 RequestBody::Transact(Transact { id, transaction: transaction.into() })
             }
         });
@@ -153,7 +153,7 @@ pub enum RequestBody {
     /// Which cluster this node belongs to. Nodes of 0.2.0 reject this and all later variants as not understood.
     ClusterInfo,
     /// Bootstrap a cluster on this node.
-    Init(InitRequest),
+    Init(ClusterInitRequest),
     /// The quota of the map, and its use.
     Quota,
     /// The same as one [`RequestBody::Write`] or [`RequestBody::Transact`] for each write of the batch, with consecutive ids from this request's id
@@ -169,7 +169,7 @@ pub enum RequestBody {
         query: Query,
     },
     /// Takes or ends a turn on some keys.
-    Turn(Box<TurnRequest>),
+    Turn(Box<TransactionTurnRequest>),
 }
 
 impl RequestBody {
@@ -209,7 +209,7 @@ pub enum Query {
     /// How many pairs there are.
     Len,
     /// Several keys, or a page, read atomically and under conditions.
-    Select(Select),
+    Select(ConditionalSelect),
     /// What has changed since an index.
     WatchRequest(Box<WatchRequest>),
     /// The changes of the next entry that has any, if they do not fit into one response.
@@ -220,10 +220,10 @@ pub enum Query {
         skip: u32,
     },
     /// Opens, reads or closes a read snapshot.
-    Snapshot(Box<SnapshotRequest>),
+    Snapshot(Box<ReadSnapshotRequest>),
 }
 
-impl Prefixed for Query {
+impl PrefixableKeys for Query {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
             Self::Get { key } => key.prepend_prefix(prefix),
@@ -291,10 +291,12 @@ impl Response {
     pub fn is_packable(&self) -> bool {
         match &self.body {
             Ok(ResponseBody::Got { found: Some(found), .. }) => {
-                found.value.len() < super::pack::MESSAGE_BYTES_MAX
+                found.value.len() < super::pack::PACKABLE_MESSAGE_BYTES_MAX
             }
             Ok(ResponseBody::Got { found: None, .. }) => true,
-            Ok(ResponseBody::Selected { selected, .. }) => selected.bytes() < super::pack::MESSAGE_BYTES_MAX,
+            Ok(ResponseBody::Selected { selected, .. }) => {
+                selected.bytes() < super::pack::PACKABLE_MESSAGE_BYTES_MAX
+            }
             _ => self.confirms_session(),
         }
     }
@@ -377,7 +379,7 @@ pub enum ResponseBody {
     },
     /// A part of an image.
     Part {
-        /// About [`IMAGE_PART_BYTES`].
+        /// About [`BACKUP_IMAGE_PART_BYTES`].
         #[serde(with = "octets")]
         bytes: Bytes,
         /// This is the last part.
@@ -399,7 +401,7 @@ pub enum ResponseBody {
         /// The applied index of the state that was read.
         index: Index,
         /// What was found.
-        selected: Selected,
+        selected: SelectResult,
     },
     /// What has changed.
     WatchResponse(Box<WatchResponse>),
@@ -417,7 +419,7 @@ pub enum ResponseBody {
         /// The log index of the read snapshot's state.
         index: Index,
         /// What was done or found.
-        response: SnapshotResponse,
+        response: ReadSnapshotResponse,
     },
     /// The node's [`NodeAddresses`].
     Addresses(Box<NodeAddresses>),
@@ -528,18 +530,18 @@ pub enum Refusal {
 }
 
 /// Converts the state machine's outcome into the response for the client.
-pub fn response_for_outcome(outcome: Outcome) -> Result<ResponseBody, Refusal> {
+pub fn response_for_outcome(outcome: ApplyOutcome) -> Result<ResponseBody, Refusal> {
     match outcome {
-        Outcome::Opened { session } => Ok(ResponseBody::Opened { session }),
-        Outcome::TableFull => Err(Refusal::SessionTableFull),
-        Outcome::Closed | Outcome::Ticked => Ok(ResponseBody::Closed),
-        Outcome::Executed { at, reply } | Outcome::Duplicate { at, reply } => {
+        ApplyOutcome::Opened { session } => Ok(ResponseBody::Opened { session }),
+        ApplyOutcome::TableFull => Err(Refusal::SessionTableFull),
+        ApplyOutcome::Closed | ApplyOutcome::Ticked => Ok(ResponseBody::Closed),
+        ApplyOutcome::Executed { at, reply } | ApplyOutcome::Duplicate { at, reply } => {
             Ok(ResponseBody::Written { index: at, reply })
         }
-        Outcome::Transacted { at, result } => Ok(ResponseBody::Transacted { index: at, result }),
+        ApplyOutcome::Transacted { at, result } => Ok(ResponseBody::Transacted { index: at, result }),
         // A session's own client never sends a sequence number that is refused, so this client does not have the session (any
         // more).
-        Outcome::Refused {
+        ApplyOutcome::Refused {
             reason:
                 kv::SessionError::SessionExpired
                 | kv::SessionError::NotOwner

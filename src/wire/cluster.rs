@@ -55,7 +55,7 @@ pub struct InitialMember {
 
 /// Asks a node to bootstrap a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InitRequest {
+pub struct ClusterInitRequest {
     /// All initial members, the receiver among them: the request counts for that one data directory.
     #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<InitialMember>,

@@ -5,9 +5,9 @@ use serde::Serialize;
 use super::client::Metrics;
 
 /// The gauge with the memory that a node may use.
-pub(crate) const MEMORY_GAUGE: &str = "node_memory_bytes_now";
+pub(crate) const MEMORY_LIMIT_GAUGE: &str = "node_memory_bytes_now";
 /// The gauge with the memory that its process has.
-pub(crate) const RESIDENT_GAUGE: &str = "node_resident_bytes_now";
+pub(crate) const RESIDENT_MEMORY_GAUGE: &str = "node_resident_bytes_now";
 /// The gauge with the free space on its disk.
 pub(crate) const DISK_FREE_GAUGE: &str = "node_disk_free_bytes_now";
 
@@ -119,7 +119,10 @@ impl TableStatus {
 impl Metrics {
     /// The node's memory.
     pub fn memory(&self) -> MemoryStatus {
-        MemoryStatus { limit_bytes: self.counter(MEMORY_GAUGE), resident_bytes: self.counter(RESIDENT_GAUGE) }
+        MemoryStatus {
+            limit_bytes: self.counter(MEMORY_LIMIT_GAUGE),
+            resident_bytes: self.counter(RESIDENT_MEMORY_GAUGE),
+        }
     }
 
     /// The node's tables, and the memory and the work that go with them. `None`: its map is in memory.

@@ -12,18 +12,22 @@ use raftmap_storage::types::{
 use super::WireError;
 use super::client::{
     ClientHello, NodeStatus, Query, Refusal, ReportedClusterId, Request, RequestBody, Response, ResponseBody,
-    Welcome, decode_request, decode_response, encode_request, encode_response,
+    ServerWelcome, decode_request, decode_response, encode_request, encode_response,
 };
-use super::cluster::{BootstrapState, ClusterInfo, ClusterUuid, CommitMark, InitRequest, InitialMember};
-use super::handshake::{ClusterIdSource, Handshake, HandshakeExtension, PeerNote, ProcessInfo, ReceiverInfo};
-use super::hello::Hello;
+use super::cluster::{
+    BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, CommitMark, InitialMember,
+};
+use super::handshake::{
+    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcessInfo, PeerNote,
+};
+use super::hello::MemberHello;
 use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
 use super::peer::{self, SnapshotAnnouncement};
 use crate::kv::{
-    AbortReason, Aborted, Command, Condition, KeyChange, Keys, LoadedThrough, Page, Pair, ReadSnapshotId,
-    Reply, RequestId, Scan, Select, Selected, SessionId, SnapshotRead, SnapshotRequest, SnapshotResponse,
-    Transact, Transacted, Transaction, Versioned, Wanted, WantedKey, WatchRequest, WatchResponse, WithTtl,
-    Write,
+    AbortReason, Aborted, Command, Condition, ConditionalSelect, KeyChange, Keys, MirrorLoadProgress, Page,
+    Pair, ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse, Reply, RequestId,
+    Scan, SelectResult, SelectTarget, SelectedKey, SessionId, Transact, Transacted, Transaction, Versioned,
+    WatchRequest, WatchResponse, WithTtl, Write,
 };
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
@@ -143,8 +147,8 @@ fn an_install_snapshot_message_has_no_wire_encoding() {
     assert_eq!(peer::encode(&Message { term: Term(1), body }), Ok(None));
 }
 
-fn sample_hello() -> Hello {
-    Hello {
+fn sample_hello() -> MemberHello {
+    MemberHello {
         protocol_min: Version::V1,
         protocol_max: Version::V1,
         features: 0,
@@ -166,7 +170,7 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
         hex(&bytes),
         "01010001010101010101010101010101010101020303030303030303030303030303030304000505050505050505050505050505050505050505050505050505050505050505076e6f6465732031"
     );
-    assert_eq!(Hello::decode(&bytes), Ok(hello));
+    assert_eq!(MemberHello::decode(&bytes), Ok(hello));
     let announcement = SnapshotAnnouncement {
         term: Term(3),
         snapshot: SnapshotId { position: Position::new(9, 2), length: 1_000, digest: [6; 32] },
@@ -180,13 +184,16 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
     assert_eq!(SnapshotAnnouncement::decode(&bytes), Ok(announcement.clone()));
     for (changes_after, more) in [(None, &[][..]), (Some(7), &[1, 7])] {
         let (offer, bytes) = (
-            super::peer::TransferOffer { announcement: announcement.clone(), changes_after },
+            super::peer::SnapshotTransferOffer { announcement: announcement.clone(), changes_after },
             [&bytes, more].concat(),
         );
         assert_eq!(offer.encode().expect("encodes"), bytes);
-        assert_eq!(super::peer::TransferOffer::decode(&bytes), Ok(offer));
+        assert_eq!(super::peer::SnapshotTransferOffer::decode(&bytes), Ok(offer));
     }
-    assert!(super::peer::TransferOffer::decode(&[&bytes[..], &[2, 7]].concat()).is_err(), "a later version");
+    assert!(
+        super::peer::SnapshotTransferOffer::decode(&[&bytes[..], &[2, 7]].concat()).is_err(),
+        "a later version"
+    );
 }
 
 /// Without an extension a handshake is the hello that released versions read, and an extension stands behind that.
@@ -209,14 +216,14 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
     for (source, code) in
         [(ClusterIdSource::Entry, 0), (ClusterIdSource::Configuration, 1), (ClusterIdSource::Replacement, 2)]
     {
-        let connected = ProcessInfo { id: 8, address: "c:3".parse().expect("an address") };
+        let connected = NodeProcessInfo { id: 8, address: "c:3".parse().expect("an address") };
         let full = HandshakeExtension {
             cluster_id: Some((ClusterUuid::from_bytes([0xab; 16]), source)),
             parent_id: Some(ClusterUuid::from_bytes([0xcd; 16])),
             has_writes: true,
             awaits_leader: false,
             multi_voter_configuration: Some(Position::new(9, 2)),
-            receiver: ReceiverInfo {
+            receiver: HandshakeReceiverInfo {
                 is_in_command_line: true,
                 disk: Some(DiskId([0xd3; 16])),
                 address: Some("b:2".parse().expect("an address")),
@@ -233,13 +240,13 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
 /// The handshake extension of an empty node that has heard of a cluster.
 fn sample_extension() -> HandshakeExtension {
     HandshakeExtension {
-        process: ProcessInfo { id: 7, address: "a:1".parse().expect("an address") },
+        process: NodeProcessInfo { id: 7, address: "a:1".parse().expect("an address") },
         cluster_id: None,
         parent_id: None,
         has_writes: false,
         awaits_leader: true,
         multi_voter_configuration: None,
-        receiver: ReceiverInfo::default(),
+        receiver: HandshakeReceiverInfo::default(),
         memory: None,
     }
 }
@@ -264,25 +271,26 @@ fn write_batches_and_their_responses_have_their_golden_bytes() {
 
 #[test]
 fn turn_requests_and_responses_have_their_golden_bytes() {
-    use super::turn::{TurnId, TurnKeys, TurnRequest};
-    use crate::kv::{Keys, Transact, Transaction, WantedKey};
+    use super::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
+    use crate::kv::{Keys, SelectedKey, Transact, Transaction};
 
-    let (ticket, turn) = (TurnId(9), |request: TurnRequest| RequestBody::Turn(request.into()));
-    let cover = TurnKeys { keys: vec![WantedKey("k".into())], ranges: vec![Keys::prefix("p")] };
+    let (ticket, turn) =
+        (TransactionTurnId(9), |request: TransactionTurnRequest| RequestBody::Turn(request.into()));
+    let cover = TransactionTurnKeys { keys: vec![SelectedKey("k".into())], ranges: vec![Keys::prefix("p")] };
     let id = crate::kv::RequestId { session: crate::kv::SessionId(1), sequence: 2, acked_below: 2 };
     check_request(RequestBody::ReadAtLeader { at_least: Index(7), query: Query::Len }, "05140702");
     check_request(
-        turn(TurnRequest::Take { turn_id: ticket, keys: cover, length_ms: 100 }),
+        turn(TransactionTurnRequest::Take { turn_id: ticket, keys: cover, length_ms: 100 }),
         "0515000901016b0100017064",
     );
     check_request(
-        turn(TurnRequest::Commit {
+        turn(TransactionTurnRequest::Commit {
             turn_id: ticket,
             transact: Transact { id, transaction: Transaction::new() },
         }),
         "051501090102020000",
     );
-    check_request(turn(TurnRequest::End(ticket)), "05150209");
+    check_request(turn(TransactionTurnRequest::End(ticket)), "05150209");
     check_response(Ok(ResponseBody::Queued), "050017");
 }
 
@@ -349,7 +357,7 @@ fn notes_between_peers_have_their_golden_bytes() {
     check(handshake(None), &format!("00{plain}00"));
     check(handshake(Some(sample_extension())), &format!("00{plain}010703613a3100000001000000000000"));
     let mark = CommitMark { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
-    let report = super::table_report::TableReport {
+    let report = super::table_report::MemberTableReport {
         base: 5,
         map_bytes: Some(6),
         disk_space: Some(7),
@@ -373,7 +381,7 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
         incarnation: Incarnation { id: NodeId(3), disk },
         address: "a:1".parse().expect("an address"),
     };
-    let init = |count| RequestBody::Init(InitRequest { members: vec![member.clone(); count] });
+    let init = |count| RequestBody::Init(ClusterInitRequest { members: vec![member.clone(); count] });
     check_request(init(1), &format!("05100103{on}03613a31"));
     for (count, is_read) in [(MEMBERS_MAX, true), (MEMBERS_MAX + 1, false)] {
         let bytes = encode_request(&Request { id: 5, body: init(count) }).expect("encodes");
@@ -407,9 +415,9 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
 #[test]
 fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     let id = ReportedClusterId::Id(ClusterUuid::from_bytes([0xab; 16]));
-    let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster, timing: None };
+    let welcome = |era, cluster| ServerWelcome { node: NodeId(7), era, cluster, timing: None };
     let timing = Some(super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
-    let newest = |cluster| Welcome { timing, ..welcome(3, cluster) };
+    let newest = |cluster| ServerWelcome { timing, ..welcome(3, cluster) };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));
     let of_newest = format!("04{}0a32", &with_id[2..]);
@@ -428,7 +436,7 @@ fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     ] {
         let bytes = newest(cluster).encode(&hello).expect("encodes");
         assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [client_hello, response]);
-        assert_eq!(Welcome::decode(&bytes), Ok(read));
+        assert_eq!(ServerWelcome::decode(&bytes), Ok(read));
     }
     assert_eq!(
         hex(&newest(id).encode_notice(&ClientHello::CURRENT).expect("encodes")),
@@ -436,9 +444,9 @@ fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     );
     let notice = newest(id).encode_notice(&up_to(3)).expect("encodes");
     assert_eq!(hex(&notice), format!("0002{with_id}"));
-    assert_eq!(Welcome::decode_notice(&notice), Some(welcome(3, id)));
+    assert_eq!(ServerWelcome::decode_notice(&notice), Some(welcome(3, id)));
     assert!(decode_response(&notice).is_err());
-    assert!(Welcome::decode(&[1, 7, 3]).is_err());
+    assert!(ServerWelcome::decode(&[1, 7, 3]).is_err());
 }
 
 #[test]
@@ -545,12 +553,12 @@ fn transactions_and_atomic_reads_have_their_golden_bytes() {
         Transact { id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 }, transaction };
     check_request(RequestBody::Transact(transact), "050c0702010100016b090100016b017600");
     let conditions = vec![Condition::present("k")];
-    let keys = Wanted::Keys(vec![WantedKey(Bytes::from_static(b"k"))]);
-    let select = Select { conditions: conditions.clone(), wanted: keys };
+    let keys = SelectTarget::Keys(vec![SelectedKey(Bytes::from_static(b"k"))]);
+    let select = ConditionalSelect { conditions: conditions.clone(), wanted: keys };
     check_request(RequestBody::Read(Query::Select(select)), "0503030101016b0001016b");
-    let page = Wanted::Page(Scan { limit: 9, ..Scan::prefix("k") });
+    let page = SelectTarget::Page(Scan { limit: 9, ..Scan::prefix("k") });
     check_request(
-        RequestBody::Read(Query::Select(Select { conditions, wanted: page })),
+        RequestBody::Read(Query::Select(ConditionalSelect { conditions, wanted: page })),
         "0503030101016b0100016b0009",
     );
     let index = Index(9);
@@ -559,14 +567,14 @@ fn transactions_and_atomic_reads_have_their_golden_bytes() {
     let undone = Err(Aborted { step: 1, why: AbortReason::NoNumber });
     check_response(Ok(ResponseBody::Transacted { index, result: undone }), "05000d09010100");
     let found = Some(Versioned { value: Bytes::from_static(b"v"), version: 8 });
-    let selected = Selected::Values(vec![found, None]);
+    let selected = SelectResult::Values(vec![found, None]);
     check_response(Ok(ResponseBody::Selected { index, selected }), "05000e0900020101760800");
     check_response(
-        Ok(ResponseBody::Selected { index, selected: Selected::Page(Page::default()) }),
+        Ok(ResponseBody::Selected { index, selected: SelectResult::Page(Page::default()) }),
         "05000e09010000",
     );
-    check_response(Ok(ResponseBody::Selected { index, selected: Selected::Unmet }), "05000e0902");
-    check_response(Ok(ResponseBody::Selected { index, selected: Selected::TooLong }), "05000e0903");
+    check_response(Ok(ResponseBody::Selected { index, selected: SelectResult::Unmet }), "05000e0902");
+    check_response(Ok(ResponseBody::Selected { index, selected: SelectResult::TooLong }), "05000e0903");
 }
 
 #[test]
@@ -634,7 +642,7 @@ fn watch_and_ttl_messages_have_their_golden_bytes() {
     let watch = WatchRequest {
         keys: Keys::prefix("p"),
         after: 7,
-        through: LoadedThrough::Key("q".into()),
+        through: MirrorLoadProgress::Key("q".into()),
         wait_ms: 9,
     };
     check_request(
@@ -653,13 +661,16 @@ fn watch_and_ttl_messages_have_their_golden_bytes() {
         "05000f07090208016b0101760008016b0001010000",
     );
 
-    let select = Select { conditions: Vec::new(), wanted: Wanted::Ttls(vec![WantedKey("k".into())]) };
+    let select = ConditionalSelect {
+        conditions: Vec::new(),
+        wanted: SelectTarget::Ttls(vec![SelectedKey("k".into())]),
+    };
     check_request(RequestBody::Read(Query::Select(select)), "050303000201016b");
     let living = WithTtl {
         found: Versioned { value: "v".into(), version: 2 },
         left: Some(std::time::Duration::from_secs(3)),
     };
-    let selected = Selected::Ttls(vec![Some(living), None]);
+    let selected = SelectResult::Ttls(vec![Some(living), None]);
     check_response(Ok(ResponseBody::Selected { index: Index(4), selected }), "05000e0404020101760201030000");
     let transaction = Transaction::new().replace("k", "v");
     check_request(
@@ -699,28 +710,31 @@ fn read_snapshot_messages_have_their_golden_bytes() {
     let id = ReadSnapshotId { index: Index(6), token: 7 };
     let scan = || Scan { keys: Keys::prefix("p"), after: Some("q".into()), limit: 9 };
     for (request, golden) in [
-        (SnapshotRequest::Open { token: 7 }, "0007"),
-        (SnapshotRequest::Read(id, SnapshotRead::Keys(vec![WantedKey("k".into())])), "0106070001016b"),
-        (SnapshotRequest::Read(id, SnapshotRead::Page(scan())), "0106070100017001017109"),
-        (SnapshotRequest::Read(id, SnapshotRead::PageBack(scan())), "0106070200017001017109"),
-        (SnapshotRequest::Read(id, SnapshotRead::Count(scan())), "0106070300017001017109"),
-        (SnapshotRequest::Close(id), "020607"),
+        (ReadSnapshotRequest::Open { token: 7 }, "0007"),
+        (
+            ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Keys(vec![SelectedKey("k".into())])),
+            "0106070001016b",
+        ),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Page(scan())), "0106070100017001017109"),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::PageBack(scan())), "0106070200017001017109"),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Count(scan())), "0106070300017001017109"),
+        (ReadSnapshotRequest::Close(id), "020607"),
     ] {
         let body = RequestBody::Read(Query::Snapshot(request.into()));
         assert!(body.needs_release_0_3());
         check_request(body, &format!("050306{golden}"));
     }
     for (response, golden) in [
-        (SnapshotResponse::Opened, "00"),
-        (SnapshotResponse::TooMany, "01"),
-        (SnapshotResponse::Gone, "02"),
+        (ReadSnapshotResponse::Opened, "00"),
+        (ReadSnapshotResponse::TooMany, "01"),
+        (ReadSnapshotResponse::Gone, "02"),
         (
-            SnapshotResponse::Values(vec![Some(Versioned { value: "v".into(), version: 2 }), None]),
+            ReadSnapshotResponse::Values(vec![Some(Versioned { value: "v".into(), version: 2 }), None]),
             "03020101760200",
         ),
-        (SnapshotResponse::TooLong, "04"),
-        (SnapshotResponse::Page(Page::default()), "050000"),
-        (SnapshotResponse::Counted { pairs: 3, last: Some("k".into()) }, "060301016b"),
+        (ReadSnapshotResponse::TooLong, "04"),
+        (ReadSnapshotResponse::Page(Page::default()), "050000"),
+        (ReadSnapshotResponse::Counted { pairs: 3, last: Some("k".into()) }, "060301016b"),
     ] {
         check_response(
             Ok(ResponseBody::Snapshot { index: Index(6), response }),

@@ -1,4 +1,4 @@
-//! The handshake between members: the [`Hello`] that every version reads, and an extension for members that announce
+//! The handshake between members: the [`MemberHello`] that every version reads, and an extension for members that announce
 //! `raftmap-peer/2` in their TLS handshake. Such members also send each other [`PeerNote`]s.
 
 use bytes::Bytes;
@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::WireError;
 use super::cluster::{ClusterUuid, CommitMark};
-use super::hello::{HELLO_BYTES_MAX, Hello};
-use super::table_report::TableReport;
+use super::hello::{MEMBER_HELLO_BYTES_MAX, MemberHello};
+use super::table_report::MemberTableReport;
 use crate::codec;
 use crate::raft::membership::configuration::Address;
 
@@ -16,7 +16,7 @@ use crate::raft::membership::configuration::Address;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshake {
     /// What every version reads.
-    pub hello: Hello,
+    pub hello: MemberHello,
     /// `None` from a member of version 0.2.0 or earlier, or of protocol 1.
     pub extension: Option<HandshakeExtension>,
 }
@@ -25,7 +25,7 @@ pub struct Handshake {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeExtension {
     /// The sender's process.
-    pub process: ProcessInfo,
+    pub process: NodeProcessInfo,
     /// The cluster id, once the sender knows that it is committed.
     pub cluster_id: Option<(ClusterUuid, ClusterIdSource)>,
     /// The id of the cluster from which the sender's was restored.
@@ -37,14 +37,14 @@ pub struct HandshakeExtension {
     /// The position of the sender's newest committed configuration, if that has more than one voter.
     pub multi_voter_configuration: Option<Position>,
     /// What the sender knows of the receiver.
-    pub receiver: ReceiverInfo,
+    pub receiver: HandshakeReceiverInfo,
     /// Bytes of memory that the sender may use, if it knows of a limit.
     pub memory: Option<u64>,
 }
 
 /// One run of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessInfo {
+pub struct NodeProcessInfo {
     /// Drawn at random at each start: a copy of a data directory has the same id and boot counter as its original.
     pub id: u64,
     /// The address that it advertises.
@@ -64,7 +64,7 @@ pub enum ClusterIdSource {
 
 /// What the sender of a handshake knows of its receiver's node id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReceiverInfo {
+pub struct HandshakeReceiverInfo {
     /// The sender's command line lists it among the peers.
     pub is_in_command_line: bool,
     /// The receiver's data directory in the sender's newest configuration, if that names the receiver.
@@ -72,7 +72,7 @@ pub struct ReceiverInfo {
     /// The receiver's address in the sender's newest configuration.
     pub address: Option<Address>,
     /// The process that is connected to the sender under this node id from another socket address, and its data directory.
-    pub connected: Option<(ProcessInfo, DiskId)>,
+    pub connected: Option<(NodeProcessInfo, DiskId)>,
 }
 
 /// What members tell each other outside of Raft, once they are connected.
@@ -92,23 +92,23 @@ pub enum PeerNote {
         leader_term: Option<Term>,
     },
     /// Only between members of protocol 4.
-    Tables(TableReport),
+    Tables(MemberTableReport),
 }
 
 impl Handshake {
     /// Encodes the hello, followed by the extension.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         match &self.extension {
-            Some(extension) => super::encode("handshake", &(&self.hello, extension), HELLO_BYTES_MAX),
+            Some(extension) => super::encode("handshake", &(&self.hello, extension), MEMBER_HELLO_BYTES_MAX),
             None => self.hello.encode(),
         }
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        match codec::decode(bytes, HELLO_BYTES_MAX) {
+        match codec::decode(bytes, MEMBER_HELLO_BYTES_MAX) {
             Ok((hello, extension)) => Ok(Self { hello, extension: Some(extension) }),
-            Err(_) => Hello::decode(bytes).map(|hello| Self { hello, extension: None }),
+            Err(_) => MemberHello::decode(bytes).map(|hello| Self { hello, extension: None }),
         }
     }
 
@@ -121,12 +121,12 @@ impl Handshake {
 impl PeerNote {
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("note", self, HELLO_BYTES_MAX)
+        super::encode("note", self, MEMBER_HELLO_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, HELLO_BYTES_MAX)
+        codec::decode(bytes, MEMBER_HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "note", length: bytes.len() })
     }
 }

@@ -13,23 +13,23 @@ use crate::codec::{self, text};
 use crate::raft::Version;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
-/// The bit in [`Hello::features`] that is set if the sender's log is not empty.
-const HAS_LOG_BIT: u64 = 1;
-/// The bits in [`Hello::features`] that tell origins apart; 0: none.
-const ORIGIN_BITS: u64 = 0x000F_FFFE;
-/// The bits in [`Hello::features`] that distinguish two runs with the same boot counter.
-const RUN_NONCE_BITS: u64 = 0xFFF0_0000;
-/// Part of [`Hello::settings_text`] if the sender does not keep leadership. No bit of `features` is free, and releases up to 0.3.0
+/// The bit in [`MemberHello::features`] that is set if the sender's log is not empty.
+const HELLO_HAS_LOG_BIT: u64 = 1;
+/// The bits in [`MemberHello::features`] that tell origins apart; 0: none.
+const HELLO_CLUSTER_ORIGIN_MASK: u64 = 0x000F_FFFE;
+/// The bits in [`MemberHello::features`] that distinguish two runs with the same boot counter.
+const HELLO_RUN_NONCE_MASK: u64 = 0xFFF0_0000;
+/// Part of [`MemberHello::settings_text`] if the sender does not keep leadership. No bit of `features` is free, and releases up to 0.3.0
 /// refuse a longer handshake, but only print this text.
-const NO_LEAD_SUFFIX: &str = "; keeps no leadership";
-/// The end of [`Hello::settings_text`] if the sender supports protocol 4. Release 0.3.0 claims any cluster version that it finds in its log.
+const NO_LEAD_SETTINGS_SUFFIX: &str = "; keeps no leadership";
+/// The end of [`MemberHello::settings_text`] if the sender supports protocol 4. Release 0.3.0 claims any cluster version that it finds in its log.
 const READS_VERSION_4_SUFFIX: &str = "; reads version 4";
 /// Maximum size of a hello in bytes.
-pub(super) const HELLO_BYTES_MAX: usize = 64 * 1024;
+pub(super) const MEMBER_HELLO_BYTES_MAX: usize = 64 * 1024;
 
 /// The message with which a member introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
+pub struct MemberHello {
     /// The oldest protocol version that the sender supports.
     pub protocol_min: Version,
     /// The newest protocol version that the sender supports.
@@ -75,7 +75,7 @@ impl fmt::Display for DiskIdPrefix {
     }
 }
 
-impl Hello {
+impl MemberHello {
     /// Sets the disk id that the sender knows for the receiver.
     pub fn with_receiver_disk(self, disk: Option<DiskId>) -> Self {
         let mark = disk.map_or(0, |disk| u64::from(DiskIdPrefix::of(disk).0));
@@ -90,7 +90,7 @@ impl Hello {
     /// Sets the fields that describe the log, from its `newest` configuration and its `settled` one, which cannot be rolled back.
     pub fn with_log_state(self, newest: &Configuration, settled: &Configuration) -> Self {
         let cluster_version = settled.cluster_version;
-        let begun = if newest.members.is_empty() { 0 } else { HAS_LOG_BIT };
+        let begun = if newest.members.is_empty() { 0 } else { HELLO_HAS_LOG_BIT };
         let origin = settled.cluster_id().map_or(0, origin_bits_of);
         let protocol_max = self.protocol_max.max(cluster_version);
         Self {
@@ -101,7 +101,7 @@ impl Hello {
             .concat(),
             protocol_min: self.protocol_min.max(cluster_version),
             protocol_max,
-            features: self.features & !(HAS_LOG_BIT | ORIGIN_BITS) | begun | origin,
+            features: self.features & !(HELLO_HAS_LOG_BIT | HELLO_CLUSTER_ORIGIN_MASK) | begun | origin,
             ..self
         }
     }
@@ -111,23 +111,26 @@ impl Hello {
         let mark = if self.protocol_max.has_static_membership() {
             0
         } else {
-            u64::from(mark) << RUN_NONCE_BITS.trailing_zeros() & RUN_NONCE_BITS
+            u64::from(mark) << HELLO_RUN_NONCE_MASK.trailing_zeros() & HELLO_RUN_NONCE_MASK
         };
-        Self { features: self.features & !RUN_NONCE_BITS | mark, ..self }
+        Self { features: self.features & !HELLO_RUN_NONCE_MASK | mark, ..self }
     }
 
     /// Announces whether the sender transfers leadership whenever it is elected.
     pub fn with_no_lead(self, no_lead: bool) -> Self {
-        Self { settings_text: self.settings_text + if no_lead { NO_LEAD_SUFFIX } else { "" }, ..self }
+        Self {
+            settings_text: self.settings_text + if no_lead { NO_LEAD_SETTINGS_SUFFIX } else { "" },
+            ..self
+        }
     }
 
     /// Whether the sender has announced that it does not keep leadership. Releases up to 0.3.0 never do.
     pub fn has_no_lead(&self) -> bool {
-        self.readable_settings().ends_with(NO_LEAD_SUFFIX)
+        self.readable_settings().ends_with(NO_LEAD_SETTINGS_SUFFIX)
     }
 
     /// Whether the sender can read a log of cluster version 4, whatever its `protocol_max` claims.
-    pub fn reads_version_4(&self) -> bool {
+    pub fn can_read_cluster_version_4(&self) -> bool {
         self.settings_text.ends_with(READS_VERSION_4_SUFFIX)
     }
 
@@ -138,23 +141,23 @@ impl Hello {
 
     /// Whether both hellos come from the same process: same disk id, boot counter and mark.
     pub fn is_from_same_process(&self, other: &Self) -> bool {
-        (self.disk, self.boot, self.features & RUN_NONCE_BITS)
-            == (other.disk, other.boot, other.features & RUN_NONCE_BITS)
+        (self.disk, self.boot, self.features & HELLO_RUN_NONCE_MASK)
+            == (other.disk, other.boot, other.features & HELLO_RUN_NONCE_MASK)
     }
 
     /// Whether the sender's log has an entry. A node limited to protocol 1 writes its first entry before it connects.
     pub fn has_log(&self) -> bool {
-        self.protocol_max.has_static_membership() || self.features & HAS_LOG_BIT != 0
+        self.protocol_max.has_static_membership() || self.features & HELLO_HAS_LOG_BIT != 0
     }
 
     /// Whether the sender would report having met the receiver. Version 0.1.0 does not remember its peers.
     pub fn remembers_peers(&self) -> bool {
-        self.protocol_max.has_dynamic_membership() || self.features & HAS_LOG_BIT != 0
+        self.protocol_max.has_dynamic_membership() || self.features & HELLO_HAS_LOG_BIT != 0
     }
 
     /// The bits that represent the origin of the sender's log, if it has one.
     pub fn origin_bits(&self) -> Option<u64> {
-        Some(self.features & ORIGIN_BITS)
+        Some(self.features & HELLO_CLUSTER_ORIGIN_MASK)
             .filter(|origin| self.protocol_max.has_dynamic_membership() && *origin != 0)
     }
 
@@ -165,12 +168,12 @@ impl Hello {
 
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("hello", self, HELLO_BYTES_MAX)
+        super::encode("hello", self, MEMBER_HELLO_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, HELLO_BYTES_MAX)
+        codec::decode(bytes, MEMBER_HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "hello", length: bytes.len() })
     }
 
@@ -201,15 +204,16 @@ impl Hello {
 /// The bits that represent a configuration's origin. Never 0, which means no origin.
 fn origin_bits_of(id: ClusterUuid) -> u64 {
     let [first, second, third, fourth, ..] = id.to_bytes();
-    (u64::from(u32::from_be_bytes([first, second, third, fourth])) & ORIGIN_BITS).max(HAS_LOG_BIT << 1)
+    (u64::from(u32::from_be_bytes([first, second, third, fourth])) & HELLO_CLUSTER_ORIGIN_MASK)
+        .max(HELLO_HAS_LOG_BIT << 1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn hello() -> Hello {
-        Hello {
+    fn hello() -> MemberHello {
+        MemberHello {
             protocol_min: Version::V1,
             protocol_max: Version::V2,
             features: 0,
@@ -224,7 +228,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_refused(change: impl FnOnce(&mut Hello), text: &[&str]) {
+    fn check_refused(change: impl FnOnce(&mut MemberHello), text: &[&str]) {
         let mut theirs = hello();
         change(&mut theirs);
         let refusal = hello().check_compatible(&theirs, NodeId(2)).expect_err("the hello differs");
@@ -234,17 +238,18 @@ mod tests {
     #[test]
     fn a_hello_of_protocol_4_ends_its_settings_text_with_a_fixed_suffix() {
         let log = Configuration::first(&[].into());
-        let of =
-            |protocol_max| Hello { protocol_max, ..hello().with_no_lead(true) }.with_log_state(&log, &log);
+        let of = |protocol_max| {
+            MemberHello { protocol_max, ..hello().with_no_lead(true) }.with_log_state(&log, &log)
+        };
         assert_eq!(of(Version::V4).settings_text, "nodes 1 2; keeps no leadership; reads version 4");
-        assert!(of(Version::V4).has_no_lead() && of(Version::V4).reads_version_4());
-        assert!(!of(Version::V3).reads_version_4());
+        assert!(of(Version::V4).has_no_lead() && of(Version::V4).can_read_cluster_version_4());
+        assert!(!of(Version::V3).can_read_cluster_version_4());
     }
 
     #[test]
     fn a_hello_announces_no_lead_by_a_fixed_suffix_of_its_settings_text() {
         let plain = hello().with_no_lead(false);
-        let announced = Hello::decode(&plain.clone().with_no_lead(true).encode().unwrap()).unwrap();
+        let announced = MemberHello::decode(&plain.clone().with_no_lead(true).encode().unwrap()).unwrap();
         assert_eq!(announced.settings_text, "nodes 1 2; keeps no leadership");
         assert_eq!([plain.has_no_lead(), announced.has_no_lead()], [false, true]);
     }
@@ -261,7 +266,7 @@ mod tests {
 
     #[test]
     fn the_receivers_disk_id_is_set_in_a_hello_without_changing_other_feature_bits() {
-        let able = Hello { features: 5, ..hello() };
+        let able = MemberHello { features: 5, ..hello() };
         assert_eq!(able.receiver_disk(), None);
         let knowing = able.clone().with_receiver_disk(Some(DiskId([0xAB; 16])));
         assert_eq!(
@@ -272,7 +277,7 @@ mod tests {
     }
 
     /// A log at cluster version 2 that began with these bytes.
-    fn hello_with_origin(hello: Hello, origin: u8) -> Hello {
+    fn hello_with_origin(hello: MemberHello, origin: u8) -> MemberHello {
         let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
         let configuration = Configuration { cluster_version: Version::V2, origin: [origin; 32], ..first };
         hello.with_log_state(&configuration, &configuration)
@@ -281,10 +286,10 @@ mod tests {
     #[test]
     fn a_hello_of_protocol_2_shows_whether_the_log_is_empty_and_its_origin() {
         let (none, first) = (Configuration::first(&[].into()), Configuration::first(&[NodeId(1)].into()));
-        let old = Hello { protocol_max: Version::V1, ..hello() };
+        let old = MemberHello { protocol_max: Version::V1, ..hello() };
         assert!(old.has_log() && !old.remembers_peers());
         let held_back = old.clone().with_log_state(&first, &first);
-        assert_eq!(held_back, Hello { features: 1, ..old.clone() });
+        assert_eq!(held_back, MemberHello { features: 1, ..old.clone() });
         assert!(held_back.remembers_peers());
         let empty = hello().with_log_state(&none, &none);
         assert_eq!((empty.features, empty.has_log(), empty.origin_bits()), (0, false, None));
@@ -303,7 +308,7 @@ mod tests {
     #[test]
     fn the_hello_of_a_newer_member_with_a_common_protocol_is_accepted() {
         let theirs =
-            Hello { protocol_min: Version::V2, protocol_max: Version(9), features: 1 << 60, ..hello() };
+            MemberHello { protocol_min: Version::V2, protocol_max: Version(9), features: 1 << 60, ..hello() };
         assert_eq!(hello().check_compatible(&theirs, NodeId(2)), Ok(()));
     }
 }

@@ -29,11 +29,11 @@ use serde::Serialize;
 use crate::codec::{self, CodecError};
 
 /// Frame kind of a message between members ([`peer`]).
-pub const KIND_RAFT: u8 = 16;
+pub const FRAME_KIND_RAFT: u8 = 16;
 /// Frame kind of a call or a greeting, which have the same format: version 0.1.0 ignores it.
-pub const KIND_GREETING: u8 = 17;
+pub const FRAME_KIND_GREETING: u8 = 17;
 /// Frame kind of a [`handshake::PeerNote`]. It goes only to members whose handshake had an extension.
-pub const KIND_NOTE: u8 = 18;
+pub const FRAME_KIND_PEER_NOTE: u8 = 18;
 
 /// Why bytes from the network were refused. The connection they came on is closed.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

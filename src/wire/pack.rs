@@ -12,17 +12,17 @@ use super::WireError;
 use crate::codec;
 
 /// The first bytes of a pack.
-pub const PACK_PREFIX: &[u8] = &[0, 250, 1];
+pub const PACKED_FRAME_PREFIX: &[u8] = &[0, 250, 1];
 /// A longer pack is refused, so that one frame cannot hold a great many messages.
-pub const BYTES_MAX: usize = 64 << 10;
+pub const PACKED_FRAME_BYTES_MAX: usize = 64 << 10;
 /// A longer message gets a frame of its own, which saves copying it.
-pub const MESSAGE_BYTES_MAX: usize = 4_096;
+pub const PACKABLE_MESSAGE_BYTES_MAX: usize = 4_096;
 
 /// Replaces the content of `out` with `message` as a pack holds it. Returns `false` if it is too long for a pack.
-pub fn encode(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
+pub fn append_to_packed_frame(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
     out.clear();
     out.extend_from_slice(&[0, 0]);
-    let fits = codec::encode_into(message, out, MESSAGE_BYTES_MAX).is_ok();
+    let fits = codec::encode_into(message, out, PACKABLE_MESSAGE_BYTES_MAX).is_ok();
     let length = (out.len() - 2) as u16;
     out[..2].copy_from_slice(&length.to_le_bytes());
     fits
@@ -30,10 +30,10 @@ pub fn encode(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
 
 /// The encoded messages of a frame. `None`: the frame is not a pack. An error ends the list.
 pub fn split_messages(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
-    let mut rest = frame.strip_prefix(PACK_PREFIX)?;
+    let mut rest = frame.strip_prefix(PACKED_FRAME_PREFIX)?;
     Some(std::iter::from_fn(move || {
         let unread = Some(std::mem::take(&mut rest)).filter(|unread| !unread.is_empty())?;
-        let split = unread.split_first_chunk().filter(|_| frame.len() <= BYTES_MAX);
+        let split = unread.split_first_chunk().filter(|_| frame.len() <= PACKED_FRAME_BYTES_MAX);
         let split =
             split.and_then(|(length, after)| after.split_at_checked(u16::from_le_bytes(*length).into()));
         let Some((message, after)) = split else {
@@ -53,9 +53,9 @@ mod tests {
     fn a_pack_has_its_golden_bytes_and_does_not_decode_as_a_single_message() {
         let requests =
             [(7, RequestBody::Open), (300, RequestBody::Status)].map(|(id, body)| Request { id, body });
-        let (mut frame, mut one) = (PACK_PREFIX.to_vec(), Vec::new());
+        let (mut frame, mut one) = (PACKED_FRAME_PREFIX.to_vec(), Vec::new());
         for request in &requests {
-            assert!(encode(request, &mut one));
+            assert!(append_to_packed_frame(request, &mut one));
             frame.extend(&one);
         }
         assert_eq!(frame, [0, 250, 1, 2, 0, 7, 0, 4, 0, 251, 44, 1, 5]);
@@ -70,7 +70,7 @@ mod tests {
             |frame: &[u8]| split_messages(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>();
         assert_eq!(sound(&[0, 250, 1, 1, 0, 9, 2, 0, 9]), [true, false]);
         assert_eq!(sound(&[0, 250, 1, 1]), [false]);
-        assert_eq!(sound(&[PACK_PREFIX, &[0; BYTES_MAX]].concat()), [false]);
-        assert!(!encode(&vec![0_u8; MESSAGE_BYTES_MAX], &mut Vec::new()));
+        assert_eq!(sound(&[PACKED_FRAME_PREFIX, &[0; PACKED_FRAME_BYTES_MAX]].concat()), [false]);
+        assert!(!append_to_packed_frame(&vec![0_u8; PACKABLE_MESSAGE_BYTES_MAX], &mut Vec::new()));
     }
 }

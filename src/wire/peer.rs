@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! u32 LE  length of the head
-//! head    bincode of `MessageHead`: term and body; entries as (term, checksum, length) alone
+//! head    bincode of `RaftMessageHead`: term and body; entries as (term, checksum, length) alone
 //! rest    the entries' payloads, one after another
 //! ```
 //! Payloads stay outside the head so that decoding slices them from the received buffer without copying.
@@ -17,30 +17,30 @@ use crate::codec;
 use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start, entry};
 
-/// Maximum size of a head in bytes. A head with [`ENTRIES_MAX`] entries takes less than a tenth of it.
-const HEAD_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a head in bytes. A head with [`ENTRIES_PER_MESSAGE_MAX`] entries takes less than a tenth of it.
+const MESSAGE_HEAD_BYTES_MAX: usize = 1 << 20;
 /// Typical size of a head with its length prefix, without entries. Kept small: a message may live as long as its entries.
-const HEAD_BYTES_TYPICAL: usize = 32;
+const MESSAGE_HEAD_BYTES_TYPICAL: usize = 32;
 /// Typical size of an entry's term, checksum and length.
 const ENTRY_HEAD_BYTES: usize = 12;
 /// Payloads up to this length are copied: that costs less than a part of their own.
 const COPIED_PAYLOAD_BYTES_MAX: usize = 4 * 1024;
 /// Maximum entries in one message: an empty entry takes 3 bytes on the wire, and about 70 in memory.
-pub const ENTRIES_MAX: usize = 4096;
+pub const ENTRIES_PER_MESSAGE_MAX: usize = 4096;
 /// Maximum voters in a greeting: the incoming and the outgoing voters of a configuration.
-const VOTERS_MAX: usize = 2 * MEMBERS_MAX;
+const VOTERS_PER_GREETING_MAX: usize = 2 * MEMBERS_MAX;
 /// Maximum size of an announcement in bytes. One with as many members as a snapshot's header holds takes about half.
-const ANNOUNCEMENT_BYTES_MAX: usize = 8 * 1024;
+const SNAPSHOT_ANNOUNCEMENT_BYTES_MAX: usize = 8 * 1024;
 
 #[derive(Serialize, Deserialize)]
-struct MessageHead {
+struct RaftMessageHead {
     term: Term,
-    body: WireBody,
+    body: RaftMessageWireBody,
 }
 
 /// The wire form of a [`Body`] in every version: a flat list of variants, with only the head of each entry.
 #[derive(Serialize, Deserialize)]
-enum WireBody {
+enum RaftMessageWireBody {
     PreVote {
         last: Position,
     },
@@ -113,43 +113,43 @@ pub struct SnapshotAnnouncement {
 impl SnapshotAnnouncement {
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("snapshot announcement", self, ANNOUNCEMENT_BYTES_MAX)
+        super::encode("snapshot announcement", self, SNAPSHOT_ANNOUNCEMENT_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, ANNOUNCEMENT_BYTES_MAX)
+        codec::decode(bytes, SNAPSHOT_ANNOUNCEMENT_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "snapshot announcement", length: bytes.len() })
     }
 }
 
 /// An announcement, and what follows the file that it names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TransferOffer {
+pub struct SnapshotTransferOffer {
     /// What every release sends.
     pub announcement: SnapshotAnnouncement,
     /// Only to a member that has reported tables: the file has no pairs, and the records of the changes after this index follow it.
     pub changes_after: Option<u64>,
 }
 
-/// The version of the stream that follows an [`TransferOffer`] of changes.
-const STREAM_VERSION: u8 = 1;
+/// The version of the stream that follows an [`SnapshotTransferOffer`] of changes.
+const SNAPSHOT_STREAM_VERSION: u8 = 1;
 
-impl TransferOffer {
+impl SnapshotTransferOffer {
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         let Some(after) = self.changes_after else { return self.announcement.encode() };
         super::encode(
             "snapshot announcement",
-            &(&self.announcement, STREAM_VERSION, after),
-            ANNOUNCEMENT_BYTES_MAX,
+            &(&self.announcement, SNAPSHOT_STREAM_VERSION, after),
+            SNAPSHOT_ANNOUNCEMENT_BYTES_MAX,
         )
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        match codec::decode(bytes, ANNOUNCEMENT_BYTES_MAX) {
-            Ok((announcement, STREAM_VERSION, after)) => {
+        match codec::decode(bytes, SNAPSHOT_ANNOUNCEMENT_BYTES_MAX) {
+            Ok((announcement, SNAPSHOT_STREAM_VERSION, after)) => {
                 Ok(Self { announcement, changes_after: Some(after) })
             }
             _ => SnapshotAnnouncement::decode(bytes)
@@ -169,10 +169,11 @@ pub fn encode_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> 
     let Some((body, entries)) = to_wire_body(&message.body) else { return Ok(None) };
     let copied =
         entries.iter().map(|entry| entry.payload.len()).filter(|length| *length <= COPIED_PAYLOAD_BYTES_MAX);
-    let mut bytes =
-        Vec::with_capacity(HEAD_BYTES_TYPICAL + entries.len() * ENTRY_HEAD_BYTES + copied.sum::<usize>());
+    let mut bytes = Vec::with_capacity(
+        MESSAGE_HEAD_BYTES_TYPICAL + entries.len() * ENTRY_HEAD_BYTES + copied.sum::<usize>(),
+    );
     bytes.put_u32_le(0);
-    codec::encode_into(&MessageHead { term: message.term, body }, &mut bytes, HEAD_BYTES_MAX)
+    codec::encode_into(&RaftMessageHead { term: message.term, body }, &mut bytes, MESSAGE_HEAD_BYTES_MAX)
         .map_err(|error| WireError::Unencodable { what: "message", error })?;
     let head_len = (bytes.len() - 4) as u32;
     bytes[..4].copy_from_slice(&head_len.to_le_bytes());
@@ -191,29 +192,36 @@ pub fn encode_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> 
 }
 
 /// Splits a body into its head and the entries whose payloads follow. `None` for messages that are never sent.
-fn to_wire_body(body: &Body) -> Option<(WireBody, &[Entry])> {
+fn to_wire_body(body: &Body) -> Option<(RaftMessageWireBody, &[Entry])> {
     let mut following = &[][..];
     let body = match *body {
-        Body::PreVote { last } => WireBody::PreVote { last },
-        Body::PreVoteReply { granted } => WireBody::PreVoteReply { granted },
-        Body::Vote { last, transfer } => WireBody::Vote { last, transfer },
-        Body::VoteReply { granted } => WireBody::VoteReply { granted },
+        Body::PreVote { last } => RaftMessageWireBody::PreVote { last },
+        Body::PreVoteReply { granted } => RaftMessageWireBody::PreVoteReply { granted },
+        Body::Vote { last, transfer } => RaftMessageWireBody::Vote { last, transfer },
+        Body::VoteReply { granted } => RaftMessageWireBody::VoteReply { granted },
         Body::Append(Append { number, prev, commit, ref entries }) => {
             following = entries;
-            WireBody::Append { number, prev, commit, entries: entries.iter().map(entry_head).collect() }
+            RaftMessageWireBody::Append {
+                number,
+                prev,
+                commit,
+                entries: entries.iter().map(entry_head).collect(),
+            }
         }
-        Body::AppendReply(AppendOutcome::Accepted { matched, full }) => WireBody::Accepted { matched, full },
+        Body::AppendReply(AppendOutcome::Accepted { matched, full }) => {
+            RaftMessageWireBody::Accepted { matched, full }
+        }
         Body::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict }) => {
-            WireBody::Rejected { number, prev, last, conflict }
+            RaftMessageWireBody::Rejected { number, prev, last, conflict }
         }
-        Body::Heartbeat { commit, round } => WireBody::Heartbeat { commit, round },
-        Body::HeartbeatReply { round, stuck } => WireBody::HeartbeatReply { round, stuck },
+        Body::Heartbeat { commit, round } => RaftMessageWireBody::Heartbeat { commit, round },
+        Body::HeartbeatReply { round, stuck } => RaftMessageWireBody::HeartbeatReply { round, stuck },
         Body::InstallSnapshot { .. } => return None,
-        Body::TimeoutNow => WireBody::TimeoutNow,
-        Body::Call { start } => WireBody::Call { start },
+        Body::TimeoutNow => RaftMessageWireBody::TimeoutNow,
+        Body::Call { start } => RaftMessageWireBody::Call { start },
         Body::Greeting(ref greeting) => {
             let Greeting { to, last, voters, known } = Greeting::clone(greeting);
-            WireBody::Greeting { to, last, voters, known }
+            RaftMessageWireBody::Greeting { to, last, voters, known }
         }
     };
     Some((body, following))
@@ -231,28 +239,30 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
     let (prefix, rest) = bytes.split_first_chunk::<4>().ok_or_else(malformed)?;
     let head_len = u32::from_le_bytes(*prefix) as usize;
     let head = rest.get(..head_len).ok_or_else(malformed)?;
-    let head: MessageHead = codec::decode(head, HEAD_BYTES_MAX).map_err(|_| malformed())?;
+    let head: RaftMessageHead = codec::decode(head, MESSAGE_HEAD_BYTES_MAX).map_err(|_| malformed())?;
     let mut payloads = bytes.slice(4 + head_len..);
     let body = match head.body {
-        WireBody::PreVote { last } => Body::PreVote { last },
-        WireBody::PreVoteReply { granted } => Body::PreVoteReply { granted },
-        WireBody::Vote { last, transfer } => Body::Vote { last, transfer },
-        WireBody::VoteReply { granted } => Body::VoteReply { granted },
-        WireBody::Append { number, prev, commit, entries } => Body::Append(Append {
+        RaftMessageWireBody::PreVote { last } => Body::PreVote { last },
+        RaftMessageWireBody::PreVoteReply { granted } => Body::PreVoteReply { granted },
+        RaftMessageWireBody::Vote { last, transfer } => Body::Vote { last, transfer },
+        RaftMessageWireBody::VoteReply { granted } => Body::VoteReply { granted },
+        RaftMessageWireBody::Append { number, prev, commit, entries } => Body::Append(Append {
             number,
             prev,
             commit,
             entries: decode_entries(prev.index, entries, &mut payloads, bytes.len())?,
         }),
-        WireBody::Accepted { matched, full } => Body::AppendReply(AppendOutcome::Accepted { matched, full }),
-        WireBody::Rejected { number, prev, last, conflict } => {
+        RaftMessageWireBody::Accepted { matched, full } => {
+            Body::AppendReply(AppendOutcome::Accepted { matched, full })
+        }
+        RaftMessageWireBody::Rejected { number, prev, last, conflict } => {
             Body::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict })
         }
-        WireBody::Heartbeat { commit, round } => Body::Heartbeat { commit, round },
-        WireBody::HeartbeatReply { round, stuck } => Body::HeartbeatReply { round, stuck },
-        WireBody::TimeoutNow => Body::TimeoutNow,
-        WireBody::Call { start } => Body::Call { start },
-        WireBody::Greeting { to, last, voters, known } => {
+        RaftMessageWireBody::Heartbeat { commit, round } => Body::Heartbeat { commit, round },
+        RaftMessageWireBody::HeartbeatReply { round, stuck } => Body::HeartbeatReply { round, stuck },
+        RaftMessageWireBody::TimeoutNow => Body::TimeoutNow,
+        RaftMessageWireBody::Call { start } => Body::Call { start },
+        RaftMessageWireBody::Greeting { to, last, voters, known } => {
             Body::Greeting(Box::new(Greeting { to, last, voters, known }))
         }
     };

@@ -56,11 +56,11 @@ pub enum QuotaSource {
 }
 
 /// The gauge with the id of the member that determines the quota; 0 if none does.
-const MEMBER_GAUGE: &str = "map_quota_member_now";
+const QUOTA_MEMBER_GAUGE: &str = "map_quota_member_now";
 /// The gauge with the memory that determines the quota; 0 if none does.
-const MEMORY_GAUGE: &str = "map_quota_memory_bytes_now";
+const QUOTA_MEMORY_GAUGE: &str = "map_quota_memory_bytes_now";
 /// The gauge with the disk space that determines the quota; 0 if none does.
-const DISK_GAUGE: &str = "map_quota_disk_bytes_now";
+const QUOTA_DISK_GAUGE: &str = "map_quota_disk_bytes_now";
 
 impl QuotaSource {
     /// The source as three gauges among a node's counters.
@@ -71,15 +71,15 @@ impl QuotaSource {
             Self::Member { id, memory } => (id, memory, 0),
             Self::Process { memory } => (0, memory, 0),
         };
-        [(MEMBER_GAUGE, id), (MEMORY_GAUGE, memory), (DISK_GAUGE, space)]
+        [(QUOTA_MEMBER_GAUGE, id), (QUOTA_MEMORY_GAUGE, memory), (QUOTA_DISK_GAUGE, space)]
     }
 
     /// The source that a node's counters report.
     #[doc(hidden)]
     pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
-        Some(match (*counters.get(MEMBER_GAUGE)?, *counters.get(MEMORY_GAUGE)?) {
+        Some(match (*counters.get(QUOTA_MEMBER_GAUGE)?, *counters.get(QUOTA_MEMORY_GAUGE)?) {
             (id, 0) => counters
-                .get(DISK_GAUGE)
+                .get(QUOTA_DISK_GAUGE)
                 .filter(|space| **space > 0)
                 .map_or(Self::Setting, |&space| Self::Disk { id: (id > 0).then_some(id), space }),
             (0, memory) => Self::Process { memory },

@@ -1,7 +1,7 @@
 //! What a member of a restored cluster tells of that cluster in its hello, so that two clusters that were restored side by side can
 //! agree on the one that goes on.
 //!
-//! A restored log has no bootstrap entry, and no release reads [`Hello::bootstrap`] of a log with a cluster id in its configuration.
+//! A restored log has no bootstrap entry, and no release reads [`MemberHello::bootstrap`] of a log with a cluster id in its configuration.
 //! Those 32 bytes hold this instead:
 //!
 //! | offset | bytes | field                                                  |
@@ -17,9 +17,9 @@
 
 use raftmap_storage::types::Position;
 
-use super::hello::Hello;
+use super::hello::MemberHello;
 
-const MAGIC: &[u8; 8] = b"RESTORE\x01";
+const RESTORED_CLUSTER_INFO_MAGIC: &[u8; 8] = b"RESTORE\x01";
 
 /// What has become of a restored cluster. It never goes back while the cluster has one voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,14 +50,14 @@ pub struct RestoredClusterInfo {
     pub represents_cluster: bool,
 }
 
-impl Hello {
+impl MemberHello {
     /// Sets the account of a restored cluster.
     pub fn with_restored_info(self, account: RestoredClusterInfo) -> Self {
         let RestoredClusterInfo { era, stage, base, has_served, represents_cluster } = account;
         let (flags, base) =
             ([stage as u8, has_served.into(), represents_cluster.into(), 0], base.unwrap_or_default());
         let mut bootstrap = [0; 32];
-        bootstrap[..8].copy_from_slice(MAGIC);
+        bootstrap[..8].copy_from_slice(RESTORED_CLUSTER_INFO_MAGIC);
         bootstrap[8..12].copy_from_slice(&era.to_le_bytes());
         bootstrap[12..16].copy_from_slice(&flags);
         bootstrap[16..24].copy_from_slice(&base.index.0.to_le_bytes());
@@ -67,7 +67,7 @@ impl Hello {
 
     /// The sender's account. `None`: its cluster was not restored, or it runs version 0.3.0 or earlier.
     pub fn restored_info(&self) -> Option<RestoredClusterInfo> {
-        let (era, rest) = self.bootstrap.strip_prefix(MAGIC)?.split_first_chunk()?;
+        let (era, rest) = self.bootstrap.strip_prefix(RESTORED_CLUSTER_INFO_MAGIC)?.split_first_chunk()?;
         let (&[progress, has_served, speaks_for_cluster, _], rest) = rest.split_first_chunk()?;
         let (index, term) = rest.split_first_chunk()?;
         let base = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(term.try_into().ok()?));

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// of a member that keeps every map in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct TableReport {
+pub struct MemberTableReport {
     /// The member can take the changes after this index in place of a whole map: its recorded snapshot is there, and has its pairs
     /// in tables. 0: it needs the whole map.
     pub base: u64,

@@ -6,34 +6,35 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::kv::{Keys, PARTS_MAX, Transact, WINDOW_MIN, WantedKey};
+use crate::kv::{CONDITIONS_AND_STEPS_MAX, Keys, SESSION_WINDOW_MIN, SelectedKey, Transact};
 
 /// The shortest and the longest turn.
-pub const TURN_DURATION_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+pub const TRANSACTION_TURN_DURATION_RANGE: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(1));
 /// How long the leader holds back the response to a client that waits for its turn. The client then asks again.
-pub const TURN_POLL_TIMEOUT: Duration = Duration::from_millis(200);
+pub const TRANSACTION_TURN_POLL_TIMEOUT: Duration = Duration::from_millis(200);
 /// A write that is held back keeps its session's window from moving. Once the session is this many sequence numbers ahead, the
 /// leader refuses it as `Busy`, and its client retries with a new number.
-pub const HELD_WRITE_LAG_MAX: u64 = WINDOW_MIN as u64 / 2;
-/// The most ranges in a [`TurnKeys`].
-pub const RANGES_MAX: usize = 16;
+pub const HELD_WRITE_SEQUENCE_LAG_MAX: u64 = SESSION_WINDOW_MIN as u64 / 2;
+/// The most ranges in a [`TransactionTurnKeys`].
+pub const KEY_RANGES_PER_TURN_MAX: usize = 16;
 
 /// Chosen by the client, at random, for one turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TurnId(pub u64);
+pub struct TransactionTurnId(pub u64);
 
 /// The keys of a turn.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TurnKeys {
+pub struct TransactionTurnKeys {
     /// Single keys. Their values come with the turn.
     #[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")]
-    pub keys: Vec<WantedKey>,
+    pub keys: Vec<SelectedKey>,
     /// Ranges of keys.
     #[serde(deserialize_with = "codec::at_most::<RANGES_MAX, _, _>")]
     pub ranges: Vec<Keys>,
 }
 
-impl TurnKeys {
+impl TransactionTurnKeys {
     /// Its approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let keys = self.keys.iter().map(|key| key.0.len()).chain(self.ranges.iter().map(Keys::bounds_length));
@@ -43,29 +44,29 @@ impl TurnKeys {
 
 /// A client's request about a turn. Only the leader handles it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TurnRequest {
-    /// Waits for the turn. The answer is `Selected` with the keys' values once it has begun, or else `Queued` after [`TURN_POLL_TIMEOUT`]. The
+pub enum TransactionTurnRequest {
+    /// Waits for the turn. The answer is `SelectResult` with the keys' values once it has begun, or else `Queued` after [`TRANSACTION_TURN_POLL_TIMEOUT`]. The
     /// same request again keeps its place in the queue.
     Take {
         /// The turn.
-        turn_id: TurnId,
+        turn_id: TransactionTurnId,
         /// Its keys.
-        keys: TurnKeys,
-        /// How long it may last, within [`TURN_DURATION_RANGE`].
+        keys: TransactionTurnKeys,
+        /// How long it may last, within [`TRANSACTION_TURN_DURATION_RANGE`].
         length_ms: u32,
     },
     /// Ends the turn with a transaction, which is executed as any other, also if there is no such turn.
     Commit {
         /// The turn.
-        turn_id: TurnId,
+        turn_id: TransactionTurnId,
         /// The transaction.
         transact: Transact,
     },
     /// Ends the turn, or the wait for it. The answer is `Granted`.
-    End(TurnId),
+    End(TransactionTurnId),
 }
 
-impl TurnRequest {
+impl TransactionTurnRequest {
     /// Its approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         match self {

@@ -12,11 +12,11 @@ use super::cluster::ClusterUuid;
 use crate::codec;
 
 /// Maximum size of either hello in bytes.
-const HELLO_BYTES_MAX: usize = 16 * 1024;
+const CLIENT_HELLO_BYTES_MAX: usize = 16 * 1024;
 /// The first version of the client protocol.
-const FIRST_PROTOCOL: u32 = 1;
-/// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`FIRST_PROTOCOL`].
-const PROTOCOL_WITH_ERA: u32 = 2;
+const FIRST_CLIENT_PROTOCOL: u32 = 1;
+/// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`FIRST_CLIENT_PROTOCOL`].
+const PROTOCOL_WITH_RESTORE_EPOCH: u32 = 2;
 /// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs
 /// and write batches.
 const PROTOCOL_WITH_CLUSTER_ID: u32 = 3;
@@ -24,7 +24,7 @@ const PROTOCOL_WITH_CLUSTER_ID: u32 = 3;
 /// welcome also has the node's timing.
 const PROTOCOL_WITH_BATCHED_TRANSACTIONS: u32 = 4;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
-const NOTICE_PREFIX: [u8; 2] = [0, 2];
+const CLUSTER_ID_NOTICE_PREFIX: [u8; 2] = [0, 2];
 
 /// A client's first message on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub struct ServerHello {
 /// A node's response in any protocol version: a [`ServerHello`], from version 2 on the restore epoch, from 3 on the cluster
 /// id, and from 4 on the timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Welcome {
+pub struct ServerWelcome {
     /// The node.
     pub node: NodeId,
     /// The restore epoch of its log. Also 0 if it has no log yet, or does not report the epoch.
@@ -107,7 +107,7 @@ impl From<Option<ClusterUuid>> for ReportedClusterId {
 impl ClientHello {
     /// The hello that this build sends.
     pub const CURRENT: Self =
-        Self { protocol_min: FIRST_PROTOCOL, protocol_max: PROTOCOL_WITH_BATCHED_TRANSACTIONS };
+        Self { protocol_min: FIRST_CLIENT_PROTOCOL, protocol_max: PROTOCOL_WITH_BATCHED_TRANSACTIONS };
 
     /// Whether the client understands cluster ids and notices.
     pub fn supports_cluster_id(&self) -> bool {
@@ -127,22 +127,22 @@ impl ClientHello {
 
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("client hello", self, HELLO_BYTES_MAX)
+        super::encode("client hello", self, CLIENT_HELLO_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, HELLO_BYTES_MAX)
+        codec::decode(bytes, CLIENT_HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "client hello", length: bytes.len() })
     }
 
     /// Checks that this node supports one of the client's protocol versions.
     pub fn check_protocol(&self) -> Result<(), String> {
-        if (self.protocol_min..=self.protocol_max).contains(&FIRST_PROTOCOL) {
+        if (self.protocol_min..=self.protocol_max).contains(&FIRST_CLIENT_PROTOCOL) {
             return Ok(());
         }
         Err(format!(
-            "the node supports protocol {FIRST_PROTOCOL}, and the client supports {} to {}: upgrade the older one",
+            "the node supports protocol {FIRST_CLIENT_PROTOCOL}, and the client supports {} to {}: upgrade the older one",
             self.protocol_min, self.protocol_max
         ))
     }
@@ -151,58 +151,58 @@ impl ClientHello {
 impl ServerHello {
     /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        super::encode("server hello", self, HELLO_BYTES_MAX)
+        super::encode("server hello", self, CLIENT_HELLO_BYTES_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        codec::decode(bytes, HELLO_BYTES_MAX)
+        codec::decode(bytes, CLIENT_HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "server hello", length: bytes.len() })
     }
 }
 
-impl Welcome {
+impl ServerWelcome {
     /// Encodes the welcome for a client that sent `hello`.
     pub fn encode(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
         let server_hello = |protocol| ServerHello { protocol, node: self.node };
-        if hello.protocol_max < PROTOCOL_WITH_ERA {
-            return server_hello(FIRST_PROTOCOL).encode();
+        if hello.protocol_max < PROTOCOL_WITH_RESTORE_EPOCH {
+            return server_hello(FIRST_CLIENT_PROTOCOL).encode();
         }
         if !hello.supports_cluster_id() || self.cluster == ReportedClusterId::NotReported {
             return super::encode(
                 "server hello",
-                &(server_hello(PROTOCOL_WITH_ERA), self.era),
-                HELLO_BYTES_MAX,
+                &(server_hello(PROTOCOL_WITH_RESTORE_EPOCH), self.era),
+                CLIENT_HELLO_BYTES_MAX,
             );
         }
         if let Some(timing) = self.timing.filter(|_| hello.protocol_max >= PROTOCOL_WITH_BATCHED_TRANSACTIONS)
         {
             let welcome =
                 (server_hello(PROTOCOL_WITH_BATCHED_TRANSACTIONS), self.era, self.cluster.id(), timing);
-            return super::encode("server hello", &welcome, HELLO_BYTES_MAX);
+            return super::encode("server hello", &welcome, CLIENT_HELLO_BYTES_MAX);
         }
         super::encode(
             "server hello",
             &(server_hello(PROTOCOL_WITH_CLUSTER_ID), self.era, self.cluster.id()),
-            HELLO_BYTES_MAX,
+            CLIENT_HELLO_BYTES_MAX,
         )
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         if let Ok((ServerHello { protocol: PROTOCOL_WITH_BATCHED_TRANSACTIONS, node }, era, id, timing)) =
-            codec::decode::<(_, _, Option<ClusterUuid>, _)>(bytes, HELLO_BYTES_MAX)
+            codec::decode::<(_, _, Option<ClusterUuid>, _)>(bytes, CLIENT_HELLO_BYTES_MAX)
         {
             return Ok(Self { node, era, cluster: id.into(), timing: Some(timing) });
         }
         if let Ok((ServerHello { protocol: PROTOCOL_WITH_CLUSTER_ID, node }, era, id)) =
-            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_BYTES_MAX)
+            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, CLIENT_HELLO_BYTES_MAX)
         {
             return Ok(Self { node, era, cluster: id.into(), timing: None });
         }
         let (cluster, timing) = (ReportedClusterId::NotReported, None);
-        match codec::decode(bytes, HELLO_BYTES_MAX) {
-            Ok((ServerHello { protocol: PROTOCOL_WITH_ERA, node }, era)) => {
+        match codec::decode(bytes, CLIENT_HELLO_BYTES_MAX) {
+            Ok((ServerHello { protocol: PROTOCOL_WITH_RESTORE_EPOCH, node }, era)) => {
                 Ok(Self { node, era, cluster, timing })
             }
             _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0, cluster, timing }),
@@ -212,11 +212,11 @@ impl Welcome {
     /// Encodes the welcome as a notice for a client that sent `hello`: a frame among the responses, which replaces the
     /// connection's welcome.
     pub fn encode_notice(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
-        Ok([&NOTICE_PREFIX[..], &self.encode(hello)?].concat().into())
+        Ok([&CLUSTER_ID_NOTICE_PREFIX[..], &self.encode(hello)?].concat().into())
     }
 
     /// Decodes a notice. `None`: the frame is not a notice.
     pub fn decode_notice(bytes: &[u8]) -> Option<Self> {
-        Self::decode(bytes.strip_prefix(&NOTICE_PREFIX)?).ok()
+        Self::decode(bytes.strip_prefix(&CLUSTER_ID_NOTICE_PREFIX)?).ok()
     }
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionId, SnapshotDecoder,
-    StateMachine, Write,
+    ApplyOutcome, Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner,
+    SnapshotDecoder, StateMachine, Write,
 };
 use raftmap::node::io::inbox::InboxLimits;
-use raftmap::node::replica::{ClientId, Input};
-use raftmap::node::start::sizes::NodeSizes;
+use raftmap::node::replica::{ClientId, ReplicaInput};
+use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::raft::RoleKind;
 use raftmap::storage::Options;
 use raftmap::storage::types::Position;
@@ -39,21 +39,21 @@ fn value(byte: u8, length: usize) -> Bytes {
 // ---- Writes: the map and its sessions ----
 
 #[allow(clippy::unwrap_used, reason = "only a table can fail")]
-fn apply(map: &mut StateMachine, request: Request) -> Outcome {
+fn apply(map: &mut StateMachine, request: Request) -> ApplyOutcome {
     let position = Position::new(map.applied().index.0 + 1, 1);
     map.apply(position, Proposal { at: LogTime(0), request }).unwrap()
 }
 
 fn open_session(map: &mut StateMachine) -> SessionId {
     match apply(map, Request::Open { owner: SESSION_OWNER }) {
-        Outcome::Opened { session } => session,
+        ApplyOutcome::Opened { session } => session,
         other => panic!("{other:?}"),
     }
 }
 
 /// Executes a request whose reply is never acknowledged, so the session keeps the reply.
 fn execute(map: &mut StateMachine, session: SessionId, sequence: u64, command: Command) {
-    let owner: Owner = SESSION_OWNER;
+    let owner: SessionOwner = SESSION_OWNER;
     let outcome = apply(
         map,
         Request::Write {
@@ -61,7 +61,7 @@ fn execute(map: &mut StateMachine, session: SessionId, sequence: u64, command: C
             write: Write { id: RequestId { session, sequence, acked_below: 1 }, command },
         },
     );
-    assert!(matches!(outcome, Outcome::Executed { .. }), "{outcome:?}");
+    assert!(matches!(outcome, ApplyOutcome::Executed { .. }), "{outcome:?}");
 }
 
 /// Of all values that were put, the last one is there.
@@ -185,7 +185,7 @@ fn a_put_over_a_value_as_long_allocates_nothing() {
         let before = HEAP.current_usage();
         HEAP.reset_peak_usage();
         let outcome = map.apply_bytes(position, &entry, |_, _| {});
-        assert!(matches!(outcome, Ok(Outcome::Executed { .. })), "{outcome:?}");
+        assert!(matches!(outcome, Ok(ApplyOutcome::Executed { .. })), "{outcome:?}");
         HEAP.peak_usage() - before
     };
     let new = (1..=1_000).filter(|at| take(*at, *at, value(b'x', 256)) > 0).count();
@@ -207,7 +207,8 @@ fn world_with_large_values() -> World {
     let log = Options { segment_bytes: 4 * MIB as u64, payload_max, spares: 1, batch_bytes: 4 * MIB };
     setup.nodes = 1;
     (setup.limits, setup.max_raft_state, setup.inbox) = (limits, None, InboxLimits::default());
-    setup.sizes = NodeSizes { log, tail_bytes: 0, history_bytes: 0, ..NodeSizes::new(None, payload_max) };
+    setup.sizes =
+        NodeSizeLimits { log, tail_bytes: 0, history_bytes: 0, ..NodeSizeLimits::new(None, payload_max) };
     (setup.clock_rates, setup.sync_durations) = (vec![1_000], vec![Duration::from_millis(1)]);
     setup.clock_offsets = vec![Duration::ZERO];
     setup.faults = EnabledFaults::none();
@@ -250,7 +251,7 @@ fn key(at: u64) -> Bytes {
 
 fn send_request(world: &mut World, client: ClientId, id: u64, body: RequestBody) {
     let request = Asked { id, body };
-    world.push_input(0, Input::Client { client, owner: SESSION_OWNER, request });
+    world.push_input(0, ReplicaInput::Client { client, owner: SESSION_OWNER, request });
 }
 
 fn response_to(world: &World, id: u64) -> Option<Result<ResponseBody, String>> {

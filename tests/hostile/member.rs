@@ -10,8 +10,8 @@ use raftmap::raft::Version;
 use raftmap::raft::{Append, AppendOutcome, Body, Message};
 use raftmap::wire::cluster::CommitMark;
 use raftmap::wire::handshake::{Handshake, PeerNote};
-use raftmap::wire::hello::Hello;
-use raftmap::wire::{KIND_NOTE, KIND_RAFT, peer};
+use raftmap::wire::hello::MemberHello;
+use raftmap::wire::{FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 use raftmap_storage::snapshot::file_name;
 use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term};
 use support::{eventually, pause};
@@ -46,13 +46,13 @@ async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
 }
 
 /// The hello of node 1: that of the others, with its own id.
-fn valid_hello(arena: &Arena) -> Hello {
+fn valid_hello(arena: &Arena) -> MemberHello {
     let cluster = raftmap::net::Identity::load(&arena.path("n1")).unwrap().cluster();
     let members = (1..=3).map(NodeId).collect();
     let limits = Bytes::from(raftmap::Limits::default().encode().unwrap());
     let bootstrap =
         raftmap::raft::entry::Bootstrap { cluster: ClusterId(cluster.0), voters: members, limits };
-    Hello {
+    MemberHello {
         protocol_min: Version::V1,
         protocol_max: Version::V1,
         features: 0,
@@ -104,7 +104,7 @@ impl HostilePeer {
 
     async fn send_message(&mut self, message: &Message) {
         let bytes = peer::encode(message).unwrap().unwrap();
-        let _closed_or_not = self.send.write_all(&frame(KIND_RAFT, &bytes)).await;
+        let _closed_or_not = self.send.write_all(&frame(FRAME_KIND_RAFT, &bytes)).await;
     }
 
     /// The next message on the stream of the log; `None` where the connection has ended.
@@ -134,14 +134,14 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
     run_under_attack(&[2, 3], async |arena| {
         let sound = valid_hello(arena);
         let cases = [
-            ("certificate of node 1, hello of node 2", Hello { node: NodeId(2), ..sound.clone() }),
-            ("node 1 is of 0909", Hello { cluster: ClusterId([9; 16]), ..sound.clone() }),
-            ("different bootstrap settings", Hello { bootstrap: [9; 32], ..sound.clone() }),
+            ("certificate of node 1, hello of node 2", MemberHello { node: NodeId(2), ..sound.clone() }),
+            ("node 1 is of 0909", MemberHello { cluster: ClusterId([9; 16]), ..sound.clone() }),
+            ("different bootstrap settings", MemberHello { bootstrap: [9; 32], ..sound.clone() }),
             (
                 "upgrade the older one",
-                Hello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() },
+                MemberHello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() },
             ),
-            ("we are group 0", Hello { group: u64::MAX, ..sound }),
+            ("we are group 0", MemberHello { group: u64::MAX, ..sound }),
         ];
         for (message, hello) in cases {
             let before = arena.stats(2).refused;
@@ -207,13 +207,13 @@ fn malformed_handshakes_and_notes_close_their_connection() {
         arena.exchange("a handshake that is too long", ("n1", EXTENDED_PEER, 2), greet).await;
         for (number, bytes) in notes.iter().enumerate() {
             let note = async |mad: HostilePeer| {
-                mad.is_closed_for(&frame(KIND_NOTE, bytes), &["malformed note"]).await
+                mad.is_closed_for(&frame(FRAME_KIND_PEER_NOTE, bytes), &["malformed note"]).await
             };
             exchange_as_member(arena, 2, &format!("note {number}"), note).await;
         }
         let all_absurd = async |mut mad: HostilePeer| {
             for note in &absurd {
-                mad.send.write_all(&frame(KIND_NOTE, &note.encode().unwrap())).await.ok()?;
+                mad.send.write_all(&frame(FRAME_KIND_PEER_NOTE, &note.encode().unwrap())).await.ok()?;
             }
             mad.wait_until_processed(1).await
         };
@@ -234,7 +234,7 @@ fn a_member_that_opens_all_streams_and_sends_nothing_blocks_no_other_traffic() {
         }
         for _ in 0..4 {
             let mut send = mad.connection.open_uni().await.ok()?;
-            send.write_all(&frame(KIND_RAFT, b"hi")[..9]).await.ok()?;
+            send.write_all(&frame(FRAME_KIND_RAFT, b"hi")[..9]).await.ok()?;
             one_way.push(send);
         }
         pause(Duration::from_secs(2)).await;
@@ -365,8 +365,9 @@ fn messages_with_false_length_fields_close_their_connection() {
     run_under_attack(&[2, 3], async |arena| {
         for (number, bytes) in cases.iter().enumerate() {
             let before = arena.stats(2).malformed;
-            let lie =
-                async |mad: HostilePeer| mad.is_closed_for(&frame(KIND_RAFT, bytes), &BAD_MESSAGE).await;
+            let lie = async |mad: HostilePeer| {
+                mad.is_closed_for(&frame(FRAME_KIND_RAFT, bytes), &BAD_MESSAGE).await
+            };
             exchange_as_member(arena, 2, &format!("case {number}"), lie).await;
             assert!(arena.stats(2).malformed > before, "case {number}: it is counted");
         }

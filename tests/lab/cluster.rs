@@ -6,8 +6,8 @@ use std::time::Duration;
 use raftmap::check::Checks;
 use raftmap::kv::SessionId;
 use raftmap::node::io::inbox::InboxLimits;
-use raftmap::node::replica::Input;
-use raftmap::node::start::sizes::NodeSizes;
+use raftmap::node::replica::ReplicaInput;
+use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::raft::{RoleKind, Status};
 use raftmap::storage::Options;
 use raftmap::{Limits, Timing};
@@ -68,7 +68,7 @@ impl LabBuilder {
         setup.max_raft_state = None;
         setup.limits = limits;
         setup.inbox = InboxLimits::default();
-        setup.sizes = NodeSizes { log, ..NodeSizes::new(None, payload_max) };
+        setup.sizes = NodeSizeLimits { log, ..NodeSizeLimits::new(None, payload_max) };
         setup.load =
             Load { clients: 0, pipeline: 0, abandon_per_mille: 0, deadline: millis(5_000), ..setup.load };
         setup.faults =
@@ -102,7 +102,7 @@ impl LabBuilder {
     /// But for production's tail, which stays on the heap.
     pub(crate) fn with_production_log_tail(mut self) -> Self {
         let Setup { max_raft_state, sizes, .. } = &mut self.setup;
-        sizes.tail_bytes = NodeSizes::new(*max_raft_state, sizes.log.payload_max).tail_bytes;
+        sizes.tail_bytes = NodeSizeLimits::new(*max_raft_state, sizes.log.payload_max).tail_bytes;
         self
     }
 
@@ -330,7 +330,7 @@ impl Lab {
 
     /// Stops all members as SIGTERM would, which answers every waiting request, and ends their processes.
     pub(crate) fn stop_all(&mut self) {
-        self.member_indexes().for_each(|at| self.world.push_input(at, Input::Stop));
+        self.member_indexes().for_each(|at| self.world.push_input(at, ReplicaInput::Stop));
         self.run_for(millis(1));
         self.crash_all();
     }

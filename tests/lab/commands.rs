@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftmap::kv::{Command, Reply, RequestId, Write};
-use raftmap::node::replica::Input;
+use raftmap::node::replica::ReplicaInput;
 use raftmap::storage::types::Index;
 use raftmap::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 use raftmap_sim::client::SESSION_OWNER;
@@ -58,8 +58,10 @@ impl Lab {
     pub(crate) fn send_request(&mut self, node_index: usize, body: RequestBody) -> u64 {
         self.requests += 1;
         let request = Request { id: self.requests, body };
-        self.world
-            .push_input(node_index, Input::Client { client: SCRIPT_CLIENT, owner: SESSION_OWNER, request });
+        self.world.push_input(
+            node_index,
+            ReplicaInput::Client { client: SCRIPT_CLIENT, owner: SESSION_OWNER, request },
+        );
         self.requests
     }
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use raftmap::cluster::StopReason;
-use raftmap::node::replica::Input;
-use raftmap::node::tables::sizes::TableSizes;
+use raftmap::node::replica::ReplicaInput;
+use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::membership::request::{AdminRequest, WantedRole};
 use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Start, Status};
@@ -50,7 +50,7 @@ fn setup_without_faults(seed: u64, nodes: usize) -> Setup {
     (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
     setup.wake_delay_max = WAKE_DELAY_MAX;
     setup.sizes.writes_before_batching =
-        raftmap::node::start::sizes::NodeSizes::new(None, 0).writes_before_batching;
+        raftmap::node::start::sizes::NodeSizeLimits::new(None, 0).writes_before_batching;
     setup
 }
 
@@ -195,7 +195,7 @@ fn a_graceful_stop_of_the_leader_costs_no_election_timeout() {
         for round in 0..12 {
             let (leader, term) = (world.leader().expect("a leader"), world.checker.max_term);
             let asked = world.now;
-            world.push_input(leader, Input::BeginShutdown);
+            world.push_input(leader, ReplicaInput::BeginShutdown);
             step_until(&mut world, |world| world.leader().is_some_and(|next| next != leader));
             let took = world.now - asked;
             assert!(took < millis(50), "seed {seed}, round {round}: {took:?} without a leader");
@@ -760,7 +760,7 @@ fn a_snapshot_that_arrives_together_with_a_failed_sync_stops_the_node_cleanly() 
         "the snapshot has left the inbox"
     );
     world.allow_disk_failures(away);
-    world.push_input(away, Input::Failed(StopReason::Storage("a sync failed".into())));
+    world.push_input(away, ReplicaInput::Failed(StopReason::Storage("a sync failed".into())));
     assert_eq!(world.run_to_end().marks["a node stopped by itself"], 1);
 }
 
@@ -838,7 +838,8 @@ fn a_leader_whose_cold_read_hangs_keeps_its_term_and_answers_other_calls() {
     (setup.tables, setup.max_raft_state) = (Some(TableFaultRates::default()), Some(16_000));
     (setup.fault_duration, setup.load.keys, setup.load.reads_per_mille) = (Duration::from_secs(12), 16, 500);
     let (map_bytes, tree_bytes, cache_bytes, block_bytes) = (300, 1_000, 0, 64);
-    setup.sizes.tables = TableSizes { map_bytes, tree_bytes, cache_bytes, block_bytes, ..setup.sizes.tables };
+    setup.sizes.tables =
+        TableSizeLimits { map_bytes, tree_bytes, cache_bytes, block_bytes, ..setup.sizes.tables };
     let mut world = World::new(setup);
     world.nodes.iter_mut().for_each(|node| node.table_rng = None);
     run_until(&mut world, Duration::from_secs(3));

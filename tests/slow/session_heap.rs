@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
+    ApplyOutcome, Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner,
+    StateMachine, Write,
 };
 use raftmap_storage::types::Position;
 
@@ -11,21 +12,21 @@ use crate::counted::{HEAP, ran_in_own_process};
 const SESSIONS: u64 = 100_000;
 const BYTES_PER_SESSION: usize = 200;
 
-fn apply(map: &mut StateMachine, at: u64, request: Request) -> Outcome {
+fn apply(map: &mut StateMachine, at: u64, request: Request) -> ApplyOutcome {
     let position = Position::new(map.applied().index.0 + 1, 1);
     map.apply(position, Proposal { at: LogTime(at), request }).unwrap()
 }
 
 fn write_in_session(map: &mut StateMachine, at: u64, session: u64, numbers: (u64, u64)) {
     let (sequence, acked_below) = numbers;
-    let (owner, session) = (Owner([3; 16]), SessionId(session));
+    let (owner, session) = (SessionOwner([3; 16]), SessionId(session));
     let command = Command::Delete { key: Bytes::from_static(b"k") };
     let outcome = apply(
         map,
         at,
         Request::Write { owner, write: Write { id: RequestId { session, sequence, acked_below }, command } },
     );
-    assert!(matches!(outcome, Outcome::Executed { .. }), "{outcome:?}");
+    assert!(matches!(outcome, ApplyOutcome::Executed { .. }), "{outcome:?}");
 }
 
 #[test]
@@ -39,8 +40,8 @@ fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
 
     for session in 1..=SESSIONS {
         assert!(matches!(
-            apply(&mut map, 0, Request::Open { owner: Owner([3; 16]) }),
-            Outcome::Opened { .. }
+            apply(&mut map, 0, Request::Open { owner: SessionOwner([3; 16]) }),
+            ApplyOutcome::Opened { .. }
         ));
         assert_eq!(map.applied().index.0, session);
     }

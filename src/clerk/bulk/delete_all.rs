@@ -6,8 +6,11 @@ use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
 use crate::clerk::writes::into_written;
-use crate::clerk::{Clerk, ForgetOnDrop, Reads};
-use crate::kv::{AbortReason, Aborted, COUNTED_MAX, Command, Keys, Pair, Prefixed, Scan, Transaction};
+use crate::clerk::{Clerk, ForgetCallOnDrop, Reads};
+use crate::kv::{
+    AbortReason, Aborted, Command, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Pair, PrefixableKeys, Scan,
+    Transaction,
+};
 
 /// Single deletes in flight.
 const DELETES_IN_FLIGHT_MAX: usize = 64;
@@ -39,7 +42,7 @@ impl Clerk {
         // The key that equals the prefix could not be named within it.
         keys.prepend_prefix(&self.prefix);
         let clerk = Self { prefix: Bytes::new(), ..self.with_one_cluster().with_reads(Reads::Newest) };
-        let mut scan = Scan { keys, after: None, limit: COUNTED_MAX };
+        let mut scan = Scan { keys, after: None, limit: PAIRS_COUNTED_OR_CLEARED_MAX };
         loop {
             let page = clerk.scan(scan.clone()).await?;
             let Some((first, last)) = page.pairs.first().zip(page.pairs.last()) else { return Ok(()) };
@@ -71,7 +74,7 @@ impl Clerk {
     async fn delete_concurrently(&self, pairs: &[Pair], removed: &mut u64) -> Result<()> {
         let begin = |pair: &Pair| {
             let call = self.begin_write(Command::Delete { key: pair.key.clone() })?;
-            Ok((ForgetOnDrop { shared: &self.shared, id: Some(call.0) }, call))
+            Ok((ForgetCallOnDrop { shared: &self.shared, id: Some(call.0) }, call))
         };
         let (without_retry, mut failed) = (self.resolving(Duration::ZERO), None);
         for (guard, call) in pairs.iter().map(begin).collect::<Result<Vec<_>>>()? {

@@ -9,14 +9,14 @@ use bytes::{Bytes, BytesMut};
 
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
-use crate::kv::{PARTS_MAX, Step, Transaction, VALUE_BYTES_MAX};
+use crate::kv::{CONDITIONS_AND_STEPS_MAX, Transaction, TransactionStep, VALUE_BYTES_MAX};
 
 /// The most bytes in one transaction, unless it has only one pair. This much is within the default limits.
-const TRANSACTION_BYTES: usize = VALUE_BYTES_MAX as usize;
+const BULK_LOAD_TRANSACTION_BYTES_MAX: usize = VALUE_BYTES_MAX as usize;
 /// Bytes that a put takes in a transaction beyond its key and its value, at most.
 const PUT_OVERHEAD_BYTES: usize = 12;
 /// Short pairs are copied into blocks of this size.
-const BLOCK_BYTES: usize = 64 << 10;
+const BULK_LOAD_BLOCK_BYTES: usize = 64 << 10;
 
 /// An item of a [bulk load](Clerk::load): a pair `(key, value)`, or a `Result` of one.
 pub trait Row {
@@ -145,18 +145,18 @@ impl Clerk {
         let (mut rows, mut load) = (rows.into_iter(), BulkLoad::new(self));
         loop {
             let filled = load.fill_queue(&mut rows);
-            let stored = load.store_queue(matches!(filled, Ok(FillOutcome::Full))).await;
+            let stored = load.store_queue(matches!(filled, Ok(LoadQueueFillOutcome::Full))).await;
             match (stored, filled) {
                 (Err(error), filled) => return Err(load.into_error(LoadCause::Map(error), filled.err())),
                 (Ok(()), Err(error)) => return Err(load.into_error(LoadCause::Row(error), None)),
-                (Ok(()), Ok(FillOutcome::Ended)) => return Ok(load.stored),
-                (Ok(()), Ok(FillOutcome::Full)) => {}
+                (Ok(()), Ok(LoadQueueFillOutcome::Ended)) => return Ok(load.stored),
+                (Ok(()), Ok(LoadQueueFillOutcome::Full)) => {}
             }
         }
     }
 }
 
-enum FillOutcome {
+enum LoadQueueFillOutcome {
     /// The queue holds a whole transaction.
     Full,
     Ended,
@@ -187,7 +187,7 @@ impl BulkLoad {
             queue: VecDeque::new(),
             queued_bytes: 0,
             block: BytesMut::new(),
-            budget: TRANSACTION_BYTES,
+            budget: BULK_LOAD_TRANSACTION_BYTES_MAX,
             has_transactions: true,
             stored: 0,
             in_doubt: 0,
@@ -195,24 +195,24 @@ impl BulkLoad {
     }
 
     fn is_full(&self) -> bool {
-        self.queue.len() >= PARTS_MAX || self.queued_bytes >= self.budget
+        self.queue.len() >= CONDITIONS_AND_STEPS_MAX || self.queued_bytes >= self.budget
     }
 
-    fn fill_queue<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<FillOutcome, R::Error>
+    fn fill_queue<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<LoadQueueFillOutcome, R::Error>
     where
         R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
     {
         while !self.is_full() {
-            let Some(row) = rows.next() else { return Ok(FillOutcome::Ended) };
+            let Some(row) = rows.next() else { return Ok(LoadQueueFillOutcome::Ended) };
             let (key, value) = row.into_pair()?;
             self.queue_pair(key.as_ref(), value.as_ref());
         }
-        Ok(FillOutcome::Full)
+        Ok(LoadQueueFillOutcome::Full)
     }
 
     fn queue_pair(&mut self, key: &[u8], value: &[u8]) {
         if self.block.capacity() < key.len() + value.len() {
-            self.block = BytesMut::with_capacity(BLOCK_BYTES.max(key.len() + value.len()));
+            self.block = BytesMut::with_capacity(BULK_LOAD_BLOCK_BYTES.max(key.len() + value.len()));
         }
         let pair = [key, value].map(|bytes| {
             self.block.extend_from_slice(bytes);
@@ -245,11 +245,11 @@ impl BulkLoad {
             (count, bytes) = (count + 1, bytes + encoded_put_bytes(pair));
         }
         let puts = self.queue.iter().take(count).cloned();
-        let puts = puts.map(|(key, value)| Step::Put { key, value, ttl_ms: None });
+        let puts = puts.map(|(key, value)| TransactionStep::Put { key, value, ttl_ms: None });
         match self.clerk.apply(Transaction::from_steps(puts.collect())).await {
             Ok(_) => {
                 self.mark_stored(count);
-                self.budget = TRANSACTION_BYTES.min(self.budget + self.budget.div_ceil(8));
+                self.budget = BULK_LOAD_TRANSACTION_BYTES_MAX.min(self.budget + self.budget.div_ceil(8));
             }
             Err(Error::Unsupported(_)) => self.has_transactions = false,
             Err(

@@ -10,10 +10,11 @@ use tokio::sync::oneshot;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::{CallId, CallOutcome};
 use crate::clerk::writes::into_written;
-use crate::clerk::{Clerk, ForgetOnDrop, copy};
+use crate::clerk::{Clerk, ForgetCallOnDrop, copy_to_bytes};
 
 /// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
-const IN_FLIGHT_MAX: (usize, usize) = (crate::clerk::WINDOW as usize / 2, 4 << 20);
+const PUTS_AND_BYTES_IN_FLIGHT_MAX: (usize, usize) =
+    (crate::clerk::UNRESOLVED_WRITES_MAX as usize / 2, 4 << 20);
 
 /// A [`Clerk::put_many`] in which a put failed.
 #[derive(Debug)]
@@ -57,7 +58,7 @@ impl From<PutManyError> for Error {
 struct PutInFlight<'a> {
     key: Bytes,
     bytes: usize,
-    call: Result<(ForgetOnDrop<'a>, (CallId, oneshot::Receiver<CallOutcome>))>,
+    call: Result<(ForgetCallOnDrop<'a>, (CallId, oneshot::Receiver<CallOutcome>))>,
 }
 
 impl Clerk {
@@ -81,16 +82,19 @@ impl Clerk {
         &self,
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Vec<u64>, PutManyError> {
-        let mut pairs = pairs.into_iter().map(|(key, value)| (copy(key), copy(value)));
+        let mut pairs = pairs.into_iter().map(|(key, value)| (copy_to_bytes(key), copy_to_bytes(value)));
         let (mut results, mut failed, mut next) = (Vec::new(), None, pairs.next());
         let (mut in_flight, mut keys, mut bytes) = (VecDeque::new(), HashSet::new(), 0);
         let without_retry = self.resolving(Duration::ZERO);
         loop {
-            let has_room = failed.is_none() && in_flight.len() < IN_FLIGHT_MAX.0 && bytes < IN_FLIGHT_MAX.1;
+            let has_room = failed.is_none()
+                && in_flight.len() < PUTS_AND_BYTES_IN_FLIGHT_MAX.0
+                && bytes < PUTS_AND_BYTES_IN_FLIGHT_MAX.1;
             if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
                 let length = key.len() + value.len();
                 let call = self.begin_put(&key, &value);
-                let call = call.map(|call| (ForgetOnDrop { shared: &self.shared, id: Some(call.0) }, call));
+                let call =
+                    call.map(|call| (ForgetCallOnDrop { shared: &self.shared, id: Some(call.0) }, call));
                 // A pair that is refused at once ends the input.
                 next = call.is_ok().then(|| pairs.next()).flatten();
                 bytes += length;

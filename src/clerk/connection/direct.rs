@@ -7,19 +7,19 @@ use raftmap_net::ClientEndpoint;
 use tokio::sync::mpsc;
 
 use super::driver::Connection;
-use super::link::{Link, LocalServer, SendOutcome};
+use super::link::{LocalServer, SendOutcome, ServerLink};
 use crate::clerk::Clerk;
-use crate::clerk::deadline::Countdown;
+use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerId;
-use crate::clerk::machine::servers::SERVERS_MAX;
+use crate::clerk::machine::servers::KNOWN_SERVERS_MAX;
 use crate::wire::client::{Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::Address;
 
 /// A node that stops at once responds to nothing, so a request that has waited this long is followed by a probe.
-const PROBE_AFTER: Duration = Duration::from_secs(1);
+const LIVENESS_PROBE_DELAY: Duration = Duration::from_secs(1);
 /// The request id of the probes. Other ids start at 1.
-const PROBE_ID: u64 = 0;
+const PROBE_REQUEST_ID: u64 = 0;
 
 /// Sequential requests to the in-process node. Dropping this disconnects, and the node frees what it holds for the connection.
 pub(crate) struct LocalNodeConnection {
@@ -33,21 +33,22 @@ impl LocalNodeConnection {
     pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {
         self.last_request_id += 1;
         let (end, mut request) =
-            (Countdown::start(self.deadline), Some(Request { id: self.last_request_id, body }));
+            (DeadlineCountdown::start(self.deadline), Some(Request { id: self.last_request_id, body }));
         loop {
             if let Some(request) = request.take()
                 && self.link.send(request) == SendOutcome::Gone
             {
                 return Err(Error::Stopped);
             }
-            match tokio::time::timeout(PROBE_AFTER.min(end.remaining()), self.responses.recv()).await {
+            match tokio::time::timeout(LIVENESS_PROBE_DELAY.min(end.remaining()), self.responses.recv()).await
+            {
                 Ok(Some(response)) if response.id == self.last_request_id => return Ok(response.body?),
                 Ok(Some(_probed)) => {}
                 Ok(None) => return Err(Error::Stopped),
                 Err(_) if end.remaining().is_zero() => {
                     return Err(Error::NoAnswer { deadline: self.deadline });
                 }
-                Err(_) => request = Some(Request { id: PROBE_ID, body: RequestBody::Quota }),
+                Err(_) => request = Some(Request { id: PROBE_REQUEST_ID, body: RequestBody::Quota }),
             }
         }
     }
@@ -57,7 +58,7 @@ impl Clerk {
     /// A new connection to this client's in-process node, if it has one.
     pub(crate) fn connect_to_local_node(&self) -> Option<LocalNodeConnection> {
         let first = self.shared.apply_input(|state, _| state.links.first().cloned().flatten());
-        let Connection { link: Link::Local(node), .. } = first? else { return None };
+        let Connection { link: ServerLink::Local(node), .. } = first? else { return None };
         let (sender, responses) = mpsc::unbounded_channel();
         Some(LocalNodeConnection {
             link: node.connect(sender)?,
@@ -70,7 +71,9 @@ impl Clerk {
     /// The servers on the network that this client knows, and the endpoint with which it connects to them. A private map has none.
     pub(crate) fn remote_servers(&self) -> (Vec<Address>, Option<ClientEndpoint>) {
         let servers = self.shared.apply_input(|state, _| {
-            (0..SERVERS_MAX).filter_map(|server| state.machine.address(ServerId(server)).cloned()).collect()
+            (0..KNOWN_SERVERS_MAX)
+                .filter_map(|server| state.machine.address(ServerId(server)).cloned())
+                .collect()
         });
         (servers, self.shared.connector.endpoint())
     }

@@ -9,30 +9,30 @@ use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
-use super::flush::Flushers;
+use super::flush::BatchFlushTasks;
 use super::inline::{self, InlineReplica};
-use super::link::{ConnectionListener, Connector, Link, LocalServer, SendOutcome};
-use super::shelf::{LentMapReader, Loan};
-use crate::clerk::fork::ProcessOrigin;
+use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, ServerLink};
+use super::shelf::{LentMapHandle, LentMapReader};
+use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
-    CallId, CallOutcome, ClientMachine, Output, Reads, ServerAddress, ServerId, UnsentReason,
+    CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerId, UnsentRequestReason,
 };
-use crate::clerk::{WINDOW, clock};
+use crate::clerk::{UNRESOLVED_WRITES_MAX, clock};
 use crate::kv::Limits;
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
 
 /// How long a connection outlives its client, so that the request to close the session arrives.
-const CLOSE_LINGER: Duration = Duration::from_secs(1);
+const CONNECTION_LINGER_AFTER_CLOSE: Duration = Duration::from_secs(1);
 
 /// The capacity of the output buffer that is kept after a burst.
-const OUTPUT_CAPACITY_KEPT: usize = 256;
+const OUTPUT_BUFFER_CAPACITY_KEPT: usize = 256;
 
 /// The state that all clones of a client share.
 pub(in crate::clerk) struct ClientCore {
-    state: Mutex<DriverState>,
+    state: Mutex<ClientDriverState>,
     pub(super) connector: Connector,
     /// Read from a clock that advances during system suspend, because the staleness bound of reads depends on it.
     started: Duration,
@@ -43,25 +43,25 @@ pub(in crate::clerk) struct ClientCore {
     is_closed: AtomicBool,
     /// Notified when `is_closed` is set.
     closing: Notify,
-    origin: ProcessOrigin,
+    origin: ForkDetector,
     /// What a forked child has in place of `state`, whose lock it may never get: a client that has ended.
-    stand_in: OnceLock<Box<Mutex<DriverState>>>,
+    stand_in: OnceLock<Box<Mutex<ClientDriverState>>>,
     pub(in crate::clerk) borrower: LentMapReader,
     /// The replica of a private map.
     pub(in crate::clerk) replica: OnceLock<Weak<dyn InlineReplica>>,
 }
 
 /// The state machine, with its callers and connections.
-pub(in crate::clerk) struct DriverState {
+pub(in crate::clerk) struct ClientDriverState {
     pub(in crate::clerk) machine: ClientMachine,
     pub(in crate::clerk) callers: IdMap<CallId, oneshot::Sender<CallOutcome>>,
     pub(in crate::clerk) links: Vec<Option<Connection>>,
     pub(in crate::clerk) next_generation: u64,
     /// An empty buffer for the state machine's outputs.
-    outputs: Vec<Output>,
+    outputs: Vec<ClientAction>,
     /// When the timer task wakes.
     pub(in crate::clerk) timer_at: Option<Duration>,
-    pub(super) flushers: Flushers,
+    pub(super) flushers: BatchFlushTasks,
     /// The cluster's limits, which never change, with the count of cluster changes at which they were asked for.
     pub(in crate::clerk) limits: Option<(u64, Limits)>,
     /// Requests that no link has been given yet, in order.
@@ -77,16 +77,16 @@ pub(in crate::clerk) struct DriverState {
 /// A connection with its generation number, by which events of an earlier connection are ignored.
 #[derive(Clone)]
 pub(in crate::clerk) struct Connection {
-    pub(in crate::clerk) link: Link,
+    pub(in crate::clerk) link: ServerLink,
     pub(in crate::clerk) generation: u64,
 }
 
 impl ClientCore {
     /// Starts the state machine's timer task. Needs a tokio runtime.
     pub(in crate::clerk) fn start(machine: ClientMachine, connector: Connector) -> Arc<Self> {
-        let state = DriverState::new(machine);
+        let state = ClientDriverState::new(machine);
         let timer = Arc::new(Notify::new());
-        let (started, runtime) = (clock::now(), Handle::current());
+        let (started, runtime) = (clock::time_since_boot(), Handle::current());
         let shared = Arc::new(Self {
             state: Mutex::new(state),
             connector,
@@ -95,12 +95,12 @@ impl ClientCore {
             runtime,
             is_closed: AtomicBool::new(false),
             closing: Notify::new(),
-            origin: ProcessOrigin::current_process(),
+            origin: ForkDetector::current_process(),
             stand_in: OnceLock::new(),
             borrower: LentMapReader::default(),
             replica: OnceLock::new(),
         });
-        tokio::spawn(run_timer(TimerGuard(Arc::downgrade(&shared)), timer));
+        tokio::spawn(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&shared)), timer));
         shared
     }
 
@@ -110,14 +110,14 @@ impl ClientCore {
         local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>,
     ) {
         let (shared, server, generation) = (Arc::downgrade(self), ServerId(0), 0);
-        let link = Link::Local(local(LinkEvents { shared, server, generation }));
+        let link = ServerLink::Local(local(LinkEvents { shared, server, generation }));
         self.apply_input(|state, now| state.on_connected(now, server, Connection { link, generation }));
     }
 
     /// Applies one input to the state machine, and carries out its outputs.
     pub(in crate::clerk) fn apply_input<T>(
         self: &Arc<Self>,
-        input: impl FnOnce(&mut DriverState, Duration) -> T,
+        input: impl FnOnce(&mut ClientDriverState, Duration) -> T,
     ) -> T {
         let mut state = self.lock();
         self.borrower.report_reads_to(&mut state.machine);
@@ -132,7 +132,7 @@ impl ClientCore {
     /// As [`apply_input`](Self::apply_input), for the start of a call without a deadline: a blocking caller may also run the replica.
     pub(in crate::clerk) fn apply_input_and_run_replica(
         self: &Arc<Self>,
-        input: impl FnOnce(&mut DriverState, Duration),
+        input: impl FnOnce(&mut ClientDriverState, Duration),
     ) {
         let Some(replica) =
             self.replica.get().filter(|_| inline::take_block_permission()).and_then(Weak::upgrade)
@@ -144,11 +144,11 @@ impl ClientCore {
     }
 
     /// Applies `read` to the map that the in-process node has lent: see [`LentMapReader::read_if_fresh`].
-    pub(in crate::clerk) fn read_lent<T>(
+    pub(in crate::clerk) fn read_from_lent_map<T>(
         &self,
         reads: Reads,
         bound: Option<u64>,
-        read: impl FnOnce(&Arc<Loan>) -> Option<T>,
+        read: impl FnOnce(&Arc<LentMapHandle>) -> Option<T>,
     ) -> Option<T> {
         self.borrower.read_if_fresh(reads, bound, || self.now(), read)
     }
@@ -186,10 +186,10 @@ impl ClientCore {
         match handed {
             SendOutcome::Sent => {}
             SendOutcome::Busy => self.apply_input(|state, now| {
-                ids.for_each(|id| state.machine.on_request_unsent(now, id, UnsentReason::NoRoom))
+                ids.for_each(|id| state.machine.on_request_unsent(now, id, UnsentRequestReason::NoRoom))
             }),
             SendOutcome::Gone => self.apply_input(|state, now| {
-                ids.for_each(|id| state.machine.on_request_unsent(now, id, UnsentReason::NoLink));
+                ids.for_each(|id| state.machine.on_request_unsent(now, id, UnsentRequestReason::NoLink));
                 state.on_link_lost(now, server, generation);
             }),
         }
@@ -271,20 +271,21 @@ impl ClientCore {
     }
 
     fn now(&self) -> Duration {
-        clock::now().saturating_sub(self.started)
+        clock::time_since_boot().saturating_sub(self.started)
     }
 
     /// Ignores poisoning: the state machine changes in whole steps, so a panic elsewhere leaves it consistent.
-    fn lock(&self) -> MutexGuard<'_, DriverState> {
+    fn lock(&self) -> MutexGuard<'_, ClientDriverState> {
         let state = if self.origin.is_forked() { self.forked_child_state() } else { &self.state };
         state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cold]
-    fn forked_child_state(&self) -> &Mutex<DriverState> {
+    fn forked_child_state(&self) -> &Mutex<ClientDriverState> {
         self.stand_in.get_or_init(|| {
-            let machine = ClientMachine::new(vec![ServerAddress::Local { alias: None }], WINDOW);
-            Box::new(Mutex::new(DriverState { is_shut_down: true, ..DriverState::new(machine) }))
+            let machine =
+                ClientMachine::new(vec![ServerAddress::Local { alias: None }], UNRESOLVED_WRITES_MAX);
+            Box::new(Mutex::new(ClientDriverState { is_shut_down: true, ..ClientDriverState::new(machine) }))
         })
     }
 }
@@ -311,7 +312,7 @@ struct PendingSend {
     request: Request,
 }
 
-impl DriverState {
+impl ClientDriverState {
     pub(in crate::clerk) fn new(machine: ClientMachine) -> Self {
         Self {
             machine,
@@ -320,7 +321,7 @@ impl DriverState {
             next_generation: 0,
             outputs: Vec::new(),
             timer_at: None,
-            flushers: Flushers::default(),
+            flushers: BatchFlushTasks::default(),
             limits: None,
             unsent: SmallVec::new(),
             is_sending: false,
@@ -346,28 +347,28 @@ impl DriverState {
         }
         for output in outputs.drain(..) {
             match output {
-                Output::Connect(server) => {
+                ClientAction::Connect(server) => {
                     let generation = self.next_connection_generation();
                     let address = self.machine.address(server).cloned();
                     let timeout = self.machine.handshake_timeout(server);
                     let connecting = |address| PendingConnect { server, address, timeout, generation };
                     work.connects.extend(address.map(connecting));
                 }
-                Output::Disconnect(server) => {
+                ClientAction::Disconnect(server) => {
                     if let Some(connection) = self.links.get_mut(server.0).and_then(Option::take) {
                         connection.link.prevent_reuse();
                     }
                 }
-                Output::Send(server, request) => {
+                ClientAction::Send(server, request) => {
                     let to = self.links.get(server.0).cloned().flatten();
                     self.unsent.push(PendingSend { server, to, request });
                 }
-                Output::Finish(id, ending) => {
+                ClientAction::Finish(id, ending) => {
                     work.endings.extend(self.callers.remove(&id).map(|caller| (caller, ending)));
                 }
             }
         }
-        outputs.shrink_to(OUTPUT_CAPACITY_KEPT);
+        outputs.shrink_to(OUTPUT_BUFFER_CAPACITY_KEPT);
         self.outputs = outputs;
         if self.has_runtime_ended {
             // Without a timer and connections, no caller would ever get a response.
@@ -411,7 +412,7 @@ impl DriverState {
         if self.links.len() <= server.0 {
             self.links.resize_with(server.0 + 1, || None);
         }
-        if let Link::Remote(place) = &connection.link {
+        if let ServerLink::Remote(place) = &connection.link {
             self.machine.on_welcome(server, place.welcome().node, place.welcome().timing);
         }
         let info = connection.link.info();
@@ -423,7 +424,7 @@ impl DriverState {
 
     /// The in-process node sends no notices, so the client polls its cluster id.
     pub(in crate::clerk) fn identify_local_node(&mut self, now: Duration) {
-        if let Some(Connection { link: Link::Local(node), .. }) = self.connection(ServerId(0)) {
+        if let Some(Connection { link: ServerLink::Local(node), .. }) = self.connection(ServerId(0)) {
             let info = node.info();
             self.machine.on_server_info(now, ServerId(0), info);
         }
@@ -528,12 +529,12 @@ impl Drop for ClientCore {
         };
         let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
         let sent = link.send(request) == SendOutcome::Sent;
-        if let Link::Remote(connection) = link
+        if let ServerLink::Remote(connection) = link
             && sent
         {
             let kept = (connection, self.connector.clone());
             self.runtime.spawn(async move {
-                tokio::time::sleep(CLOSE_LINGER).await;
+                tokio::time::sleep(CONNECTION_LINGER_AFTER_CLOSE).await;
                 drop(kept);
             });
         }
@@ -541,9 +542,9 @@ impl Drop for ClientCore {
 }
 
 /// A guard owned by the timer task. If the task is dropped, started or not, while the client exists, the runtime has shut down.
-struct TimerGuard(Weak<ClientCore>);
+struct TimerTaskGuard(Weak<ClientCore>);
 
-impl Drop for TimerGuard {
+impl Drop for TimerTaskGuard {
     fn drop(&mut self) {
         if let Some(shared) = self.0.upgrade() {
             shared.apply_input(|state, _| state.has_runtime_ended = true);
@@ -552,7 +553,7 @@ impl Drop for TimerGuard {
 }
 
 /// Ticks the state machine when it is due, until the client is dropped. Holds only a weak reference while it sleeps.
-async fn run_timer(clock: TimerGuard, timer: Arc<Notify>) {
+async fn run_client_timer_task(clock: TimerTaskGuard, timer: Arc<Notify>) {
     loop {
         let Some(strong) = clock.0.upgrade() else { return };
         let wait = {

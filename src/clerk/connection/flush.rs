@@ -8,34 +8,34 @@ use std::sync::{Arc, Weak};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::driver::{ClientCore, DriverState};
+use super::driver::{ClientCore, ClientDriverState};
 use crate::clerk::machine::ClientMachine;
 
 /// Where the batches of a task go.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::clerk) enum FlushRoute {
+pub(in crate::clerk) enum BatchDestination {
     Remote,
     InProcess,
 }
 
-/// The running tasks, by [`FlushRoute`].
+/// The running tasks, by [`BatchDestination`].
 #[derive(Default)]
-pub(super) struct Flushers([Option<FlusherHandle>; 2]);
+pub(super) struct BatchFlushTasks([Option<BatchFlushTaskHandle>; 2]);
 
-struct FlusherHandle {
+struct BatchFlushTaskHandle {
     wake: Arc<Notify>,
     /// The task has been woken, and has not flushed yet.
     is_woken: bool,
 }
 
-impl Drop for FlusherHandle {
+impl Drop for BatchFlushTaskHandle {
     /// Lets the task see that its client is gone.
     fn drop(&mut self) {
         self.wake.notify_one();
     }
 }
 
-impl Flushers {
+impl BatchFlushTasks {
     /// The task that must be woken for the open batch. Where the node's runtime has ended, the other task stands in.
     pub(super) fn flusher_to_wake(&mut self, machine: &ClientMachine) -> Option<Arc<Notify>> {
         let is_in_process = machine.address(machine.unflushed_server()?).is_none();
@@ -46,22 +46,26 @@ impl Flushers {
 }
 
 /// Starts the task for one route. Concurrent writes share requests from then on.
-pub(in crate::clerk) fn start_flush_task(shared: &Arc<ClientCore>, route: FlushRoute, runtime: &Handle) {
+pub(in crate::clerk) fn start_flush_task(
+    shared: &Arc<ClientCore>,
+    route: BatchDestination,
+    runtime: &Handle,
+) {
     let wake = Arc::new(Notify::new());
     shared.apply_input(|state, _| {
-        state.flushers.0[route as usize] = Some(FlusherHandle { wake: wake.clone(), is_woken: false });
+        state.flushers.0[route as usize] = Some(BatchFlushTaskHandle { wake: wake.clone(), is_woken: false });
         state.machine.set_batching(true);
     });
-    runtime.spawn(FlushTask { shared: Arc::downgrade(shared), route }.run(wake));
+    runtime.spawn(BatchFlushTask { shared: Arc::downgrade(shared), route }.run(wake));
 }
 
 /// Dropped when its client or its runtime has ended.
-struct FlushTask {
+struct BatchFlushTask {
     shared: Weak<ClientCore>,
-    route: FlushRoute,
+    route: BatchDestination,
 }
 
-impl FlushTask {
+impl BatchFlushTask {
     async fn run(self, wake: Arc<Notify>) {
         loop {
             wake.notified().await;
@@ -78,7 +82,7 @@ impl FlushTask {
     }
 
     /// Sends the open batch, unless its size has changed, which is then updated. Returns whether nothing is left to send.
-    fn flush_unless_grown(&self, state: &mut DriverState, size: &mut usize) -> bool {
+    fn flush_unless_grown(&self, state: &mut ClientDriverState, size: &mut usize) -> bool {
         let before = std::mem::replace(size, state.machine.unflushed_writes());
         let is_done = *size == 0 || *size == before;
         if let Some(flusher) = state.flushers.0[self.route as usize].as_mut().filter(|_| is_done) {
@@ -89,7 +93,7 @@ impl FlushTask {
     }
 }
 
-impl Drop for FlushTask {
+impl Drop for BatchFlushTask {
     fn drop(&mut self) {
         if let Some(shared) = self.shared.upgrade() {
             shared.apply_input(|state, _| state.flushers.0[self.route as usize] = None);

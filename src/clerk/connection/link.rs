@@ -9,7 +9,7 @@ use tokio::runtime::{self, Handle};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::pool::{ConnectionPool, ConnectionSlot};
-use crate::clerk::fork::ProcessOrigin;
+use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::ServerInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::WireError;
@@ -17,10 +17,10 @@ use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
 
 /// The most addresses that are tried for one host name.
-const ADDRESSES_MAX: usize = 4;
+const ADDRESSES_PER_HOST_MAX: usize = 4;
 
 /// How long a DNS lookup may take. The resolver waits 5 s for each name server that is down, and tries up to three, twice each.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of passing a request to a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(crate) trait ConnectionListener: Send + Sync + 'static {
     fn on_responses(&self, responses: Vec<Response>) {
         responses.into_iter().for_each(|response| self.on_response(Ok(response)));
     }
-    /// The server's cluster id has changed: [`Link::info`] has the new one.
+    /// The server's cluster id has changed: [`ServerLink::info`] has the new one.
     fn on_cluster_info_changed(&self) {}
     fn on_closed(&self);
 }
@@ -63,12 +63,12 @@ pub(crate) trait LocalServer: Send + Sync {
 
 /// An established connection.
 #[derive(Clone)]
-pub(crate) enum Link {
+pub(crate) enum ServerLink {
     Local(Arc<dyn LocalServer>),
     Remote(Arc<ConnectionSlot>),
 }
 
-impl Link {
+impl ServerLink {
     pub(crate) fn send(&self, request: Request) -> SendOutcome {
         match self {
             Self::Local(node) => node.send(request),
@@ -106,7 +106,7 @@ struct ConnectorInner {
 /// The connectors of remote clients, by runtime and identity, for reuse by later clients.
 static SHARED_CONNECTORS: Mutex<Vec<(runtime::Id, Identity, Weak<ConnectorInner>)>> = Mutex::new(Vec::new());
 /// The process that first used [`SHARED_CONNECTORS`].
-static SHARED_CONNECTORS_ORIGIN: LazyLock<ProcessOrigin> = LazyLock::new(ProcessOrigin::current_process);
+static SHARED_CONNECTORS_ORIGIN: LazyLock<ForkDetector> = LazyLock::new(ForkDetector::current_process);
 
 impl Connector {
     pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
@@ -152,15 +152,15 @@ impl Connector {
         name: &Address,
         timeout: Duration,
         listener: impl ConnectionListener + Clone,
-    ) -> Result<(Link, SocketAddr), ConnectFailure> {
-        let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
+    ) -> Result<(ServerLink, SocketAddr), ConnectFailure> {
+        let found = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
         let unknown = |why: &str| ConnectFailure {
             why: format!("{name} cannot be resolved: {why}"),
             cause: ConnectFailureKind::Silence,
         };
         let found = found.map_err(|_| unknown("no answer from the name service"))?;
         let found: Vec<SocketAddr> =
-            found.map_err(|error| unknown(&error.to_string()))?.take(ADDRESSES_MAX).collect();
+            found.map_err(|error| unknown(&error.to_string()))?.take(ADDRESSES_PER_HOST_MAX).collect();
         let part = timeout / u32::try_from(found.len().max(1)).unwrap_or(1);
         let mut failed = unknown("it has no address");
         for address in found {
@@ -179,7 +179,7 @@ impl Connector {
         address: SocketAddr,
         timeout: Duration,
         listener: impl ConnectionListener,
-    ) -> Result<Link, ConnectFailure> {
+    ) -> Result<ServerLink, ConnectFailure> {
         let ConnectorInner { endpoint: Some(endpoint), pool } = &*self.0 else {
             return Err(ConnectFailure {
                 why: "a private map has no network".into(),
@@ -187,6 +187,6 @@ impl Connector {
             });
         };
         let slot = pool.connect(endpoint, address, timeout, listener).await?;
-        Ok(Link::Remote(Arc::new(slot)))
+        Ok(ServerLink::Remote(Arc::new(slot)))
     }
 }

@@ -15,18 +15,18 @@ use super::link::{ConnectionListener, SendOutcome};
 use crate::clerk::machine::ServerInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::client::{
-    ClientHello, ReportedClusterId, Request, Response, Welcome, decode_response, encode_request,
+    ClientHello, ReportedClusterId, Request, Response, ServerWelcome, decode_response, encode_request,
 };
 use crate::wire::{WireError, pack};
 
 /// Clients per connection. With more, they would wait long for each other's large values.
 const CLIENTS_PER_CONNECTION_MAX: usize = 8;
 /// Slots that one connection ever assigns. No slot is reused, so a late response cannot reach another client.
-const SLOTS_MAX: u64 = 1 << 16;
+const SLOTS_PER_CONNECTION_MAX: u64 = 1 << 16;
 /// A request id holds the slot number in the bits above the client's own id.
-const SLOT_SHIFT: u32 = 48;
+const REQUEST_ID_SLOT_SHIFT: u32 = 48;
 
-const _: () = assert!(raftmap_net::PACK_BYTES_MAX <= pack::BYTES_MAX);
+const _: () = assert!(raftmap_net::PACK_BYTES_MAX <= pack::PACKED_FRAME_BYTES_MAX);
 
 /// A group of up to `CLIENTS_PER_CONNECTION_MAX` waiting clients, of which one dials at a time. If each of thousands of clients ran its own
 /// handshake, all would time out.
@@ -115,8 +115,8 @@ fn join_first_with_room(
 #[derive(Debug)]
 struct SharedConnection {
     connection: ClientConnection,
-    slots: Arc<Mutex<SlotTable>>,
-    welcome: Welcome,
+    slots: Arc<Mutex<ConnectionSlotTable>>,
+    welcome: ServerWelcome,
 }
 
 impl SharedConnection {
@@ -128,10 +128,10 @@ impl SharedConnection {
         let malformed =
             |error: WireError| ConnectFailure { why: error.to_string(), cause: ConnectFailureKind::Refusal };
         let hello = ClientHello::CURRENT.encode().map_err(malformed)?;
-        let slots = Arc::new(Mutex::new(SlotTable::default()));
+        let slots = Arc::new(Mutex::new(ConnectionSlotTable::default()));
         let replies = ResponseRouter(slots.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
-        let welcome = Welcome::decode(connection.hello()).map_err(malformed)?;
+        let welcome = ServerWelcome::decode(connection.hello()).map_err(malformed)?;
         Ok(Self { connection, slots, welcome })
     }
 
@@ -152,30 +152,30 @@ pub(crate) struct ConnectionSlot {
 impl ConnectionSlot {
     /// What the server last reported about its cluster.
     pub(in crate::clerk) fn info(&self) -> ServerInfo {
-        let Welcome { era, cluster, timing, .. } =
+        let ServerWelcome { era, cluster, timing, .. } =
             lock(&self.shared.slots).notice.unwrap_or(self.shared.welcome);
         ServerInfo { era: Some(era), cluster, is_since_0_4: timing.is_some() }
     }
 
     /// What the server said when the connection began.
-    pub(in crate::clerk) fn welcome(&self) -> Welcome {
+    pub(in crate::clerk) fn welcome(&self) -> ServerWelcome {
         self.shared.welcome
     }
 
     /// Stops the connection from assigning further slots.
     pub(in crate::clerk) fn prevent_reuse(&self) {
-        lock(&self.shared.slots).next = SLOTS_MAX;
+        lock(&self.shared.slots).next = SLOTS_PER_CONNECTION_MAX;
     }
 
     pub(in crate::clerk) fn send(&self, request: Request) -> SendOutcome {
-        let request = Request { id: request.id | self.number << SLOT_SHIFT, ..request };
+        let request = Request { id: request.id | self.number << REQUEST_ID_SLOT_SHIFT, ..request };
         let SharedConnection { connection, welcome, .. } = &*self.shared;
         let length = request.approximate_len();
         let takes_packs =
-            welcome.cluster != ReportedClusterId::NotReported && length <= pack::MESSAGE_BYTES_MAX;
+            welcome.cluster != ReportedClusterId::NotReported && length <= pack::PACKABLE_MESSAGE_BYTES_MAX;
         let mut packed = Vec::with_capacity(if takes_packs { length } else { 0 });
-        let sent = if takes_packs && pack::encode(&request, &mut packed) {
-            connection.send_packed(pack::PACK_PREFIX, &packed)
+        let sent = if takes_packs && pack::append_to_packed_frame(&request, &mut packed) {
+            connection.send_packed(pack::PACKED_FRAME_PREFIX, &packed)
         } else {
             match encode_request(&request) {
                 Ok(bytes) => connection.send(&[bytes]),
@@ -204,23 +204,26 @@ impl Drop for ConnectionSlot {
 
 /// The listeners of one connection, by slot.
 #[derive(Default)]
-struct SlotTable {
+struct ConnectionSlotTable {
     listeners: BTreeMap<u64, Arc<dyn ConnectionListener>>,
     next: u64,
     is_closed: bool,
     /// The latest notice, which supersedes the connection's welcome.
-    notice: Option<Welcome>,
+    notice: Option<ServerWelcome>,
 }
 
-impl std::fmt::Debug for SlotTable {
+impl std::fmt::Debug for ConnectionSlotTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Clerks").field("here", &self.listeners.len()).finish_non_exhaustive()
     }
 }
 
-impl SlotTable {
+impl ConnectionSlotTable {
     fn assign_slot(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
-        if self.is_closed || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX || self.next >= SLOTS_MAX {
+        if self.is_closed
+            || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX
+            || self.next >= SLOTS_PER_CONNECTION_MAX
+        {
             return None;
         }
         let slot = self.next;
@@ -233,16 +236,16 @@ impl SlotTable {
 /// The response id that nodes of 0.1.0 use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
 
-struct ResponseRouter(Arc<Mutex<SlotTable>>);
+struct ResponseRouter(Arc<Mutex<ConnectionSlotTable>>);
 
 impl ResponseRouter {
     /// Gives each client its responses in one call.
     fn route_responses(&self, mut responses: Vec<Response>) {
         while let Some(first) = responses.first() {
-            let slot = first.id >> SLOT_SHIFT;
+            let slot = first.id >> REQUEST_ID_SLOT_SHIFT;
             let mut own: Vec<_> =
-                responses.extract_if(.., |response| response.id >> SLOT_SHIFT == slot).collect();
-            own.iter_mut().for_each(|response| response.id &= (1 << SLOT_SHIFT) - 1);
+                responses.extract_if(.., |response| response.id >> REQUEST_ID_SLOT_SHIFT == slot).collect();
+            own.iter_mut().for_each(|response| response.id &= (1 << REQUEST_ID_SLOT_SHIFT) - 1);
             let listener = lock(&self.0).listeners.get(&slot).cloned();
             if let Some(listener) = listener {
                 listener.on_responses(own);
@@ -263,7 +266,7 @@ impl ReplyHandler for ResponseRouter {
             Ok(response) if response.id != UNDECODABLE_REQUEST_ID => self.route_responses(vec![response]),
             // A notice concerns all clients, and any other such message cannot be attributed to one: broadcast both.
             _ => {
-                let notice = Welcome::decode_notice(&payload);
+                let notice = ServerWelcome::decode_notice(&payload);
                 let all: Vec<_> = {
                     let mut slots = lock(&self.0);
                     slots.notice = notice.or(slots.notice);
@@ -312,12 +315,13 @@ mod tests {
     }
 
     fn encoded_response(slot: u64, id: u64) -> Bytes {
-        encode_response(&Response { id: slot << SLOT_SHIFT | id, body: Err(Refusal::Busy) }).unwrap()
+        encode_response(&Response { id: slot << REQUEST_ID_SLOT_SHIFT | id, body: Err(Refusal::Busy) })
+            .unwrap()
     }
 
     #[test]
     fn a_shared_connection_routes_responses_by_slot_and_reports_its_close_to_all_clients() {
-        let slots = Arc::new(Mutex::new(SlotTable::default()));
+        let slots = Arc::new(Mutex::new(ConnectionSlotTable::default()));
         let heard = [(); 3].map(|()| Arc::new(RecordingListener::default()));
         let join = |one: &Arc<RecordingListener>| {
             let listener: Arc<dyn ConnectionListener> = one.clone();
@@ -340,13 +344,13 @@ mod tests {
 
     #[test]
     fn a_shared_connection_assigns_no_slot_when_full_or_out_of_slot_numbers() {
-        let mut slots = SlotTable::default();
+        let mut slots = ConnectionSlotTable::default();
         let listener: Arc<dyn ConnectionListener> = Arc::new(RecordingListener::default());
         let taken =
             (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.assign_slot(&listener)).collect::<Vec<_>>();
         assert_eq!(taken.iter().flatten().count(), CLIENTS_PER_CONNECTION_MAX);
         slots.listeners.clear();
-        slots.next = SLOTS_MAX;
+        slots.next = SLOTS_PER_CONNECTION_MAX;
         assert_eq!(slots.assign_slot(&listener), None);
     }
 }

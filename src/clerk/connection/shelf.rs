@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use raftmap_storage::types::Index;
 
-use crate::clerk::machine::{ClientMachine, LentMap, ReadFloor, Reads};
+use crate::clerk::machine::{ClientMachine, LentMap, ReadFreshnessFloor, Reads};
 
 /// The counters of reads. Threads take them in turn, and share one only beyond this many.
 const READ_COUNTER_STRIPES: usize = 16;
@@ -17,7 +17,7 @@ const READ_COUNTER_STRIPES: usize = 16;
 /// Holds a node's lent map.
 #[derive(Debug, Default)]
 pub(crate) struct LentMapCell {
-    loan: ArcSwapOption<Loan>,
+    loan: ArcSwapOption<LentMapHandle>,
     is_closed: AtomicBool,
     reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
 }
@@ -26,7 +26,7 @@ pub(crate) struct LentMapCell {
 impl RefUnwindSafe for LentMapCell {}
 
 #[derive(Debug)]
-pub(in crate::clerk) struct Loan {
+pub(in crate::clerk) struct LentMapHandle {
     pub(in crate::clerk) lent: LentMap,
     pub(in crate::clerk) since: Instant,
 }
@@ -38,7 +38,7 @@ struct ReadCounterStripe(AtomicU64);
 impl LentMapCell {
     /// Replaces the lent map. `None` withdraws it.
     pub(crate) fn set_lent_map(&self, lent: Option<LentMap>) {
-        self.loan.store(lent.map(|lent| Arc::new(Loan { lent, since: Instant::now() })));
+        self.loan.store(lent.map(|lent| Arc::new(LentMapHandle { lent, since: Instant::now() })));
     }
 
     /// Ends all loans, also one that the replica is about to make. Call it before the data directory is unlocked: another node
@@ -67,9 +67,9 @@ pub(in crate::clerk) struct LentMapReader {
     /// One more than the client's count of cluster changes, once it is in its own node's cluster, which it never leaves. Before
     /// that 0.
     cluster: AtomicU64,
-    /// [`ReadFloor::seen`].
+    /// [`ReadFreshnessFloor::seen`].
     seen: AtomicU64,
-    /// [`ReadFloor::confirmed`], as one more than its nanoseconds; 0: never.
+    /// [`ReadFreshnessFloor::confirmed`], as one more than its nanoseconds; 0: never.
     confirmed: AtomicU64,
     /// The highest index that a caller has read here and the state machine has not been told; 0: none.
     unreported: AtomicU64,
@@ -95,7 +95,7 @@ impl LentMapReader {
         if !machine.local_node_has_cluster_id() {
             return;
         }
-        let ReadFloor { seen, confirmed } = machine.read_floor();
+        let ReadFreshnessFloor { seen, confirmed } = machine.read_floor();
         let confirmed = confirmed.map_or(0, |at| u64::try_from(at.as_nanos() + 1).unwrap_or(0));
         // In this order: a reader loads them in the opposite one, so that `seen` is at least as new as the others.
         let copies = [
@@ -122,11 +122,11 @@ impl LentMapReader {
         reads: Reads,
         bound: Option<u64>,
         now: impl FnOnce() -> Duration,
-        read: impl FnOnce(&Arc<Loan>) -> Option<T>,
+        read: impl FnOnce(&Arc<LentMapHandle>) -> Option<T>,
     ) -> Option<T> {
         let (shelf, changes) = (self.shelf.get()?, self.cluster_changes()?);
         let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);
-        let floor = ReadFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
+        let floor = ReadFreshnessFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
         let guard = shelf.loan.load();
         let loan = guard.as_ref().filter(|loan| loan.lent.is_fresh_enough(reads, floor, now))?;
         if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {

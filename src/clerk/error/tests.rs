@@ -9,12 +9,12 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::{OpenError, StoreError};
 
 use super::*;
-use crate::clerk::pending::UnknownCause;
+use crate::clerk::pending::UnknownOutcomeCause;
 use crate::node::StartError;
 
 #[test]
 fn a_busy_error_reports_the_limit_that_caused_it() {
-    for (limit, _) in BUSY_MESSAGES {
+    for (limit, _) in BUSY_ERROR_MESSAGES {
         assert_eq!(Error::busy(limit).limit(), Some(limit));
     }
     assert_eq!(Error::NoLeader.limit(), None);
@@ -78,7 +78,7 @@ async fn error_messages_match_their_golden_file() {
         Error::Forked,
         Error::ClaimLost { current: 7 },
     ];
-    let calls = calls.into_iter().chain(BUSY_MESSAGES.map(|(limit, _)| Error::busy(limit)));
+    let calls = calls.into_iter().chain(BUSY_ERROR_MESSAGES.map(|(limit, _)| Error::busy(limit)));
     let messages = calls
         .map(|error| error.to_string())
         .chain(errors_with_a_source().await.into_iter().map(|error| error.to_string()));
@@ -155,14 +155,15 @@ fn error_messages_of_a_private_map_mention_no_cluster_and_no_cli_command() {
         Error::Forked,
         Error::ClaimLost { current: 7 },
     ];
-    let busy = BUSY_MESSAGES
+    let busy = BUSY_ERROR_MESSAGES
         .iter()
         .filter(|(limit, _)| *limit != Limit::Sending)
         .map(|(limit, _)| Error::busy(*limit));
     let errors = refusals.into_iter().map(Error::from).chain(own).chain(busy).map(|error| error.to_string());
     let unfinished = crate::clerk::MemberError::Unfinished { waits_for: "the disk".into() }.to_string();
-    let doubts = [UnknownCause::Deadline, UnknownCause::Stopped, UnknownCause::RuntimeEnded]
-        .map(|doubt| doubt.message().to_owned());
+    let doubts =
+        [UnknownOutcomeCause::Deadline, UnknownOutcomeCause::Stopped, UnknownOutcomeCause::RuntimeEnded]
+            .map(|doubt| doubt.message().to_owned());
     for message in errors.chain([unfinished]).chain(doubts) {
         for word in ["majority", "quorum", "leader", "member", "server", "cluster", "--", "raftmap "] {
             assert!(!message.contains(word), "{message}");

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::queue::WaitQueue;
+use super::queue::LockWaitQueue;
 use crate::clerk::error::Result;
-use crate::clerk::watch::cursor::Cursor;
-use crate::clerk::watch::poll::RETRY_PAUSE;
-use crate::clerk::{Clerk, Reads, copy};
+use crate::clerk::watch::cursor::WatchCursor;
+use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
+use crate::clerk::{Clerk, Reads, copy_to_bytes};
 use crate::kv::Versioned;
 
 /// An observer of an election or a lock: see [`Clerk::observe`].
@@ -38,7 +38,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<Election> {
-        let name = copy(name);
+        let name = copy_to_bytes(name);
         Ok(Election { holder: self.holder(&name).await?, clerk: self.with_reads(Reads::Newest), name })
     }
 }
@@ -83,7 +83,7 @@ impl Election {
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot read the holder of a lock");
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(WATCH_RETRY_PAUSE).await;
                 }
             }
         }
@@ -98,7 +98,9 @@ impl Election {
                 return Ok(holder);
             }
             must_wait.notify_one();
-            clerk.wait_for_key_change(Cursor { keys: WaitQueue::for_lock(&self.name).keys(), after }).await?;
+            clerk
+                .wait_for_key_change(WatchCursor { keys: LockWaitQueue::for_lock(&self.name).keys(), after })
+                .await?;
         }
     }
 }

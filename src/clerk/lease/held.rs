@@ -12,22 +12,22 @@ use super::queue::{LeasedKey, lease_valid_until};
 use crate::clerk::Clerk;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::fork::ProcessBound;
-use crate::clerk::watch::cursor::Cursor;
+use crate::clerk::fork::ForkGuarded;
+use crate::clerk::watch::cursor::WatchCursor;
 use crate::clerk::watch::feed::AbortOnDrop;
-use crate::clerk::watch::poll::RETRY_PAUSE;
+use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
 use crate::kv::Transacted;
 
 /// The longest interval between checks of the clock, which may have jumped during a system suspend.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const LEASE_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is known about a key, for all who wait for its end.
 #[derive(Debug)]
-pub(super) struct SharedValidity(ProcessBound<watch::Sender<Validity>>);
+pub(super) struct SharedLeaseValidity(ForkGuarded<watch::Sender<LeaseValidity>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Validity {
-    /// The key does not expire before this time, by [`clock::now`]. Zero once this lease has removed it.
+struct LeaseValidity {
+    /// The key does not expire before this time, by [`clock::time_since_boot`]. Zero once this lease has removed it.
     until: Duration,
     /// The key is gone, changed or released, which is final.
     has_ended: bool,
@@ -35,21 +35,21 @@ struct Validity {
 
 /// A key that the lease renews. Dropping this removes the key.
 #[derive(Debug)]
-pub(in crate::clerk) struct HeldKey {
+pub(in crate::clerk) struct LeasedKeyGuard {
     pub(super) keeper: Arc<LeaseKeeper>,
     /// Bound to the cluster that has the key.
     pub(in crate::clerk) clerk: Clerk,
     pub(in crate::clerk) entry: LeasedKey,
-    shared_validity: Arc<SharedValidity>,
-    /// Watches the key, from the first call of [`HeldKey::wait_until_lost`] on.
-    watch: ProcessBound<OnceLock<AbortOnDrop>>,
+    shared_validity: Arc<SharedLeaseValidity>,
+    /// Watches the key, from the first call of [`LeasedKeyGuard::wait_until_lost`] on.
+    watch: ForkGuarded<OnceLock<AbortOnDrop>>,
 }
 
-impl SharedValidity {
+impl SharedLeaseValidity {
     /// For a key whose insert was first sent at `sent`.
     pub(super) fn new(sent: Duration, ttl: Duration) -> Self {
-        let validity = Validity { until: lease_valid_until(sent, ttl), has_ended: false };
-        Self(ProcessBound::new(watch::Sender::new(validity)))
+        let validity = LeaseValidity { until: lease_valid_until(sent, ttl), has_ended: false };
+        Self(ForkGuarded::new(watch::Sender::new(validity)))
     }
 
     /// Extends the validity of a key that is not gone. A late response never shortens it.
@@ -68,17 +68,17 @@ impl SharedValidity {
     }
 
     fn mark_removed(&self) {
-        self.0.send_replace(Validity { until: Duration::ZERO, has_ended: true });
+        self.0.send_replace(LeaseValidity { until: Duration::ZERO, has_ended: true });
     }
 
     fn remaining(&self) -> Duration {
-        let Validity { until, has_ended } = *self.0.borrow();
-        if has_ended { Duration::ZERO } else { until.saturating_sub(clock::now()) }
+        let LeaseValidity { until, has_ended } = *self.0.borrow();
+        if has_ended { Duration::ZERO } else { until.saturating_sub(clock::time_since_boot()) }
     }
 
     /// Whether the key may have expired or was removed, so that a later holder may have stored it again.
     fn may_have_expired(&self) -> bool {
-        self.0.borrow().until <= clock::now()
+        self.0.borrow().until <= clock::time_since_boot()
     }
 
     /// Marks the key as lost as soon as another client removes or replaces it.
@@ -88,27 +88,30 @@ impl SharedValidity {
             if found.is_none_or(|found| found.version != entry.version) {
                 return Ok(true);
             }
-            clerk.wait_for_key_change(Cursor { keys: entry.single_key_range(), after }).await.map(|()| false)
+            clerk
+                .wait_for_key_change(WatchCursor { keys: entry.single_key_range(), after })
+                .await
+                .map(|()| false)
         };
         loop {
             match is_gone().await {
                 Ok(true) => return self.mark_lost(),
                 Ok(false) => {}
                 Err(error) if clerk.is_permanent_error(&error) => return,
-                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(_) => tokio::time::sleep(WATCH_RETRY_PAUSE).await,
             }
         }
     }
 }
 
-impl HeldKey {
+impl LeasedKeyGuard {
     pub(super) fn new(
         keeper: Arc<LeaseKeeper>,
         clerk: Clerk,
         entry: LeasedKey,
-        shared_validity: Arc<SharedValidity>,
+        shared_validity: Arc<SharedLeaseValidity>,
     ) -> Self {
-        Self { keeper, clerk, entry, shared_validity, watch: ProcessBound::new(OnceLock::new()) }
+        Self { keeper, clerk, entry, shared_validity, watch: ForkGuarded::new(OnceLock::new()) }
     }
 
     pub(in crate::clerk) fn is_valid(&self) -> bool {
@@ -159,7 +162,7 @@ impl HeldKey {
             tokio::select! {
                 _ended = shared_validity.changed() => {}
                 () = self.clerk.shared.wait_closed() => {}
-                () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(CLOCK_CHECK_INTERVAL)) => {}
+                () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(LEASE_CLOCK_CHECK_INTERVAL)) => {}
             }
         }
     }
@@ -204,7 +207,7 @@ impl HeldKey {
     }
 }
 
-impl Drop for HeldKey {
+impl Drop for LeasedKeyGuard {
     /// Removes the key in the background. If that request is lost, the key expires.
     fn drop(&mut self) {
         if self.stop_renewing() {

@@ -9,19 +9,19 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{RwLock, oneshot};
 
-use super::held::{HeldKey, SharedValidity};
-use super::queue::{LeasedKey, WaitQueue};
+use super::held::{LeasedKeyGuard, SharedLeaseValidity};
+use super::queue::{LeasedKey, LockWaitQueue};
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::fork::ProcessBound;
+use crate::clerk::fork::ForkGuarded;
 use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::{Clerk, Reads};
-use crate::kv::{Condition, Limits, Prefixed, Transacted, Transaction, TransactionError};
+use crate::kv::{Condition, Limits, PrefixableKeys, Transacted, Transaction, TransactionError};
 
 /// The shortest and longest TTL of a lease.
-const TTL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
+const LEASE_TTL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
 /// The most keys per lease.
-const KEYS_MAX: usize = 10_000;
+const KEYS_PER_LEASE_MAX: usize = 10_000;
 /// The most keys that one transaction renews: each needs a condition and a step.
 const KEYS_PER_RENEWAL_MAX: usize = 128;
 /// Holds locks and [keys](Self::claim), and renews them until the lease and the locks are dropped. One lease per process is
@@ -49,12 +49,12 @@ pub(in crate::clerk) struct LeaseKeeper {
     pub(in crate::clerk) ttl: Duration,
     limits: Limits,
     pub(super) runtime: Handle,
-    kept: Mutex<BTreeMap<RenewedKeyId, Arc<SharedValidity>>>,
+    kept: Mutex<BTreeMap<RenewedKeyId, Arc<SharedLeaseValidity>>>,
     /// Inserts and removals in flight hold the read lock, so taking the write lock waits for them.
     pub(super) in_flight: Arc<RwLock<()>>,
     /// How often [`Lease::release_all`] was called.
     releases: AtomicU64,
-    renewal: ProcessBound<OnceLock<AbortOnDrop>>,
+    renewal: ForkGuarded<OnceLock<AbortOnDrop>>,
 }
 
 /// A lock key, with the client's count of cluster changes when it was inserted: two clusters may assign the same key and version.
@@ -67,7 +67,7 @@ impl Clerk {
     /// # Errors
     /// As [`commit`](Self::commit). [`Error::TooLarge`]: `ttl` is shorter than a second or longer than a day.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
-        check_ttl(ttl)?;
+        check_lease_ttl(ttl)?;
         // An empty transaction, to fail early if this client cannot use locks.
         let (_, limits) = tokio::try_join!(self.commit_unconditional(Transaction::new()), async {
             Ok(self.cached_limits().await)
@@ -81,7 +81,7 @@ impl Clerk {
             kept: Mutex::default(),
             in_flight: Arc::default(),
             releases: AtomicU64::new(0),
-            renewal: ProcessBound::new(OnceLock::new()),
+            renewal: ForkGuarded::new(OnceLock::new()),
         });
         keeper
             .renewal
@@ -113,12 +113,12 @@ impl Clerk {
     }
 }
 
-pub(in crate::clerk) fn check_ttl(ttl: Duration) -> Result<()> {
-    match (TTL_RANGE.0..=TTL_RANGE.1).contains(&ttl) {
+pub(in crate::clerk) fn check_lease_ttl(ttl: Duration) -> Result<()> {
+    match (LEASE_TTL_RANGE.0..=LEASE_TTL_RANGE.1).contains(&ttl) {
         true => Ok(()),
         false => Err(Error::TooLarge(format!(
             "a lease TTL of {ttl:?} is not in {:?} to {:?}",
-            TTL_RANGE.0, TTL_RANGE.1
+            LEASE_TTL_RANGE.0, LEASE_TTL_RANGE.1
         ))),
     }
 }
@@ -168,9 +168,9 @@ impl Lease {
         let (clerk, kept) = self.keeper.keys_in_current_cluster();
         kept.iter().for_each(|(_, shared_validity)| shared_validity.mark_lost());
         let held = |(entry, shared_validity)| {
-            HeldKey::new(self.keeper.clone(), clerk.clone(), entry, shared_validity)
+            LeasedKeyGuard::new(self.keeper.clone(), clerk.clone(), entry, shared_validity)
         };
-        let all: Vec<HeldKey> = kept.into_iter().map(held).collect();
+        let all: Vec<LeasedKeyGuard> = kept.into_iter().map(held).collect();
         let mut outcome = Ok(());
         for held in &all {
             match held.release().await {
@@ -197,10 +197,10 @@ impl LeaseKeeper {
     /// Inserts a key at the end of a lock's queue if `condition` is met, and starts renewing it.
     pub(in crate::clerk) async fn join_queue(
         self: &Arc<Self>,
-        queue: &WaitQueue,
+        queue: &LockWaitQueue,
         value: &[u8],
         condition: Option<Condition>,
-    ) -> Result<Option<HeldKey>> {
+    ) -> Result<Option<LeasedKeyGuard>> {
         let (insert, queue) = (
             condition.into_iter().fold(queue.join_transaction(value, self.ttl), Transaction::when),
             queue.clone(),
@@ -214,11 +214,13 @@ impl LeaseKeeper {
         self: &Arc<Self>,
         insert: Transaction,
         entry: impl Fn(u64) -> LeasedKey + Send + 'static,
-    ) -> Result<Option<HeldKey>> {
+    ) -> Result<Option<LeasedKeyGuard>> {
         self.clerk.check_usable()?;
         self.clerk.check_renewable(&entry(u64::MAX), self.ttl, &self.limits)?;
-        if self.lock_renewed_keys().len() >= KEYS_MAX {
-            return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
+        if self.lock_renewed_keys().len() >= KEYS_PER_LEASE_MAX {
+            return Err(Error::TooLarge(format!(
+                "a lease keeps {KEYS_PER_LEASE_MAX} locks at most, make another one"
+            )));
         }
         let (keeper, in_flight) = (self.clone(), self.in_flight.clone().read_owned().await);
         // A separate task: otherwise the key of a cancelled caller would stay in the queue until it expires.
@@ -236,8 +238,8 @@ impl LeaseKeeper {
         self: &Arc<Self>,
         insert: Transaction,
         entry: impl FnOnce(u64) -> LeasedKey,
-    ) -> Result<Option<HeldKey>> {
-        let sent = clock::now();
+    ) -> Result<Option<LeasedKeyGuard>> {
+        let sent = clock::time_since_boot();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
             match clerk.commit(clerk.mark_lease_if_private(insert.clone())).await {
@@ -249,13 +251,13 @@ impl LeaseKeeper {
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
         let entry = entry(version);
-        let shared_validity = Arc::new(SharedValidity::new(sent, self.ttl));
+        let shared_validity = Arc::new(SharedLeaseValidity::new(sent, self.ttl));
         self.lock_renewed_keys().insert((clerk.cluster_changes(), entry.clone()), shared_validity.clone());
-        Ok(Some(HeldKey::new(self.clone(), clerk, entry, shared_validity)))
+        Ok(Some(LeasedKeyGuard::new(self.clone(), clerk, entry, shared_validity)))
     }
 
     /// Drops the keys of earlier clusters. Returns a handle for the current cluster, and the keys in it.
-    fn keys_in_current_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedValidity>)>) {
+    fn keys_in_current_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedLeaseValidity>)>) {
         let (changes, mut kept) = (self.clerk.cluster_changes(), self.lock_renewed_keys());
         kept.retain(|(taken, _), _| *taken >= changes);
         let present = kept.iter().filter(|((taken, _), _)| *taken == changes);
@@ -274,7 +276,7 @@ impl LeaseKeeper {
             let touch = left[..at_once]
                 .iter()
                 .fold(Transaction::new(), |all, (entry, _)| entry.add_renewal(all, self.ttl));
-            let sent = clock::now();
+            let sent = clock::time_since_boot();
             match clerk.with_internal_deadline(self.ttl / 4).commit_renewal(touch).await {
                 Ok(Transacted::Done { .. }) => {
                     left.drain(..at_once).for_each(|(_, shared_validity)| {
@@ -297,7 +299,9 @@ impl LeaseKeeper {
         Ok(())
     }
 
-    pub(super) fn lock_renewed_keys(&self) -> MutexGuard<'_, BTreeMap<RenewedKeyId, Arc<SharedValidity>>> {
+    pub(super) fn lock_renewed_keys(
+        &self,
+    ) -> MutexGuard<'_, BTreeMap<RenewedKeyId, Arc<SharedLeaseValidity>>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

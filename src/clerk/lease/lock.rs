@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::held::HeldKey;
+use super::held::LeasedKeyGuard;
 use super::keeper::Lease;
-use super::queue::{LeasedKey, QueueState, WaitQueue};
+use super::queue::{LeasedKey, LockContenderState, LockWaitQueue};
 use crate::clerk::error::{Error, Result};
-use crate::clerk::watch::cursor::Cursor;
-use crate::clerk::watch::poll::RETRY_PAUSE;
-use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy, unexpected_response};
-use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Transaction, Versioned};
+use crate::clerk::watch::cursor::WatchCursor;
+use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
+use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy_to_bytes, unexpected_response};
+use crate::kv::{Condition, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, Transaction, Versioned};
 use crate::wire::client::{Query, ResponseBody};
 
 /// The most permits of a semaphore.
-const PERMITS_MAX: u32 = 1_000;
+const SEMAPHORE_PERMITS_MAX: u32 = 1_000;
 
 /// A distributed lock, held until it is released or dropped.
 ///
@@ -47,7 +47,7 @@ const PERMITS_MAX: u32 = 1_000;
 #[doc(alias("mutex"))]
 #[derive(Debug)]
 pub struct Lock {
-    held: HeldKey,
+    held: LeasedKeyGuard,
     /// The key is the caller's own, and not a place in a queue.
     is_claim: bool,
 }
@@ -84,7 +84,7 @@ impl Lease {
     /// # Errors
     /// As [`Clerk::commit`].
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let queue = WaitQueue::for_lock(name.as_ref());
+        let queue = LockWaitQueue::for_lock(name.as_ref());
         if let Some(held) = self.keeper.join_queue(&queue, b"", Some(queue.free_permit_condition(1))).await? {
             return Ok(Some(Lock { held, is_claim: false }));
         }
@@ -94,8 +94,8 @@ impl Lease {
         // The keys that failed the condition are not the lock's own: they only share its prefix.
         let Some(held) = self.keeper.join_queue(&queue, b"", None).await? else { return Ok(None) };
         match held.read_queue_state(&queue, 1).await?.1 {
-            QueueState::Holds => Ok(Some(Lock { held, is_claim: false })),
-            QueueState::Waits(_) | QueueState::Gone => held.release().await.map(|()| None),
+            LockContenderState::Holds => Ok(Some(Lock { held, is_claim: false })),
+            LockContenderState::Waits(_) | LockContenderState::Gone => held.release().await.map(|()| None),
         }
     }
 
@@ -105,8 +105,10 @@ impl Lease {
     /// As [`lock`](Self::lock).
     #[doc(alias("semaphore"))]
     pub async fn permit(&self, name: impl AsRef<[u8]>, permits: u32) -> Result<Lock> {
-        if permits == 0 || permits > PERMITS_MAX {
-            return Err(Error::TooLarge(format!("{permits} permits are outside of 1 to {PERMITS_MAX}")));
+        if permits == 0 || permits > SEMAPHORE_PERMITS_MAX {
+            return Err(Error::TooLarge(format!(
+                "{permits} permits are outside of 1 to {SEMAPHORE_PERMITS_MAX}"
+            )));
         }
         self.acquire_or_wait(name.as_ref(), b"", permits, &Notify::new()).await
     }
@@ -140,7 +142,7 @@ impl Lease {
     /// As [`Clerk::commit`].
     #[doc(alias("ephemeral", "attach"))]
     pub async fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let key = copy(key);
+        let key = copy_to_bytes(key);
         let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
         Ok(self
             .keeper
@@ -157,7 +159,7 @@ impl Lease {
         permits: u32,
         must_wait: &Notify,
     ) -> Result<Lock> {
-        let (queue, releases) = (WaitQueue::for_lock(name), self.keeper.release_all_count());
+        let (queue, releases) = (LockWaitQueue::for_lock(name), self.keeper.release_all_count());
         // A free lock takes one round trip: the condition shows what otherwise a read of the queue must.
         match self.keeper.join_queue(&queue, value, Some(queue.free_permit_condition(permits))).await {
             Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
@@ -180,15 +182,20 @@ impl Lease {
     }
 }
 
-impl HeldKey {
+impl LeasedKeyGuard {
     /// Waits for this key's turn. Returns false if the key may have expired first.
-    async fn wait_until_holder(&self, queue: &WaitQueue, permits: u32, must_wait: &Notify) -> Result<bool> {
+    async fn wait_until_holder(
+        &self,
+        queue: &LockWaitQueue,
+        permits: u32,
+        must_wait: &Notify,
+    ) -> Result<bool> {
         let look = async || match self.read_queue_state(queue, permits).await? {
-            (_, QueueState::Holds) => Ok(Some(self.is_valid())),
-            (_, QueueState::Gone) => Ok(Some(false)),
-            (after, QueueState::Waits(keys)) => {
+            (_, LockContenderState::Holds) => Ok(Some(self.is_valid())),
+            (_, LockContenderState::Gone) => Ok(Some(false)),
+            (after, LockContenderState::Waits(keys)) => {
                 must_wait.notify_one();
-                self.clerk.wait_for_key_change(Cursor { keys, after }).await.map(|()| None)
+                self.clerk.wait_for_key_change(WatchCursor { keys, after }).await.map(|()| None)
             }
         };
         loop {
@@ -203,14 +210,18 @@ impl HeldKey {
                 Err(error) if self.clerk.is_permanent_error(&error) => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "cannot read a lock's wait queue");
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(WATCH_RETRY_PAUSE).await;
                 }
             }
         }
     }
 
     /// This key's state in the queue, and the index to watch from. Paging is safe: no key can be inserted ahead of this one.
-    async fn read_queue_state(&self, queue: &WaitQueue, permits: u32) -> Result<(u64, QueueState)> {
+    async fn read_queue_state(
+        &self,
+        queue: &LockWaitQueue,
+        permits: u32,
+    ) -> Result<(u64, LockContenderState)> {
         let (mut next, mut since, mut nearest) = (Some(queue.scan_up_to(&self.entry)), None, Vec::new());
         while let Some(scan) = next {
             let (index, entries);
@@ -325,14 +336,14 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        let (queue, clerk) = (WaitQueue::for_lock(name.as_ref()), self.with_one_cluster());
+        let (queue, clerk) = (LockWaitQueue::for_lock(name.as_ref()), self.with_one_cluster());
         let mut next = Some(Scan { keys: queue.keys(), after: None, limit: 1 });
         while let Some(scan) = next {
             let (_, entries, rest) = clerk.read_queue_page(&queue, scan, None).await?;
             if let Some(Pair { value, version, .. }) = entries.into_iter().next() {
                 return Ok(Some(Versioned { value, version }));
             }
-            next = rest.map(|scan| Scan { limit: PAGE_PAIRS, ..scan });
+            next = rest.map(|scan| Scan { limit: SCAN_PAGE_PAIRS_MAX, ..scan });
         }
         Ok(None)
     }
@@ -340,7 +351,7 @@ impl Clerk {
     /// Reads one page of a lock's queue. Returns the read index, the lock's own keys in the page, and the scan for the next page.
     async fn read_queue_page(
         &self,
-        queue: &WaitQueue,
+        queue: &LockWaitQueue,
         scan: Scan,
         own: Option<&LeasedKey>,
     ) -> Result<(u64, Vec<Pair>, Option<Scan>)> {

@@ -1,13 +1,13 @@
 //! The pure logic of locks: how long a lease is valid, and whose turn it is. No sockets or clocks, so the simulator runs it too.
 //!
-//! Locks, semaphores and elections are all one wait queue, a `WaitQueue`. Each contender inserts a key after all others, and the first
+//! Locks, semaphores and elections are all one wait queue, a `LockWaitQueue`. Each contender inserts a key after all others, and the first
 //! `permits` keys are the holders. A holder is never displaced, because later keys sort after it.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::kv::{Condition, Keys, PAGE_PAIRS, Page, Pair, Scan, Transaction};
+use crate::kv::{Condition, Keys, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, Transaction};
 
 /// Until when a key is guaranteed to exist, after an acknowledged renewal that was first sent at `sent`. The cluster counts the
 /// TTL from the log entry, which is later. The last tenth of the TTL is a margin for clock drift.
@@ -17,7 +17,7 @@ pub fn lease_valid_until(sent: Duration, ttl: Duration) -> Duration {
 
 /// The wait queue of one lock: the keys under its prefix.
 #[derive(Clone, Debug)]
-pub struct WaitQueue {
+pub struct LockWaitQueue {
     prefix: Vec<u8>,
 }
 
@@ -32,7 +32,7 @@ pub struct LeasedKey {
 
 /// A contender's state in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum QueueState {
+pub enum LockContenderState {
     /// The contender is a holder.
     Holds,
     /// The contender cannot become a holder before one of these keys changes. So a release wakes only the next waiter.
@@ -41,7 +41,7 @@ pub enum QueueState {
     Gone,
 }
 
-impl WaitQueue {
+impl LockWaitQueue {
     /// The queue of the lock `name`.
     pub fn for_lock(name: &[u8]) -> Self {
         let mut prefix = Vec::new();
@@ -87,7 +87,7 @@ impl WaitQueue {
 
     /// The scan of the queue up to and including `entry`.
     pub fn scan_up_to(&self, entry: &LeasedKey) -> Scan {
-        Scan { keys: entry.range_from(self.key_with_suffix("0000")), after: None, limit: PAGE_PAIRS }
+        Scan { keys: entry.range_from(self.key_with_suffix("0000")), after: None, limit: SCAN_PAGE_PAIRS_MAX }
     }
 }
 
@@ -107,14 +107,16 @@ impl LeasedKey {
         Transaction::new().when(self.held_condition()).delete(&self.key)
     }
 
-    /// Evaluates the result of [`WaitQueue::scan_up_to`] for a lock with `permits` simultaneous holders.
-    pub fn queue_state(&self, found: &Page, permits: u32) -> QueueState {
+    /// Evaluates the result of [`LockWaitQueue::scan_up_to`] for a lock with `permits` simultaneous holders.
+    pub fn queue_state(&self, found: &Page, permits: u32) -> LockContenderState {
         let is_there = found.pairs.last().is_some_and(|pair| pair.key == self.key);
         let ahead = found.pairs.len() - usize::from(is_there);
         match found.pairs.get(ahead.saturating_sub(permits as usize)) {
-            _ if is_there && ahead < permits as usize => QueueState::Holds,
-            Some(first) if is_there || found.more => QueueState::Waits(self.range_from(first.key.clone())),
-            Some(_) | None => QueueState::Gone,
+            _ if is_there && ahead < permits as usize => LockContenderState::Holds,
+            Some(first) if is_there || found.more => {
+                LockContenderState::Waits(self.range_from(first.key.clone()))
+            }
+            Some(_) | None => LockContenderState::Gone,
         }
     }
 

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::keeper::check_ttl;
+use super::keeper::check_lease_ttl;
 use super::queue::LeasedKey;
 use crate::clerk::error::Result;
-use crate::clerk::fork::ProcessBound;
-use crate::clerk::{Clerk, copy};
+use crate::clerk::fork::ForkGuarded;
+use crate::clerk::{Clerk, copy_to_bytes};
 use crate::kv::{Condition, Transacted, Transaction};
 
 /// Keeps the key of [`Clerk::register`] alive. Dropping it removes the key in the background.
@@ -19,7 +19,7 @@ use crate::kv::{Condition, Transacted, Transaction};
 pub struct Registration {
     clerk: Clerk,
     /// `None` once it has ended.
-    keeper: ProcessBound<Option<KeeperTask>>,
+    keeper: ForkGuarded<Option<KeeperTask>>,
 }
 
 /// The task removes the key when the sender is dropped.
@@ -56,9 +56,9 @@ impl Clerk {
         value: impl AsRef<[u8]>,
         ttl: Duration,
     ) -> Result<Registration> {
-        check_ttl(ttl)?;
+        check_lease_ttl(ttl)?;
         self.check_usable()?;
-        let (clerk, key, value) = (self.clone(), copy(key), copy(value));
+        let (clerk, key, value) = (self.clone(), copy_to_bytes(key), copy_to_bytes(value));
         self.check_renewable(
             &LeasedKey { key: key.clone(), version: u64::MAX },
             ttl,
@@ -78,7 +78,7 @@ impl Clerk {
                 .await
         });
         storing.await.unwrap_or_else(|_| Err(self.shutdown_error()))?;
-        Ok(Registration { clerk: self.clone(), keeper: ProcessBound::new(Some((kept, task))) })
+        Ok(Registration { clerk: self.clone(), keeper: ForkGuarded::new(Some((kept, task))) })
     }
 }
 

@@ -12,26 +12,28 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::calls::{Call, CallKind, CallState, WritePayload};
-use super::servers::SILENCE_TIMEOUT;
-use super::{CALLS_MAX, CallId, CallOutcome, ClientMachine, Output, ServerId};
-use crate::kv::{BATCH_WRITES_MAX, BatchBuilder, Operation, RequestId, UnencodedWrite, WriteBatch};
+use super::servers::SERVER_SILENCE_TIMEOUT;
+use super::{CALLS_IN_FLIGHT_MAX, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
+use crate::kv::{
+    RequestId, UnencodedWrite, WRITES_PER_BATCH_MAX, WriteBatch, WriteBatchBuilder, WriteOperation,
+};
 use crate::wire::client::{Request, RequestBody, ResponseBody};
 
 /// A write whose keys and values are longer goes alone, which saves copying them.
-pub(crate) const BATCHED_BYTES_MAX: usize = 4_096;
+pub(crate) const BATCHABLE_WRITE_BYTES_MAX: usize = 4_096;
 
 /// How long after a response to several writes the next ones count as concurrent.
-const CONCURRENT_WITHIN: Duration = Duration::from_millis(2);
+const CONCURRENT_WRITES_WINDOW: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Default)]
-pub(super) struct Batches {
+pub(super) struct WriteBatcher {
     is_enabled: bool,
     /// Until then the callers of several writes that ended together are expected to write again.
     expects_several_until: Duration,
-    open: Option<(BatchHeader, RequestId)>,
-    commands: BatchBuilder,
+    open: Option<(WriteBatchHeader, RequestId)>,
+    commands: WriteBatchBuilder,
     /// In order of sending, and therefore of ids and times.
-    sent: VecDeque<SentBatch>,
+    sent: VecDeque<SentWriteBatch>,
     /// The writes in all batches that have not ended.
     writes: usize,
     /// One of those writes may need a timer.
@@ -40,7 +42,7 @@ pub(super) struct Batches {
 
 /// What the writes of a batch have in common.
 #[derive(Debug)]
-struct BatchHeader {
+struct WriteBatchHeader {
     first_call: u64,
     server: ServerId,
     /// When the first write began.
@@ -50,15 +52,15 @@ struct BatchHeader {
 }
 
 #[derive(Debug)]
-struct SentBatch {
-    head: BatchHeader,
+struct SentWriteBatch {
+    head: WriteBatchHeader,
     first_request: u64,
     batch: WriteBatch,
     /// So many writes, from the first on, have ended.
     ended: usize,
 }
 
-impl Batches {
+impl WriteBatcher {
     pub(super) fn writes_in_flight(&self) -> usize {
         self.writes
     }
@@ -66,11 +68,11 @@ impl Batches {
     /// When the oldest batch has waited so long that its server must be checked.
     pub(super) fn next_timeout_at(&self) -> Option<Duration> {
         let oldest = self.sent.front().map(|sent| &sent.head).or(self.open.as_ref().map(|(head, _)| head));
-        oldest.filter(|_| self.is_timed).map(|head| head.at + SILENCE_TIMEOUT)
+        oldest.filter(|_| self.is_timed).map(|head| head.at + SERVER_SILENCE_TIMEOUT)
     }
 
     /// The position of the sent batch that has a write with this id, where `first` gives the id of a batch's first write.
-    fn find_sent_batch(&self, id: u64, first: impl Fn(&SentBatch) -> u64) -> Option<usize> {
+    fn find_sent_batch(&self, id: u64, first: impl Fn(&SentWriteBatch) -> u64) -> Option<usize> {
         let at = self.sent.partition_point(|sent| first(sent) <= id).checked_sub(1)?;
         self.sent.get(at).filter(|sent| id - first(sent) < sent.batch.count() as u64).map(|_| at)
     }
@@ -101,12 +103,12 @@ impl ClientMachine {
         self.next_request += batch.count() as u64;
         self.servers.record_request(head.at, head.server);
         let request = Request { id: first_request, body: RequestBody::WriteBatch(batch.clone()) };
-        self.outputs.push(Output::Send(head.server, request));
-        self.batches.sent.push_back(SentBatch { head, first_request, batch, ended: 0 });
+        self.outputs.push(ClientAction::Send(head.server, request));
+        self.batches.sent.push_back(SentWriteBatch { head, first_request, batch, ended: 0 });
     }
 
     /// Starts a write as part of a batch. `None`: it must be an ordinary call. A write without concurrent ones is, so that
-    /// it does not wait for a flush, except within [`CONCURRENT_WITHIN`] of a response to several writes.
+    /// it does not wait for a flush, except within [`CONCURRENT_WRITES_WINDOW`] of a response to several writes.
     pub(in crate::clerk) fn write_in_batch(
         &mut self,
         now: Duration,
@@ -118,7 +120,9 @@ impl ClientMachine {
         let is_concurrent = now < self.batches.expects_several_until
             || self.numbers.highest_unresolved_call().is_some_and(is_in_flight);
         let is_known = matches!(write, UnencodedWrite::Command(_)) || self.servers.is_since_0_4(server);
-        let suits = is_known && write.length() <= BATCHED_BYTES_MAX && deadline > now + SILENCE_TIMEOUT;
+        let suits = is_known
+            && write.length() <= BATCHABLE_WRITE_BYTES_MAX
+            && deadline > now + SERVER_SILENCE_TIMEOUT;
         if !(self.batches.is_enabled && is_concurrent && suits && self.may_send_batch(server)) {
             return None;
         }
@@ -129,13 +133,14 @@ impl ClientMachine {
             self.flush_batch();
             self.batches.commands.try_push(write);
         }
-        let head = || BatchHeader { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
+        let head =
+            || WriteBatchHeader { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
         let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
         head.deadlines.push(deadline);
         self.batches.is_timed =
             self.batches.is_timed && self.batches.writes > 0 || !self.needs_no_timer(deadline);
         self.batches.writes += 1;
-        if self.unflushed_writes() == BATCH_WRITES_MAX {
+        if self.unflushed_writes() == WRITES_PER_BATCH_MAX {
             self.flush_batch();
         }
         Some(id)
@@ -144,7 +149,7 @@ impl ClientMachine {
     /// Whether an ordinary write would be sent at once, to a server of this client's cluster that knows batches.
     fn may_send_batch(&self, server: ServerId) -> bool {
         self.calls.are_all_sent()
-            && self.calls.len() + self.batches.writes < CALLS_MAX
+            && self.calls.len() + self.batches.writes < CALLS_IN_FLIGHT_MAX
             && self.servers.current_is_up()
             && self.servers.is_since_0_3(server)
             && !self.has_unknown_cluster_id(server)
@@ -159,14 +164,14 @@ impl ClientMachine {
         answer: impl Fn(Index, R) -> ResponseBody,
     ) {
         if results.len() > 1 {
-            self.batches.expects_several_until = self.now + CONCURRENT_WITHIN;
+            self.batches.expects_several_until = self.now + CONCURRENT_WRITES_WINDOW;
         }
         for (request, (index, result)) in (first..=u64::MAX).zip(results) {
             let answer = answer(index, result);
             match self.take_batched_write(request) {
                 Some(id) => {
                     self.record_response_index(index);
-                    self.outputs.push(Output::Finish(id, CallOutcome::Done(answer)));
+                    self.outputs.push(ClientAction::Finish(id, CallOutcome::Done(answer)));
                 }
                 None => self.on_single_response(server, request, Ok(answer)),
             }
@@ -206,7 +211,8 @@ impl ClientMachine {
 
     /// Splits the batches whose timers are due.
     pub(super) fn split_due_batches(&mut self) {
-        while self.batches.sent.front().is_some_and(|sent| sent.head.at + SILENCE_TIMEOUT <= self.now) {
+        while self.batches.sent.front().is_some_and(|sent| sent.head.at + SERVER_SILENCE_TIMEOUT <= self.now)
+        {
             self.split_batch(0);
         }
     }
@@ -219,7 +225,7 @@ impl ClientMachine {
 
     /// Replaces a sent batch by the calls that its writes would be if each had been sent alone.
     fn split_batch(&mut self, at: usize) {
-        let Some(SentBatch { head, first_request, batch, ended }) = self.batches.sent.remove(at) else {
+        let Some(SentWriteBatch { head, first_request, batch, ended }) = self.batches.sent.remove(at) else {
             return;
         };
         sometimes!("a write batch was split into single calls");
@@ -229,8 +235,8 @@ impl ClientMachine {
         {
             let (id, request) = (CallId(head.first_call + position), first_request + position);
             let change = match operation {
-                Operation::Command(change) => WritePayload::Command(change.into()),
-                Operation::Transaction(transaction) => WritePayload::Transaction(transaction.into()),
+                WriteOperation::Command(change) => WritePayload::Command(change.into()),
+                WriteOperation::Transaction(transaction) => WritePayload::Transaction(transaction.into()),
             };
             let mut call = Call::new(CallKind::Write { number: Some(number), change }, deadline);
             call.is_bound = true;

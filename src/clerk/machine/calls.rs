@@ -8,13 +8,13 @@ use raftmap_storage::types::Index;
 use smallvec::SmallVec;
 
 use super::id_map::IdMap;
-use super::voids::Void;
-use super::{CallId, CallOutcome, NEVER, ServerId};
+use super::voids::WriteVoidingState;
+use super::{CallId, CallOutcome, NO_DEADLINE, ServerId};
 use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
 use crate::wire::client::{Query, RequestBody, ResponseBody};
 use crate::wire::members::AdminRequest;
-use crate::wire::turn::{self, TurnId, TurnRequest};
+use crate::wire::turn::{self, TransactionTurnId, TransactionTurnRequest};
 
 #[derive(Debug)]
 pub(super) enum CallKind {
@@ -30,7 +30,7 @@ pub(super) enum CallKind {
     ReadAt {
         query: Query,
         at_least: Index,
-        first: FirstServer,
+        first: FirstServerChoice,
     },
     Stale {
         query: Query,
@@ -46,7 +46,7 @@ pub(super) enum CallKind {
 
 /// Which server is tried first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FirstServer {
+pub(super) enum FirstServerChoice {
     Leader,
     Nearest,
 }
@@ -58,8 +58,10 @@ impl CallKind {
             Self::ReadAt { query: Query::WatchRequest(watch), .. } => {
                 Duration::from_millis(watch.wait_ms.into())
             }
-            Self::NodeInfo(RequestBody::Turn(request)) if matches!(**request, TurnRequest::Take { .. }) => {
-                turn::TURN_POLL_TIMEOUT
+            Self::NodeInfo(RequestBody::Turn(request))
+                if matches!(**request, TransactionTurnRequest::Take { .. }) =>
+            {
+                turn::TRANSACTION_TURN_POLL_TIMEOUT
             }
             _ => Duration::ZERO,
         }
@@ -101,7 +103,7 @@ pub(super) struct Call {
     /// How the call ends if its deadline passes before another attempt gets a response.
     pub(super) fallback: Option<CallOutcome>,
     /// Set once a void is sent for the write.
-    pub(super) void: Option<Box<Void>>,
+    pub(super) void: Option<Box<WriteVoidingState>>,
     /// The outcome of a parked write, if it has become known.
     pub(super) outcome: Option<Box<CallOutcome>>,
     /// The sequence number was already refused once as another client's. A second such refusal has a different cause.
@@ -109,7 +111,7 @@ pub(super) struct Call {
     /// The call ends at a cluster change: it was sent to the current cluster, or its caller bound it.
     pub(super) is_bound: bool,
     /// The turn that this transaction ends.
-    pub(super) turn: Option<TurnId>,
+    pub(super) turn: Option<TransactionTurnId>,
     /// The call goes ahead of all other blocked calls.
     is_urgent: bool,
 }
@@ -180,7 +182,7 @@ impl Call {
     }
 
     /// Whether servers of 0.1.0 cannot decode the request.
-    pub(super) fn is_unknown_to_0_1(&self) -> bool {
+    pub(super) fn is_unknown_to_release_0_1(&self) -> bool {
         match &self.kind {
             CallKind::Write { change: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
             CallKind::Read { query, .. } | CallKind::Stale { query, .. } => {
@@ -217,15 +219,15 @@ impl Call {
             CallState::Pausing(until) => until.min(self.deadline),
             CallState::Sent { check, .. } => check.min(self.deadline),
             CallState::Ready | CallState::Blocked => self.deadline,
-            CallState::Parked => NEVER,
+            CallState::Parked => NO_DEADLINE,
         };
-        Some(at).filter(|at| *at != NEVER)
+        Some(at).filter(|at| *at != NO_DEADLINE)
     }
 }
 
 /// All calls, indexed by state and by timer.
 #[derive(Debug, Default)]
-pub(super) struct Calls {
+pub(super) struct CallTable {
     all: IdMap<CallId, Box<Call>>,
     ready: BTreeSet<CallId>,
     /// Urgent calls sort first.
@@ -233,7 +235,7 @@ pub(super) struct Calls {
     timers: BTreeSet<(Duration, CallId)>,
 }
 
-impl Calls {
+impl CallTable {
     pub(super) fn len(&self) -> usize {
         self.all.len()
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::calls::{Call, CallKind, WritePayload};
-use super::{CallId, CallOutcome, ClientMachine, ConnectFailure, ConnectFailureKind, Output, ServerId};
+use super::{CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailure, ConnectFailureKind, ServerId};
 use crate::kv::Command;
 use crate::wire::client::{ReportedClusterId, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
@@ -52,7 +52,7 @@ pub(super) struct CurrentCluster {
     changes: u64,
 }
 
-enum ServerVerdict {
+enum ServerClusterVerdict {
     Accept,
     Change,
     Refuse(ConnectFailureKind, String),
@@ -86,23 +86,23 @@ impl ClientMachine {
         }
     }
 
-    /// Handles what a connected server reports, in its welcome or later. A refused server gets [`Output::Disconnect`].
+    /// Handles what a connected server reports, in its welcome or later. A refused server gets [`ClientAction::Disconnect`].
     pub fn on_server_info(&mut self, now: Duration, server: ServerId, info: ServerInfo) {
         self.flush_and_advance_time(now);
         if self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info) {
             return;
         }
         match self.judge_server_cluster(server, info) {
-            ServerVerdict::Accept => self.accept_server(server, info),
-            ServerVerdict::Change => {
+            ServerClusterVerdict::Accept => self.accept_server(server, info),
+            ServerClusterVerdict::Change => {
                 self.change_cluster(server, info);
                 self.accept_server(server, info);
             }
-            ServerVerdict::Refuse(cause, why) => {
+            ServerClusterVerdict::Refuse(cause, why) => {
                 self.disconnect(server);
                 if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_in_our_cluster() {
                     // The decision to change cluster needs a recent connection attempt to every server.
-                    self.outputs.extend(self.servers.all_due_to_connect(self.now).map(Output::Connect));
+                    self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
                 }
                 let address = self.servers.address(server).map_or("", Address::as_str);
                 let why = format!("{address} {why}");
@@ -111,10 +111,10 @@ impl ClientMachine {
         }
     }
 
-    fn judge_server_cluster(&self, server: ServerId, info: ServerInfo) -> ServerVerdict {
+    fn judge_server_cluster(&self, server: ServerId, info: ServerInfo) -> ServerClusterVerdict {
         let (ours, theirs) = (&self.cluster, info.cluster.id());
         if theirs.is_some() && theirs == ours.id {
-            return ServerVerdict::Accept;
+            return ServerClusterVerdict::Accept;
         }
         if let Some(pinned) = ours.id.filter(|_| ours.is_pinned) {
             let (cause, what) = match info.cluster {
@@ -126,19 +126,19 @@ impl ClientMachine {
                     (ConnectFailureKind::Refusal, "is too old to report its cluster id".into())
                 }
             };
-            return ServerVerdict::Refuse(
+            return ServerClusterVerdict::Refuse(
                 cause,
                 format!("{what}, and this client is pinned to cluster {pinned}"),
             );
         }
         let (era, conflict) = (info.era.unwrap_or(ours.era), theirs.zip(ours.id));
         if era == ours.era && conflict.is_none() {
-            return ServerVerdict::Accept;
+            return ServerClusterVerdict::Accept;
         }
         if self.servers.address(server).is_none() {
-            return ServerVerdict::Change;
+            return ServerClusterVerdict::Change;
         }
-        let refuse = |why| ServerVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
+        let refuse = |why| ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
         // Members from before a restore may still form a quorum, with a different history.
         if era < ours.era {
             return refuse(format!(
@@ -152,7 +152,7 @@ impl ClientMachine {
             None => era == ours.era && self.servers.another_server_may_respond(self.now, server),
         };
         match conflict {
-            _ if !stays => ServerVerdict::Change,
+            _ if !stays => ServerClusterVerdict::Change,
             Some((theirs, ours)) => {
                 refuse(format!("belongs to cluster {theirs}, and this client uses cluster {ours}"))
             }
@@ -170,7 +170,7 @@ impl ClientMachine {
     }
 
     fn disconnect(&mut self, server: ServerId) {
-        self.outputs.push(Output::Disconnect(server));
+        self.outputs.push(ClientAction::Disconnect(server));
         self.servers.set_refused(server);
         self.mark_link_lost(server);
     }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 /// Empty slots that are tolerated in addition to one for each value.
-const EMPTY_SLOTS_TOLERATED: usize = 32;
+const ID_MAP_SPARE_SLOTS_MAX: usize = 32;
 
 /// Values in the order of their ids. Memory is proportional to their number, however far apart the ids are.
 #[derive(Debug)]
@@ -72,10 +72,10 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
         while self.slots.front().is_some_and(|slot| slot.1.is_none()) {
             self.slots.pop_front();
         }
-        if self.slots.len() > 2 * self.len + EMPTY_SLOTS_TOLERATED {
+        if self.slots.len() > 2 * self.len + ID_MAP_SPARE_SLOTS_MAX {
             self.slots.retain(|slot| slot.1.is_some());
         }
-        if self.slots.capacity() > 4 * self.slots.len() + EMPTY_SLOTS_TOLERATED * EMPTY_SLOTS_TOLERATED {
+        if self.slots.capacity() > 4 * self.slots.len() + ID_MAP_SPARE_SLOTS_MAX * ID_MAP_SPARE_SLOTS_MAX {
             self.slots.shrink_to(2 * self.slots.len());
         }
         Some(value)
@@ -114,7 +114,7 @@ mod tests {
                     assert_eq!(ours.remove(&id), model.remove(&id), "seed {seed}");
                 }
                 assert_eq!((ours.get(&recent), ours.len()), (model.get(&recent), model.len()), "seed {seed}");
-                assert!(ours.slots.len() <= 2 * ours.len() + EMPTY_SLOTS_TOLERATED + 1, "seed {seed}");
+                assert!(ours.slots.len() <= 2 * ours.len() + ID_MAP_SPARE_SLOTS_MAX + 1, "seed {seed}");
             }
             assert!(ours.iter().eq(model.iter().map(|(id, value)| (*id, value))), "seed {seed}");
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::{ClientMachine, Reads};
-use crate::kv::{HeldStates, LogTime, ReadResult, SnapshotRequest, StateMachine, Wanted};
+use crate::kv::{LogTime, ReadResult, ReadSnapshotRequest, ReadSnapshotStates, SelectTarget, StateMachine};
 use crate::wire::client::{Query, ResponseBody};
 
 /// A node's applied state. It shares its memory with the node's map, and never changes.
@@ -17,16 +17,16 @@ pub struct LentMap {
     /// The map, without its sessions.
     pub map: StateMachine,
     /// The node's read snapshots.
-    pub snapshots: HeldStates,
+    pub snapshots: ReadSnapshotStates,
     /// The node alone is a quorum, and has applied all that is committed. The loan ends before either changes.
     pub is_linearizable: bool,
     /// A leader's clock. On any other node TTLs are measured from the last entry.
-    pub clock: Option<LentClock>,
+    pub clock: Option<LentMapLogClock>,
 }
 
 /// Log time during a loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LentClock {
+pub struct LentMapLogClock {
     /// At the start of the loan.
     pub log_time: LogTime,
     /// The leader renews the loan within this time, unless its process is paused, and then log time stands still too.
@@ -35,14 +35,14 @@ pub struct LentClock {
 
 /// What a client knows of the log, and so what its reads must see.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReadFloor {
+pub struct ReadFreshnessFloor {
     /// The highest log index that the client knows.
     pub seen: Index,
     /// When its latest quorum-confirmed read began: `seen` covers all writes that were acknowledged before then.
     pub confirmed: Option<Duration>,
 }
 
-impl ReadFloor {
+impl ReadFreshnessFloor {
     /// Whether `seen` covers every write that was acknowledged more than `age` before `now`.
     pub(super) fn is_fresher_than(self, age: Duration, now: Duration) -> bool {
         self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age)
@@ -51,7 +51,12 @@ impl ReadFloor {
 
 impl LentMap {
     /// Whether this state is as fresh as `reads` requires, for a client with this floor.
-    pub fn is_fresh_enough(&self, reads: Reads, floor: ReadFloor, now: impl FnOnce() -> Duration) -> bool {
+    pub fn is_fresh_enough(
+        &self,
+        reads: Reads,
+        floor: ReadFreshnessFloor,
+        now: impl FnOnce() -> Duration,
+    ) -> bool {
         let needs_no_quorum = || match reads {
             Reads::Newest => false,
             Reads::Within(age) => floor.is_fresher_than(age, now()),
@@ -75,18 +80,18 @@ impl LentMap {
             Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.scan(scan)? }),
             Query::Len => Some(ResponseBody::Len { index, pairs: map.len() as u64 }),
             Query::Select(select) => {
-                let clock = self.clock.filter(|_| matches!(select.wanted, Wanted::Ttls(_)));
-                let now = clock.map_or(map.log_time(), |LentClock { log_time, runs_for }| {
+                let clock = self.clock.filter(|_| matches!(select.wanted, SelectTarget::Ttls(_)));
+                let now = clock.map_or(map.log_time(), |LentMapLogClock { log_time, runs_for }| {
                     LogTime(log_time.0.saturating_add(age().min(runs_for).as_millis() as u64))
                 });
                 Some(ResponseBody::Selected { index, selected: map.select(select, now)? })
             }
             Query::Snapshot(request) => match &**request {
-                SnapshotRequest::Read(id, read) => self
+                ReadSnapshotRequest::Read(id, read) => self
                     .snapshots
                     .read(*id, read)?
                     .map(|response| ResponseBody::Snapshot { index: id.index, response }),
-                SnapshotRequest::Open { .. } | SnapshotRequest::Close(_) => None,
+                ReadSnapshotRequest::Open { .. } | ReadSnapshotRequest::Close(_) => None,
             },
             Query::WatchRequest(_) | Query::Entry { .. } => None,
         })
@@ -106,8 +111,8 @@ impl LentMap {
 
 impl ClientMachine {
     /// What this client's reads must see.
-    pub fn read_floor(&self) -> ReadFloor {
-        ReadFloor { seen: self.seen, confirmed: self.confirmed }
+    pub fn read_floor(&self) -> ReadFreshnessFloor {
+        ReadFreshnessFloor { seen: self.seen, confirmed: self.confirmed }
     }
 
     /// Records that a caller has read a lent map at `index`, so that no later read sees less.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::calls::{CallKind, CallState, FirstServer};
+use super::calls::{CallKind, CallState, FirstServerChoice};
 use super::{CallId, CallOutcome, ClientMachine, ConnectFailure, ConnectFailureKind, ServerId};
 use crate::wire::client::Refusal;
 
@@ -16,7 +16,9 @@ impl ClientMachine {
         let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.fallback.is_none());
         let near = first.and_then(|call| match call.kind {
             CallKind::Stale { .. } => self.servers.usable_local_node(self.now),
-            CallKind::ReadAt { first: FirstServer::Nearest, .. } => self.servers.nearest_usable(self.now),
+            CallKind::ReadAt { first: FirstServerChoice::Nearest, .. } => {
+                self.servers.nearest_usable(self.now)
+            }
             CallKind::ReadAt { .. }
             | CallKind::Read { .. }
             | CallKind::Write { .. }

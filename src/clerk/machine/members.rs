@@ -11,14 +11,14 @@ use crate::wire::members::{Address, MemberRole, Members};
 
 /// The refresh interval: half the default time after which a dead member is replaced. In a longer interval, all members that the
 /// client knows could be replaced one after the other.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay of the refresh after a redirect. A client that makes a single call is gone by then.
-const EARLY_REFRESH_DELAY: Duration = Duration::from_secs(1);
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMBER_REFRESH_DELAY_AFTER_REDIRECT: Duration = Duration::from_secs(1);
+const MEMBER_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of the periodic refresh of the list of members.
 #[derive(Debug, Default)]
-pub(super) struct MemberRefresh {
+pub(super) struct MemberListRefresh {
     /// `None`: this client does not refresh the list.
     due: Option<Duration>,
     in_flight: Option<CallId>,
@@ -26,7 +26,7 @@ pub(super) struct MemberRefresh {
     latest: (u32, u64),
 }
 
-impl MemberRefresh {
+impl MemberListRefresh {
     pub(super) fn next_refresh_at(&self) -> Option<Duration> {
         self.due
     }
@@ -35,12 +35,12 @@ impl MemberRefresh {
 impl ClientMachine {
     /// Starts refreshing the list of servers periodically.
     pub fn start_member_refresh(&mut self) {
-        self.member_refresh.due = Some(self.now + REFRESH_INTERVAL);
+        self.member_refresh.due = Some(self.now + MEMBER_REFRESH_INTERVAL);
     }
 
     /// Brings the next refresh forward, because the membership may have changed.
     pub(super) fn refresh_members_soon(&mut self) {
-        let soon = self.now + EARLY_REFRESH_DELAY;
+        let soon = self.now + MEMBER_REFRESH_DELAY_AFTER_REDIRECT;
         self.member_refresh.due = self.member_refresh.due.map(|due| due.min(soon));
     }
 
@@ -48,14 +48,14 @@ impl ClientMachine {
         if self.member_refresh.due.is_none_or(|due| due > self.now) {
             return;
         }
-        self.member_refresh.due = Some(self.now + REFRESH_INTERVAL);
+        self.member_refresh.due = Some(self.now + MEMBER_REFRESH_INTERVAL);
         self.cancel_member_refresh();
         // An unused client does not connect just to refresh the list.
         if !self.servers.any_is_up() {
             return;
         }
         self.member_refresh.in_flight =
-            Some(self.start_request(self.now, self.now + REFRESH_TIMEOUT, RequestBody::Members));
+            Some(self.start_request(self.now, self.now + MEMBER_REFRESH_TIMEOUT, RequestBody::Members));
     }
 
     /// Cancels the refresh in flight, for which no caller waits.

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use super::calls::CallKind;
-use super::servers::SILENCE_TIMEOUT;
-use super::{CallId, CallOutcome, ClientMachine, NEVER};
+use super::servers::SERVER_SILENCE_TIMEOUT;
+use super::{CallId, CallOutcome, ClientMachine, NO_DEADLINE};
 use crate::wire::client::{Refusal, ResponseBody};
 
 impl ClientMachine {
@@ -16,12 +16,12 @@ impl ClientMachine {
 
     /// When a request that is sent `at` this time is first checked for silence.
     pub(super) fn first_silence_check_at(&self, at: Duration) -> Duration {
-        if self.is_private { NEVER } else { at + SILENCE_TIMEOUT }
+        if self.is_private { NO_DEADLINE } else { at + SERVER_SILENCE_TIMEOUT }
     }
 
     /// Whether a call with this deadline needs no timer at all.
     pub(super) fn needs_no_timer(&self, deadline: Duration) -> bool {
-        self.is_private && deadline == NEVER
+        self.is_private && deadline == NO_DEADLINE
     }
 
     /// Takes the response to a write that has ended as unknown, and frees its sequence number. Otherwise a `Pending` that is held

@@ -7,23 +7,23 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::calls::CallKind;
-use super::{ClientMachine, NEVER, Output, Reads, ServerId};
-use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
+use super::{ClientAction, ClientMachine, NO_DEADLINE, Reads, ServerId};
+use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse};
 use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
 
 /// The most read snapshots that a client remembers. Beyond it the oldest is forgotten, and may be reported as expired.
-const HOLDERS_MAX: usize = 16_384;
+const TRACKED_READ_SNAPSHOTS_MAX: usize = 16_384;
 /// How long a client tries to close a read snapshot.
-pub(in crate::clerk) const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(in crate::clerk) const READ_SNAPSHOT_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct ReadSnapshotHolders {
+pub(super) struct ReadSnapshotServers {
     held: BTreeMap<ReadSnapshotId, ServerId>,
     /// The token of each request to open a snapshot that has no response, by request id.
     opening: BTreeMap<u64, u64>,
 }
 
-impl ReadSnapshotHolders {
+impl ReadSnapshotServers {
     /// The server that holds the read snapshot which this call needs.
     pub(super) fn holder_for(&self, call: &CallKind) -> Option<ServerId> {
         self.held.get(&read_snapshot_request(call)?.id()?).copied()
@@ -31,9 +31,9 @@ impl ReadSnapshotHolders {
 
     /// Records an attempt of a call.
     pub(super) fn record_request(&mut self, call: &CallKind, attempt: u64) {
-        if let Some(SnapshotRequest::Open { token }) = read_snapshot_request(call) {
+        if let Some(ReadSnapshotRequest::Open { token }) = read_snapshot_request(call) {
             self.opening.insert(attempt, *token);
-            if self.opening.len() > HOLDERS_MAX {
+            if self.opening.len() > TRACKED_READ_SNAPSHOTS_MAX {
                 self.opening.pop_first();
             }
         }
@@ -46,7 +46,7 @@ impl ReadSnapshotHolders {
         body: &Result<ResponseBody, Refusal>,
     ) -> Option<ReadSnapshotId> {
         let token = self.opening.remove(&attempt)?;
-        let Ok(ResponseBody::Snapshot { index, response: SnapshotResponse::Opened }) = body else {
+        let Ok(ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened }) = body else {
             return None;
         };
         Some(ReadSnapshotId { index: *index, token })
@@ -54,11 +54,11 @@ impl ReadSnapshotHolders {
 
     /// Records a server's response to a call.
     pub(super) fn record_response(&mut self, call: &CallKind, server: ServerId, answer: &ResponseBody) {
-        if let ResponseBody::Snapshot { index, response: SnapshotResponse::Opened } = answer
-            && let Some(SnapshotRequest::Open { token }) = read_snapshot_request(call)
+        if let ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened } = answer
+            && let Some(ReadSnapshotRequest::Open { token }) = read_snapshot_request(call)
         {
             self.held.insert(ReadSnapshotId { index: *index, token: *token }, server);
-            if self.held.len() > HOLDERS_MAX {
+            if self.held.len() > TRACKED_READ_SNAPSHOTS_MAX {
                 self.held.pop_first();
             }
         }
@@ -66,7 +66,7 @@ impl ReadSnapshotHolders {
 
     /// Records the end of a call, with or without a response.
     pub(super) fn record_call_end(&mut self, call: &CallKind) {
-        if let Some(SnapshotRequest::Close(id)) = read_snapshot_request(call) {
+        if let Some(ReadSnapshotRequest::Close(id)) = read_snapshot_request(call) {
             self.held.remove(id);
         }
     }
@@ -92,9 +92,11 @@ impl ClientMachine {
             Some(holder) if *holder == server => {}
             // Two servers hold the same state, and a call would go to the other one.
             Some(_) => {
-                let request =
-                    Request { id: self.next_request_id(), body: RequestBody::Stale(close_query(id)) };
-                self.outputs.push(Output::Send(server, request));
+                let request = Request {
+                    id: self.next_request_id(),
+                    body: RequestBody::Stale(close_read_snapshot_query(id)),
+                };
+                self.outputs.push(ClientAction::Send(server, request));
             }
             None => {
                 self.holders.held.insert(id, server);
@@ -104,16 +106,16 @@ impl ClientMachine {
     }
 
     fn close_read_snapshot(&mut self, id: ReadSnapshotId) {
-        let deadline = if self.is_private { NEVER } else { self.now + CLOSE_TIMEOUT };
-        self.start_read(self.now, deadline, close_query(id), Reads::Any);
+        let deadline = if self.is_private { NO_DEADLINE } else { self.now + READ_SNAPSHOT_CLOSE_TIMEOUT };
+        self.start_read(self.now, deadline, close_read_snapshot_query(id), Reads::Any);
     }
 }
 
-fn close_query(id: ReadSnapshotId) -> Query {
-    Query::Snapshot(SnapshotRequest::Close(id).into())
+fn close_read_snapshot_query(id: ReadSnapshotId) -> Query {
+    Query::Snapshot(ReadSnapshotRequest::Close(id).into())
 }
 
-fn read_snapshot_request(call: &CallKind) -> Option<&SnapshotRequest> {
+fn read_snapshot_request(call: &CallKind) -> Option<&ReadSnapshotRequest> {
     match call {
         CallKind::Read { query, .. } | CallKind::ReadAt { query, .. } | CallKind::Stale { query, .. } => {
             if let Query::Snapshot(request) = query {

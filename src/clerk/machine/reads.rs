@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::calls::{Call, CallKind, CallState, FirstServer};
-use super::{CallId, CallOutcome, ClientMachine, Output, ServerId};
-use crate::kv::LoadedThrough;
+use super::calls::{Call, CallKind, CallState, FirstServerChoice};
+use super::{CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
+use crate::kv::MirrorLoadProgress;
 use crate::wire::client::{Query, ResponseBody};
 
 /// The longest that a stale read searches for such a server (an election takes less), and at most half the call's remaining time.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const FRESH_SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The consistency level of reads: see [`Clerk::with_reads`](crate::Clerk::with_reads).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,18 +37,22 @@ impl ClientMachine {
         let is_within = |age| self.read_floor().is_fresher_than(age, now);
         let kind = match (&query, reads) {
             // A watch or mirror continues from its own index. The leader is the first to know of a change.
-            (Query::WatchRequest(watch), _) if watch.through != LoadedThrough::Nothing => {
-                let first = if reads == Reads::Newest { FirstServer::Leader } else { FirstServer::Nearest };
+            (Query::WatchRequest(watch), _) if watch.through != MirrorLoadProgress::Nothing => {
+                let first = if reads == Reads::Newest {
+                    FirstServerChoice::Leader
+                } else {
+                    FirstServerChoice::Nearest
+                };
                 CallKind::ReadAt { at_least: Index(watch.after), query, first }
             }
             // Its state is fixed, so it needs no quorum.
             (Query::Snapshot(request), _) if request.id().is_some() => {
-                CallKind::ReadAt { at_least: Index(0), query, first: FirstServer::Leader }
+                CallKind::ReadAt { at_least: Index(0), query, first: FirstServerChoice::Leader }
             }
             (_, Reads::Newest) => CallKind::Read { query, begun: now },
             (_, Reads::Within(age)) if !is_within(age) => CallKind::Read { query, begun: now },
             (_, Reads::Own | Reads::Within(_)) | (Query::WatchRequest(_), Reads::Any) => {
-                CallKind::ReadAt { query, at_least: self.seen, first: FirstServer::Nearest }
+                CallKind::ReadAt { query, at_least: self.seen, first: FirstServerChoice::Nearest }
             }
             (_, Reads::Any) => CallKind::Stale { query, seen: self.seen, behind: Vec::new() },
         };
@@ -111,7 +115,7 @@ impl ClientMachine {
         }
         if held.is_none() {
             let left = call.deadline().saturating_sub(self.now);
-            self.calls.set_deadline(id, self.now + CATCH_UP_TIMEOUT.min(left / 2));
+            self.calls.set_deadline(id, self.now + FRESH_SERVER_SEARCH_TIMEOUT.min(left / 2));
         }
         if self.found_no_fresh_server {
             return self.try_next_connected_server(id);
@@ -129,7 +133,7 @@ impl ClientMachine {
         if self.servers.switch_to_connected_except(self.now, behind) {
             return self.calls.set_state(id, CallState::Ready);
         }
-        self.outputs.extend(self.servers.all_due_to_connect(self.now).map(Output::Connect));
+        self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
         self.end_without_response(id);
     }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::calls::{Call, CallKind, CallState};
-use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, Output, ServerId};
+use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 use crate::wire::members::AdminError;
 
@@ -83,7 +83,8 @@ impl ClientMachine {
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
     fn on_undecodable_request(&mut self, server: ServerId) {
-        let is_new = |call: &Call| call.is_unknown_to_0_1() || matches!(call.kind, CallKind::NodeInfo(_));
+        let is_new =
+            |call: &Call| call.is_unknown_to_release_0_1() || matches!(call.kind, CallKind::NodeInfo(_));
         let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
             let (Some(call), older) = (self.calls.get_mut(id), AdminError::Older { ids: Vec::new() }) else {
@@ -114,7 +115,7 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
         let ending = CallOutcome::NotDone(Refusal::AdminRequest(error));
         call.set_fallback(ending.clone());
-        if call.doubtful { self.pause_call(id, BUSY_BACKOFF.1) } else { self.finish_call(id, ending) }
+        if call.doubtful { self.pause_call(id, BUSY_BACKOFF_RANGE.1) } else { self.finish_call(id, ending) }
     }
 
     fn on_success(&mut self, server: ServerId, id: CallId, answer: ResponseBody) {
@@ -175,10 +176,10 @@ impl ClientMachine {
             Refusal::AdminRequest(_) if was_void => {
                 self.on_refusal_of_write_in_doubt(server, id, was_void, refusal)
             }
-            Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.is_unknown_to_0_1() => {
+            Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.is_unknown_to_release_0_1() => {
                 self.back_off(id)
             }
-            Refusal::AdminRequest(error) if call.is_unknown_to_0_1() => {
+            Refusal::AdminRequest(error) if call.is_unknown_to_release_0_1() => {
                 self.on_unsupported_request(id, error)
             }
             Refusal::SessionExpired => self.on_session_expired(id),
@@ -207,7 +208,7 @@ impl ClientMachine {
         if call.is_write_in_doubt() {
             call.doubtful = true;
             self.calls.set_state(id, CallState::Parked);
-            return self.outputs.push(Output::Finish(id, CallOutcome::Unknown));
+            return self.outputs.push(ClientAction::Finish(id, CallOutcome::Unknown));
         }
         if call.is_operator_request() && (call.doubtful || call.is_sent()) {
             let waits_for = "the response to the request, which may have taken effect".into();

@@ -1,7 +1,7 @@
 //! The search for the successor of a silent leader.
 //!
 //! A dead leader says nothing, and neither does one behind a slow link or disk. So silence alone moves no call before
-//! [`SILENCE_TIMEOUT`] is over. Once it has lasted long enough for an election, the client connects to the other servers and *probes*
+//! [`SERVER_SILENCE_TIMEOUT`] is over. Once it has lasted long enough for an election, the client connects to the other servers and *probes*
 //! each with a linearizable read. Only a leader that a quorum confirms can answer that, and only such an answer from another node
 //! moves the calls. A search in vain costs a few refused reads: no write is sent twice, and none is put in doubt.
 
@@ -10,8 +10,8 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::calls::CallState;
-use super::servers::SILENCE_TIMEOUT;
-use super::{ClientMachine, Output, ServerId};
+use super::servers::SERVER_SILENCE_TIMEOUT;
+use super::{ClientAction, ClientMachine, ServerId};
 use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody, ServerTiming};
 
 impl ClientMachine {
@@ -30,7 +30,7 @@ impl ClientMachine {
                 self.probes.clear();
                 self.servers.schedule_search(since + after);
             }
-            Some(since) if self.now < since + SILENCE_TIMEOUT => self.probe_other_servers(),
+            Some(since) if self.now < since + SERVER_SILENCE_TIMEOUT => self.probe_other_servers(),
             Some(_) | None => self.probes.clear(),
         }
     }
@@ -42,21 +42,23 @@ impl ClientMachine {
             CallState::Sent { server, at, .. } => (server == current).then_some(at),
             CallState::Ready | CallState::Pausing(_) | CallState::Blocked | CallState::Parked => None,
         });
-        let batch = self.batches.next_timeout_at().map(|due| due.saturating_sub(SILENCE_TIMEOUT));
+        let batch = self.batches.next_timeout_at().map(|due| due.saturating_sub(SERVER_SILENCE_TIMEOUT));
         let opening = self.opening.filter(|opening| opening.server == current).map(|opening| opening.at);
         // Calls with short deadlines may all have ended.
-        let ended = self.servers.current_awaited_since().filter(|asked| self.now < *asked + SILENCE_TIMEOUT);
+        let ended =
+            self.servers.current_awaited_since().filter(|asked| self.now < *asked + SERVER_SILENCE_TIMEOUT);
         let oldest = calls.chain(batch).chain(opening).chain(ended).min()?;
         Some(oldest.max(self.servers.current_last_response_at()))
     }
 
     fn probe_other_servers(&mut self) {
-        self.outputs.extend(self.servers.all_due_to_connect(self.now).map(Output::Connect));
+        self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
         for server in self.servers.other_connected_nodes() {
             if !self.probes.contains_key(&server) {
                 let id = self.next_request_id();
                 self.probes.insert(server, id);
-                self.outputs.push(Output::Send(server, Request { id, body: RequestBody::Read(Query::Len) }));
+                self.outputs
+                    .push(ClientAction::Send(server, Request { id, body: RequestBody::Read(Query::Len) }));
             }
         }
         self.servers.schedule_search(self.now + self.servers.retry_timing().no_leader_pause);
@@ -66,7 +68,7 @@ impl ClientMachine {
     pub(super) fn on_probe_response(&mut self, server: ServerId, body: &Result<ResponseBody, Refusal>) {
         self.probes.remove(&server);
         match body {
-            Ok(_) if self.is_successor(server) => {
+            Ok(_) if self.may_succeed_silent_server(server) => {
                 sometimes!("a clerk found the successor of a silent leader");
                 self.probes.clear();
                 self.requeue_calls_in_doubt(self.servers.current());
@@ -84,7 +86,7 @@ impl ClientMachine {
     }
 
     /// Whether the current server is still silent, and `server` another node.
-    fn is_successor(&self, server: ServerId) -> bool {
+    fn may_succeed_silent_server(&self, server: ServerId) -> bool {
         let waited = self.silent_since().zip(self.servers.retry_timing().search_after);
         waited.is_some_and(|(since, after)| since + after <= self.now)
             && self.servers.other_connected_nodes().contains(&server)

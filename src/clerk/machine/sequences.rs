@@ -9,7 +9,7 @@ use std::fmt;
 use super::CallId;
 use super::id_map::IdMap;
 use crate::kv::{RequestId, SessionId};
-use crate::wire::turn::HELD_WRITE_LAG_MAX;
+use crate::wire::turn::HELD_WRITE_SEQUENCE_LAG_MAX;
 
 /// The client's session, if one is open, and its sequence numbers.
 #[derive(Debug)]
@@ -89,7 +89,8 @@ impl SequenceNumbers {
 
     /// Whether later writes have used up so much of the window that this number will soon hold them up.
     pub fn will_block_window(&self, number: RequestId) -> bool {
-        self.id == Some(number.session) && self.next.saturating_sub(number.sequence) >= HELD_WRITE_LAG_MAX
+        self.id == Some(number.session)
+            && self.next.saturating_sub(number.sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX
     }
 
     /// The call with the lowest unresolved number, which keeps the window from advancing.

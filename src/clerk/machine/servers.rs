@@ -15,21 +15,21 @@ use crate::wire::client::{ReportedClusterId, ServerTiming};
 use crate::wire::members::Address;
 
 /// How long a server with an outstanding request may send nothing before another server is tried.
-pub(in crate::clerk) const SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
+pub(in crate::clerk) const SERVER_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a request may go unanswered at a server that answers others, and how long a server may refuse all requests as busy.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
+const REQUEST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How long redirects to a silent or unreachable server are ignored, unless it responds meanwhile.
-const SUSPECT_DURATION: Duration = Duration::from_millis(1_000);
+const SERVER_SUSPECT_DURATION: Duration = Duration::from_millis(1_000);
 /// The first and the longest handshake timeout. Each failure doubles it: on a slow path or a busy machine, a fixed timeout would
 /// fail every attempt.
-const HANDSHAKE_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+const HANDSHAKE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
 /// How long redirects must keep leading to a server that does not lead, before they count as a circle. A leader that has just
 /// stepped down is named for a moment too.
-const REDIRECT_LOOP_AFTER: Duration = Duration::from_millis(1_000);
+const REDIRECT_LOOP_DETECTION_TIME: Duration = Duration::from_millis(1_000);
 /// How long redirects into a circle are ignored: enough to try every other server.
 const REDIRECT_LOOP_AVOIDED_FOR: Duration = Duration::from_secs(5);
 /// The most servers in the list, including discovered ones. A redirect to a further server is not followed.
-pub(in crate::clerk) const SERVERS_MAX: usize = 64;
+pub(in crate::clerk) const KNOWN_SERVERS_MAX: usize = 64;
 
 /// A server, by its index in the client's list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,10 +107,10 @@ impl RedirectHistory {
         let Some(named) = self.named.take() else { return };
         let first = self
             .refused_between
-            .filter(|(_, last)| now < *last + REDIRECT_LOOP_AFTER)
+            .filter(|(_, last)| now < *last + REDIRECT_LOOP_DETECTION_TIME)
             .map_or(now, |(first, _)| first);
         self.refused_between = Some((first, now));
-        if leader == Some(named) || first + REDIRECT_LOOP_AFTER <= now {
+        if leader == Some(named) || first + REDIRECT_LOOP_DETECTION_TIME <= now {
             sometimes!("a clerk was sent in a circle");
             (self.refused_between, self.ignored_until) = (None, now + REDIRECT_LOOP_AVOIDED_FOR);
         }
@@ -118,7 +118,7 @@ impl RedirectHistory {
 }
 
 #[derive(Debug)]
-struct Server {
+struct KnownServer {
     address: ServerAddress,
     /// The address that the name last resolved to, which other servers may use in redirects.
     found_at: Option<SocketAddr>,
@@ -151,7 +151,7 @@ struct Server {
     timing: Option<ServerTiming>,
 }
 
-impl Server {
+impl KnownServer {
     fn new(address: ServerAddress, is_initial: bool) -> Self {
         let link = match address {
             ServerAddress::Remote(_) => LinkState::Down { retry_at: Duration::ZERO },
@@ -168,7 +168,7 @@ impl Server {
             busy_since: None,
             suspect_until: never,
             redirects: RedirectHistory::default(),
-            handshake: HANDSHAKE_TIMEOUTS.0,
+            handshake: HANDSHAKE_TIMEOUT_RANGE.0,
             unreached: None,
             cluster: ReportedClusterId::NotReported,
             is_since_0_3: false,
@@ -203,7 +203,7 @@ impl Server {
             LinkState::Gone => true,
             LinkState::Connecting { since } => since + stagger <= now,
             LinkState::Down { .. } => {
-                self.unreached.as_ref().is_some_and(|(at, _)| now < *at + SUSPECT_DURATION)
+                self.unreached.as_ref().is_some_and(|(at, _)| now < *at + SERVER_SUSPECT_DURATION)
             }
         }
     }
@@ -216,18 +216,18 @@ impl Server {
 
 /// The list of known servers. Never empty.
 #[derive(Debug)]
-pub struct Servers {
-    list: Vec<Server>,
+pub struct ServerList {
+    list: Vec<KnownServer>,
     current: usize,
     retry_timing: RetryTiming,
     /// When to look whether the current server is silent, and a search for its successor is due.
     search_at: Option<Duration>,
 }
 
-impl Servers {
+impl ServerList {
     /// The first address is tried first.
     pub fn new(addresses: Vec<ServerAddress>) -> Self {
-        let list = addresses.into_iter().map(|address| Server::new(address, true)).collect();
+        let list = addresses.into_iter().map(|address| KnownServer::new(address, true)).collect();
         Self { list, current: 0, retry_timing: RetryTiming::default(), search_at: None }
     }
 
@@ -248,7 +248,7 @@ impl Servers {
 
     /// Whether the current server has responded recently.
     pub fn current_responded_recently(&self, now: Duration) -> bool {
-        let lately = |server: &Server| now < server.last_response_at + SILENCE_TIMEOUT;
+        let lately = |server: &KnownServer| now < server.last_response_at + SERVER_SILENCE_TIMEOUT;
         self.current_is_up() && self.list.get(self.current).is_some_and(lately)
     }
 
@@ -264,7 +264,7 @@ impl Servers {
 
     /// The in-process node, if it is up and not suspect.
     pub fn usable_local_node(&self, now: Duration) -> Option<ServerId> {
-        let usable = |server: &Server| {
+        let usable = |server: &KnownServer| {
             matches!(server.address, ServerAddress::Local { .. })
                 && server.link == LinkState::Up
                 && !server.is_suspect(now)
@@ -324,7 +324,7 @@ impl Servers {
     pub fn record_busy_response(&mut self, now: Duration, server: ServerId) {
         let since = self.list.get(server.0).and_then(|found| found.busy_since).unwrap_or(now);
         self.record_response(now, server);
-        if since + ATTEMPT_TIMEOUT <= now {
+        if since + REQUEST_ATTEMPT_TIMEOUT <= now {
             sometimes!("a clerk left a server that stayed busy");
             self.switch_away_from(now, server);
         } else if let Some(found) = self.list.get_mut(server.0) {
@@ -344,9 +344,9 @@ impl Servers {
     /// silent long enough to be suspect, so the silence is measured across calls.
     pub fn record_abandoned_request(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
-        if found.awaited_since.is_some_and(|awaited_since| awaited_since + SILENCE_TIMEOUT <= now) {
+        if found.awaited_since.is_some_and(|awaited_since| awaited_since + SERVER_SILENCE_TIMEOUT <= now) {
             sometimes!("a clerk left a server that was silent to all its calls");
-            found.suspect_until = now + SUSPECT_DURATION;
+            found.suspect_until = now + SERVER_SUSPECT_DURATION;
             found.awaited_since = None;
             self.switch_away_from(now, server);
         }
@@ -361,13 +361,13 @@ impl Servers {
         at: Duration,
     ) -> Option<Duration> {
         let found = self.list.get_mut(server.0)?;
-        let silent_at = found.last_response_at.max(at) + SILENCE_TIMEOUT;
+        let silent_at = found.last_response_at.max(at) + SERVER_SILENCE_TIMEOUT;
         if silent_at <= now {
             sometimes!("a clerk left a silent server");
-            found.suspect_until = now + SUSPECT_DURATION;
+            found.suspect_until = now + SERVER_SUSPECT_DURATION;
             return None;
         }
-        (now < at + ATTEMPT_TIMEOUT).then(|| silent_at.min(at + ATTEMPT_TIMEOUT))
+        (now < at + REQUEST_ATTEMPT_TIMEOUT).then(|| silent_at.min(at + REQUEST_ATTEMPT_TIMEOUT))
     }
 
     /// If `server` is the current server, switches to the next one, preferably to one that is not suspect.
@@ -385,7 +385,7 @@ impl Servers {
         let count = self.list.len();
         let mut others = (0..count).map(|step| (self.current + step) % count);
         let is_another = |at: &usize| {
-            let usable = |server: &Server| server.link == LinkState::Up && !server.is_suspect(now);
+            let usable = |server: &KnownServer| server.link == LinkState::Up && !server.is_suspect(now);
             !than.contains(&ServerId(*at)) && self.list.get(*at).is_some_and(usable)
         };
         let found = others.find(is_another);
@@ -419,17 +419,17 @@ impl Servers {
     }
 
     pub(in crate::clerk) fn find_or_add(&mut self, address: &Address) -> Option<usize> {
-        let is_forgotten = |server: &Server| !server.is_initial && server.link == LinkState::Gone;
+        let is_forgotten = |server: &KnownServer| !server.is_initial && server.link == LinkState::Gone;
         let known = self.list.iter().position(|server| server.has_address(address) && !is_forgotten(server));
         known.or_else(|| {
-            let new = Server::new(ServerAddress::Remote(address.clone()), false);
+            let new = KnownServer::new(ServerAddress::Remote(address.clone()), false);
             if let Some((at, place)) =
                 self.list.iter_mut().enumerate().find(|(_, server)| is_forgotten(server))
             {
                 *place = new;
                 return Some(at);
             }
-            (self.list.len() < SERVERS_MAX).then(|| self.list.push(new))?;
+            (self.list.len() < KNOWN_SERVERS_MAX).then(|| self.list.push(new))?;
             Some(self.list.len() - 1)
         })
     }

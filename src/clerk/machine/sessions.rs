@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::calls::{Call, CallKind};
-use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, Output, ServerId};
+use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::kv::SessionId;
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 
@@ -31,7 +31,7 @@ impl ClientMachine {
             check: self.first_silence_check_at(self.now),
         });
         self.servers.schedule_search_after_request(self.now);
-        self.outputs.push(Output::Send(server, Request { id: request, body: RequestBody::Open }));
+        self.outputs.push(ClientAction::Send(server, Request { id: request, body: RequestBody::Open }));
     }
 
     /// When the open request is to be checked, or may be retried.
@@ -67,7 +67,7 @@ impl ClientMachine {
     pub(super) fn on_session_open_unsent(&mut self, request: u64) {
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
-            self.open_not_before = self.now + BUSY_BACKOFF.0;
+            self.open_not_before = self.now + BUSY_BACKOFF_RANGE.0;
         }
     }
 
@@ -76,7 +76,7 @@ impl ClientMachine {
             Ok(ResponseBody::Opened { session }) => self.begin_session(session),
             Ok(_) => self.servers.switch_away_from(self.now, server),
             Err(Refusal::NoSpace) => {
-                self.open_not_before = self.now + BUSY_BACKOFF.1;
+                self.open_not_before = self.now + BUSY_BACKOFF_RANGE.1;
                 self.fail_blocked_writes(&Refusal::NoSpace);
             }
             Err(refusal @ (Refusal::SessionTableFull | Refusal::Stopping)) if self.is_private => {
@@ -84,7 +84,7 @@ impl ClientMachine {
             }
             Err(refusal) => {
                 let pause = self.follow_redirect(server, &refusal).unwrap_or(Duration::ZERO);
-                let pause = if refusal == Refusal::SessionTableFull { BUSY_BACKOFF.1 } else { pause };
+                let pause = if refusal == Refusal::SessionTableFull { BUSY_BACKOFF_RANGE.1 } else { pause };
                 self.open_not_before = self.now + pause;
                 self.open_refusal = Some(refusal);
             }
@@ -100,7 +100,8 @@ impl ClientMachine {
     pub(super) fn on_late_session(&mut self, server: ServerId, session: SessionId) {
         if self.numbers.has_session() {
             let id = self.next_request_id();
-            self.outputs.push(Output::Send(server, Request { id, body: RequestBody::Close { session } }));
+            self.outputs
+                .push(ClientAction::Send(server, Request { id, body: RequestBody::Close { session } }));
         } else {
             self.begin_session(session);
             self.abandon_session_open();

@@ -7,7 +7,7 @@ use super::calls::{Call, CallKind, WritePayload};
 use super::{CallId, ClientMachine, ServerId};
 use crate::kv::Transaction;
 use crate::wire::client::{Query, RequestBody};
-use crate::wire::turn::{TurnId, TurnRequest};
+use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
 
 impl ClientMachine {
     /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
@@ -21,7 +21,7 @@ impl ClientMachine {
         now: Duration,
         deadline: Duration,
         transaction: Transaction,
-        turn: Option<TurnId>,
+        turn: Option<TransactionTurnId>,
     ) -> CallId {
         let mut call = Call::new(
             CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
@@ -53,10 +53,10 @@ impl ClientMachine {
     }
 }
 
-pub(super) fn with_turn_ticket(ask: RequestBody, turn: Option<TurnId>) -> RequestBody {
+pub(super) fn with_turn_ticket(ask: RequestBody, turn: Option<TransactionTurnId>) -> RequestBody {
     match (ask, turn) {
         (RequestBody::Transact(transact), Some(ticket)) => {
-            RequestBody::Turn(TurnRequest::Commit { turn_id: ticket, transact }.into())
+            RequestBody::Turn(TransactionTurnRequest::Commit { turn_id: ticket, transact }.into())
         }
         (ask, _) => ask,
     }

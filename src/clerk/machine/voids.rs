@@ -10,13 +10,13 @@
 use smallvec::SmallVec;
 
 use super::calls::{Call, CallKind, CallState, WritePayload};
-use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, ServerId};
+use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientMachine, ServerId};
 use crate::kv::{Transacted, Transaction};
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 
 /// The state of a write for which a void is sent.
 #[derive(Debug)]
-pub(super) struct Void {
+pub(super) struct WriteVoidingState {
     /// Why the write was refused.
     refusal: Refusal,
     /// Those of the call's attempts that are voids.
@@ -101,11 +101,16 @@ impl ClientMachine {
             (None, _) => {
                 sometimes!("a void was sent for a doubtful write");
                 let attempts = SmallVec::new();
-                call.void = Some(Box::new(Void { refusal, attempts, is_next: true, was_rejected: false }));
+                call.void = Some(Box::new(WriteVoidingState {
+                    refusal,
+                    attempts,
+                    is_next: true,
+                    was_rejected: false,
+                }));
                 return self.calls.set_state(id, CallState::Ready);
             }
         }
-        self.pause_call(id, BUSY_BACKOFF.1);
+        self.pause_call(id, BUSY_BACKOFF_RANGE.1);
     }
 
     /// A server reports that the session is gone, as it also does for a number that another request has taken. Returns whether

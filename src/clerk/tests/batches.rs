@@ -85,7 +85,7 @@ impl ClientPair {
             machine.flush_batch();
             let mut outputs = Vec::new();
             for output in machine.take_outputs() {
-                let Output::Send(server, Request { id, body: RequestBody::WriteBatch(batch) }) = output
+                let ClientAction::Send(server, Request { id, body: RequestBody::WriteBatch(batch) }) = output
                 else {
                     outputs.push(output);
                     continue;
@@ -95,7 +95,7 @@ impl ClientPair {
                 assert!(server != SERVER_OF_0_3 || batch.transaction_count() == 0, "seed {}", self.seed);
                 self.transactions += batch.transaction_count();
                 let singles = Request { id, body: RequestBody::WriteBatch(batch) }.into_singles();
-                outputs.extend(singles.into_iter().map(|single| Output::Send(server, single)));
+                outputs.extend(singles.into_iter().map(|single| ClientAction::Send(server, single)));
             }
             (calls, outputs, machine.next_tick_at(), machine.calls_in_flight(), machine.highest_seen_index())
         });
@@ -103,10 +103,10 @@ impl ClientPair {
         self.calls.extend(first.0);
         for output in first.1 {
             match output {
-                Output::Send(server, request) => self.unanswered.push((server, request)),
-                Output::Connect(server) => self.connecting.push(server),
-                Output::Finish(_, CallOutcome::Unknown) | Output::Disconnect(_) => {}
-                Output::Finish(call, _) => self.calls.retain(|other| *other != call),
+                ClientAction::Send(server, request) => self.unanswered.push((server, request)),
+                ClientAction::Connect(server) => self.connecting.push(server),
+                ClientAction::Finish(_, CallOutcome::Unknown) | ClientAction::Disconnect(_) => {}
+                ClientAction::Finish(call, _) => self.calls.retain(|other| *other != call),
             }
         }
     }
@@ -188,7 +188,7 @@ impl ClientPair {
             20..22 => {
                 let Some((_, request)) = self.unanswered.pop() else { return };
                 self.apply_to_both(|machine, now| {
-                    machine.on_request_unsent(now, request.id, UnsentReason::NoRoom)
+                    machine.on_request_unsent(now, request.id, UnsentRequestReason::NoRoom)
                 });
             }
             22 => {

@@ -31,7 +31,7 @@ fn client_of_cluster_1() -> ClientMachine {
 /// Whether the server's connection is kept.
 fn accepts_server(machine: &mut ClientMachine, at: u64, server: ServerId, info: ServerInfo) -> bool {
     machine.on_server_info(ms(at), server, info);
-    !machine.take_outputs().contains(&Output::Disconnect(server))
+    !machine.take_outputs().contains(&ClientAction::Disconnect(server))
 }
 
 fn start_len_read(machine: &mut ClientMachine, at: u64, reads: Reads) -> CallId {
@@ -45,7 +45,10 @@ fn a_client_refuses_another_cluster_while_any_server_of_its_own_may_respond() {
     assert!(!accepts_server(&mut machine, 10, B, server_of_cluster(2, 0)), "A is connected");
     machine.on_link_down(ms(20), A);
     machine.on_server_info(ms(200), B, server_of_cluster(2, 0));
-    assert_eq!(machine.take_outputs(), [Output::Disconnect(B), Output::Connect(A), Output::Connect(C)]);
+    assert_eq!(
+        machine.take_outputs(),
+        [ClientAction::Disconnect(B), ClientAction::Connect(A), ClientAction::Connect(C)]
+    );
     machine.on_connect_failed(
         ms(300),
         A,
@@ -84,7 +87,7 @@ fn a_server_too_old_to_report_a_cluster_id_is_trusted_until_it_redirects_to_anot
 fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_epoch() {
     let mut machine = client_of_cluster_1();
     machine.on_server_info(ms(10), B, server_of_cluster(2, 1));
-    assert_eq!(machine.take_outputs(), [Output::Disconnect(A)]);
+    assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A)]);
     machine.on_link_down(ms(20), B);
     [B, C].into_iter().for_each(|server| machine.on_connect_failed(ms(30), server, "silent".into()));
     for info in [server_of_cluster(1, 0), SERVER_OF_0_2, EMPTY_SERVER] {
@@ -115,9 +118,11 @@ fn a_cluster_change_fails_the_calls_in_flight_and_new_writes_open_a_new_session(
     );
     machine.take_outputs();
     machine.on_server_info(ms(10), B, server_of_cluster(2, 1));
-    let (write, read) =
-        (Output::Finish(write, CallOutcome::Expired), Output::Finish(read, CallOutcome::ClusterChanged));
-    assert_eq!(machine.take_outputs(), [Output::Disconnect(A), write, read]);
+    let (write, read) = (
+        ClientAction::Finish(write, CallOutcome::Expired),
+        ClientAction::Finish(read, CallOutcome::ClusterChanged),
+    );
+    assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A), write, read]);
     assert_eq!((machine.session(), machine.highest_seen_index()), (None, Index(0)));
     machine.resume_unknown_call(ms(11), parked, ms(1_000));
     assert_eq!(take_outcome_of(&mut machine, parked), CallOutcome::Expired);
@@ -144,11 +149,11 @@ fn an_unsent_call_survives_a_cluster_change_unless_it_depends_on_the_old_cluster
     machine.on_server_info(ms(10), B, server_of_cluster(2, 1));
     let mut outputs = machine.take_outputs();
     assert!(
-        matches!(outputs.pop(), Some(Output::Send(B, Request { body: RequestBody::Open, .. }))),
+        matches!(outputs.pop(), Some(ClientAction::Send(B, Request { body: RequestBody::Open, .. }))),
         "{plain:?}"
     );
-    let changed = |call| Output::Finish(call, CallOutcome::ClusterChanged);
-    let closed = Output::Finish(close, CallOutcome::Done(ResponseBody::Closed));
+    let changed = |call| ClientAction::Finish(call, CallOutcome::ClusterChanged);
+    let closed = ClientAction::Finish(close, CallOutcome::Done(ResponseBody::Closed));
     assert_eq!(outputs, [changed(bound), changed(conditional), closed]);
 }
 
@@ -184,7 +189,7 @@ fn a_pinned_client_sends_no_request_until_a_server_reports_the_pinned_cluster_id
     machine.take_outputs();
     for info in [EMPTY_SERVER, SERVER_OF_0_2] {
         machine.on_server_info(ms(1), A, info);
-        assert_eq!(machine.take_outputs(), [Output::Disconnect(A)]);
+        assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A)]);
     }
     machine.on_server_info(ms(2), A, server_of_cluster(2, 1));
     let CallOutcome::Unreached(why) = take_outcome_of(&mut machine, call) else {
@@ -205,7 +210,7 @@ fn an_embedded_client_accepts_any_cluster_while_its_node_is_empty_and_then_only_
     machine.on_server_info(ms(3), A, server_of_cluster(1, 0));
     assert_eq!(
         (machine.take_outputs(), machine.cluster_id()),
-        (vec![Output::Disconnect(C)], Some(cluster_id(1)))
+        (vec![ClientAction::Disconnect(C)], Some(cluster_id(1)))
     );
     assert!(
         !accepts_server(&mut machine, 200, C, server_of_cluster(2, 0))
@@ -239,12 +244,12 @@ fn an_old_server_that_redirects_to_another_cluster_gets_no_request_of_a_newer_pr
         machine.tick(ms(at));
         for output in machine.take_outputs() {
             match output {
-                Output::Connect(server) => machine.on_connect_failed(ms(at), server, "silent".into()),
-                Output::Send(_, request) => {
+                ClientAction::Connect(server) => machine.on_connect_failed(ms(at), server, "silent".into()),
+                ClientAction::Send(_, request) => {
                     assert!(!request.body.needs_release_0_3(), "{request:?}");
                     sent_to_a += 1;
                 }
-                Output::Disconnect(_) | Output::Finish(..) => {}
+                ClientAction::Disconnect(_) | ClientAction::Finish(..) => {}
             }
         }
     }

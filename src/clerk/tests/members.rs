@@ -39,7 +39,7 @@ fn answer_member_refresh(
     let question = take_only_request(machine, from);
     assert_eq!(question.body, RequestBody::Members);
     respond(machine, at + 1, from, question.id, answer);
-    assert!(matches!(machine.take_outputs().as_slice(), [Output::Finish(..)]));
+    assert!(matches!(machine.take_outputs().as_slice(), [ClientAction::Finish(..)]));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_client_connects_to_discovered_members_when_its_initial_servers_are_gone() {
     assert_eq!(machine.next_tick_at(), Some(ms(6_000)), "well before a dead member can be replaced");
     machine.on_link_down(ms(2_000), A);
     machine.start_read(ms(2_000), ms(9_000), Query::Len, Reads::Newest);
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
     assert_eq!(machine.address(B), Some(&address(2).into()));
 }
 
@@ -105,7 +105,7 @@ fn a_member_list_request_to_an_old_server_fails_at_once_as_unsupported() {
     respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     assert!(matches!(
         machine.take_outputs().as_slice(),
-        [Output::Finish(_, CallOutcome::NotDone(Refusal::AdminRequest(_)))]
+        [ClientAction::Finish(_, CallOutcome::NotDone(Refusal::AdminRequest(_)))]
     ));
 }
 

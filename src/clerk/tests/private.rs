@@ -1,7 +1,7 @@
 //! The client of a private map, whose node may be silent for any time.
 
 use super::*;
-use crate::clerk::machine::{NEVER, ServerInfo};
+use crate::clerk::machine::{NO_DEADLINE, ServerInfo};
 use crate::wire::client::ReportedClusterId;
 
 const DAY: u64 = 86_400_000;
@@ -21,7 +21,7 @@ fn private_client_without_session() -> ClientMachine {
 /// A client that has opened session 7 and completed one write.
 fn private_client_with_session() -> ClientMachine {
     let mut machine = private_client_without_session();
-    machine.start_write(ms(0), NEVER, put_command("first"));
+    machine.start_write(ms(0), NO_DEADLINE, put_command("first"));
     let open = take_only_request(&mut machine, A);
     assert_eq!(machine.next_tick_at(), None);
     respond(&mut machine, 1, A, open.id, Ok(ResponseBody::Opened { session: SessionId(7) }));
@@ -34,13 +34,14 @@ fn private_client_with_session() -> ClientMachine {
 #[test]
 fn private_map_calls_without_a_deadline_have_no_timer_and_are_sent_once() {
     let mut machine = private_client_with_session();
-    machine.start_read(ms(10), NEVER, Query::Len, Reads::Newest);
-    (0..70_000).for_each(|_| _ = machine.start_write(ms(10), NEVER, put_command("x")));
+    machine.start_read(ms(10), NO_DEADLINE, Query::Len, Reads::Newest);
+    (0..70_000).for_each(|_| _ = machine.start_write(ms(10), NO_DEADLINE, put_command("x")));
     machine.flush_batch();
     let outputs = machine.take_outputs();
-    assert!(outputs.iter().all(|output| matches!(output, Output::Send(..))), "none is refused");
-    let is_batch =
-        |output: &Output| matches!(output, Output::Send(_, Request { body: RequestBody::WriteBatch(_), .. }));
+    assert!(outputs.iter().all(|output| matches!(output, ClientAction::Send(..))), "none is refused");
+    let is_batch = |output: &ClientAction| {
+        matches!(output, ClientAction::Send(_, Request { body: RequestBody::WriteBatch(_), .. }))
+    };
     assert!(outputs.iter().any(is_batch));
     assert_eq!(machine.next_tick_at(), None);
     machine.tick(ms(DAY));
@@ -50,7 +51,7 @@ fn private_map_calls_without_a_deadline_have_no_timer_and_are_sent_once() {
 #[test]
 fn a_write_with_a_deadline_times_out_in_a_batch_of_writes_without_deadlines() {
     let mut machine = private_client_with_session();
-    (0..2).for_each(|_| _ = machine.start_write(ms(10), NEVER, put_command("x")));
+    (0..2).for_each(|_| _ = machine.start_write(ms(10), NO_DEADLINE, put_command("x")));
     let call = machine.start_write(ms(10), ms(2_000), put_command("x"));
     assert_eq!(machine.unflushed_writes(), 2);
     machine.flush_batch();
@@ -60,7 +61,10 @@ fn a_write_with_a_deadline_times_out_in_a_batch_of_writes_without_deadlines() {
         now = wake;
         machine.tick(now);
     }
-    assert_eq!((now, machine.take_outputs()), (ms(2_000), vec![Output::Finish(call, CallOutcome::Unknown)]));
+    assert_eq!(
+        (now, machine.take_outputs()),
+        (ms(2_000), vec![ClientAction::Finish(call, CallOutcome::Unknown)])
+    );
 }
 
 #[test]
@@ -73,12 +77,12 @@ fn a_late_response_to_a_timed_out_write_frees_the_session_window_of_a_private_ma
         assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
         respond(&mut machine, 30, A, request.id, response.clone());
         for _ in 0..10 {
-            machine.start_write(ms(40), NEVER, put_command("y"));
+            machine.start_write(ms(40), NO_DEADLINE, put_command("y"));
             let request = take_only_request(&mut machine, A);
             respond_written(&mut machine, 40, A, request.id);
             machine.take_outputs();
         }
-        machine.resume_unknown_call(ms(50), call, NEVER);
+        machine.resume_unknown_call(ms(50), call, NO_DEADLINE);
         match response {
             Ok(answer) => assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(answer)),
             Err(_) => assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, 13, 13)),
@@ -90,7 +94,7 @@ fn a_late_response_to_a_timed_out_write_frees_the_session_window_of_a_private_ma
 fn a_private_map_write_fails_at_once_if_opening_its_session_is_refused() {
     for refusal in [Refusal::SessionTableFull, Refusal::NoSpace, Refusal::Stopping] {
         let mut machine = private_client_without_session();
-        let call = machine.start_write(ms(0), NEVER, put_command("x"));
+        let call = machine.start_write(ms(0), NO_DEADLINE, put_command("x"));
         let open = take_only_request(&mut machine, A);
         respond(&mut machine, 1, A, open.id, Err(refusal.clone()));
         assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(refusal));
@@ -101,7 +105,7 @@ fn a_private_map_write_fails_at_once_if_opening_its_session_is_refused() {
 fn a_private_map_write_is_unknown_after_a_node_crash_and_definite_after_a_clean_stop() {
     let stop = |end: fn(&mut ClientMachine, Duration, ServerId)| {
         let mut machine = private_client_with_session();
-        let call = machine.start_write(ms(10), NEVER, put_command("x"));
+        let call = machine.start_write(ms(10), NO_DEADLINE, put_command("x"));
         end(&mut machine, ms(11), A);
         take_outcome_of(&mut machine, call)
     };

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::clerk::machine::ServerInfo;
-use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
+use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse};
 use crate::wire::client::ReportedClusterId;
 
 fn connect_server(machine: &mut ClientMachine, at: u64, server: ServerId) {
@@ -17,14 +17,14 @@ fn connect_server(machine: &mut ClientMachine, at: u64, server: ServerId) {
 fn client_opening_read_snapshot(deadline: u64) -> (ClientMachine, CallId, Request) {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
     [A, B].into_iter().for_each(|server| connect_server(&mut machine, 0, server));
-    let open = Query::Snapshot(SnapshotRequest::Open { token: 5 }.into());
+    let open = Query::Snapshot(ReadSnapshotRequest::Open { token: 5 }.into());
     let call = machine.start_read(ms(0), ms(deadline), open, Reads::Newest);
     let request = take_only_request(&mut machine, A);
     (machine, call, request)
 }
 
 fn opened_response(index: u64) -> Result<ResponseBody, Refusal> {
-    Ok(ResponseBody::Snapshot { index: Index(index), response: SnapshotResponse::Opened })
+    Ok(ResponseBody::Snapshot { index: Index(index), response: ReadSnapshotResponse::Opened })
 }
 
 #[track_caller]
@@ -32,7 +32,7 @@ fn assert_closes(request: Request, index: u64) {
     let (RequestBody::ReadAt { query, .. } | RequestBody::Stale(query)) = request.body else {
         panic!("{request:?}")
     };
-    let close = SnapshotRequest::Close(ReadSnapshotId { index: Index(index), token: 5 });
+    let close = ReadSnapshotRequest::Close(ReadSnapshotId { index: Index(index), token: 5 });
     assert_eq!(query, Query::Snapshot(close.into()));
 }
 
@@ -54,7 +54,7 @@ fn a_surplus_read_snapshot_from_a_retried_open_is_closed_on_the_server_that_hold
         respond(&mut machine, 401, B, second.id, opened_response(9));
         assert_eq!(
             machine.take_outputs(),
-            vec![Output::Finish(call, CallOutcome::Done(opened_response(9).unwrap()))]
+            vec![ClientAction::Finish(call, CallOutcome::Done(opened_response(9).unwrap()))]
         );
         respond(&mut machine, 402, A, first.id, opened_response(index));
         assert_closes(take_only_request(&mut machine, A), index);

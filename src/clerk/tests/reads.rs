@@ -1,7 +1,7 @@
 //! Reads at any member, stale reads, and long polls.
 
 use super::*;
-use crate::clerk::watch::cursor::{Cursor, MirrorState};
+use crate::clerk::watch::cursor::{MirrorState, WatchCursor};
 use crate::kv::{KeyChange, Keys, Page, WatchResponse};
 
 fn all_keys() -> Keys {
@@ -9,7 +9,7 @@ fn all_keys() -> Keys {
 }
 
 fn start_long_poll(machine: &mut ClientMachine) {
-    let question = Cursor { keys: all_keys(), after: 9 }.next_request(5_000);
+    let question = WatchCursor { keys: all_keys(), after: 9 }.next_request(5_000);
     machine.start_read(ms(10), ms(9_000), Query::WatchRequest(Box::new(question)), Reads::Newest);
     take_only_request(machine, A);
 }
@@ -38,8 +38,8 @@ fn a_watch_moves_to_another_server_if_its_server_is_of_protocol_1_or_silent() {
         mishap(&mut machine);
         machine.tick(ms(400));
         machine.on_link_up(ms(401), B);
-        let goes_on = |output: &Output| {
-            matches!(output, Output::Send(B, Request { body: RequestBody::ReadAt { .. }, .. }))
+        let goes_on = |output: &ClientAction| {
+            matches!(output, ClientAction::Send(B, Request { body: RequestBody::ReadAt { .. }, .. }))
         };
         assert!(machine.take_outputs().iter().any(goes_on));
     }
@@ -96,7 +96,7 @@ fn reads_need_no_session_and_follow_the_leader() {
     // No leader is known: the next server is tried after a pause.
     assert!(machine.take_outputs().is_empty());
     machine.tick(ms(30));
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
     machine.on_link_up(ms(31), B);
     let request = take_only_request(&mut machine, B);
     respond(&mut machine, 32, B, request.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
@@ -121,7 +121,7 @@ fn a_stale_read_goes_to_the_local_node_although_another_node_leads() {
     machine.on_link_up(ms(4), B);
     machine.tick(ms(304));
     let outputs = machine.take_outputs();
-    assert!(outputs.iter().all(|output| matches!(output, Output::Send(B, _))), "{outputs:?}");
+    assert!(outputs.iter().all(|output| matches!(output, ClientAction::Send(B, _))), "{outputs:?}");
 }
 
 /// A client whose in-process node is a follower. The remote leader has acknowledged its write at index 9.
@@ -174,9 +174,9 @@ fn after_one_stale_read_waited_in_vain_for_a_fresh_server_later_reads_accept_the
         }
         for output in outputs {
             match output {
-                Output::Disconnect(_) => panic!("no server reports a cluster id"),
-                Output::Connect(server) => machine.on_connect_failed(now, server, "no answer".into()),
-                Output::Send(server, Request { id, .. }) => {
+                ClientAction::Disconnect(_) => panic!("no server reports a cluster id"),
+                ClientAction::Connect(server) => machine.on_connect_failed(now, server, "no answer".into()),
+                ClientAction::Send(server, Request { id, .. }) => {
                     asked += 1;
                     assert_eq!(server, A);
                     machine.on_response(
@@ -185,7 +185,7 @@ fn after_one_stale_read_waited_in_vain_for_a_fresh_server_later_reads_accept_the
                         Response { id, body: Ok(len_response(if asked == 1 { 7 } else { 8 })) },
                     );
                 }
-                Output::Finish(call, ending) => endings.push((call, ending)),
+                ClientAction::Finish(call, ending) => endings.push((call, ending)),
             }
         }
     }
@@ -214,7 +214,7 @@ fn a_stale_read_sees_the_clients_own_writes_again_once_the_leader_is_reachable()
     respond(&mut machine, 301, A, first.id, Ok(len_response(8)));
     assert_eq!(
         machine.take_outputs(),
-        [Output::Connect(B), Output::Finish(read, CallOutcome::Done(len_response(8)))]
+        [ClientAction::Connect(B), ClientAction::Finish(read, CallOutcome::Done(len_response(8)))]
     );
     machine.on_link_up(ms(302), B);
 

@@ -34,16 +34,16 @@ fn run_leader_search(
         let mut outputs = machine.take_outputs();
         while let Some(output) = outputs.pop() {
             match output {
-                Output::Connect(server) => {
+                ClientAction::Connect(server) => {
                     machine.on_welcome(server, NodeId(node(server)), None);
                     machine.on_link_up(ms(now), server);
                 }
-                Output::Send(server, Request { id, body: RequestBody::Read(Query::Len) }) => {
+                ClientAction::Send(server, Request { id, body: RequestBody::Read(Query::Len) }) => {
                     probes += 1;
                     respond(machine, now, server, id, answer(server, now));
                 }
-                Output::Send(server, request) => return (Some((now, server, request)), probes),
-                Output::Disconnect(_) | Output::Finish(..) => {}
+                ClientAction::Send(server, request) => return (Some((now, server, request)), probes),
+                ClientAction::Disconnect(_) | ClientAction::Finish(..) => {}
             }
             outputs.extend(machine.take_outputs());
         }

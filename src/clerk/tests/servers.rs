@@ -85,7 +85,7 @@ fn a_redirected_write_is_resent_with_the_same_sequence_number() {
     let first = take_only_request(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 11, A, first.id, Err(Refusal::NotLeader { leader }));
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
     machine.on_link_up(ms(12), B);
     let second = take_only_request(&mut machine, B);
     assert_eq!(session_sequence_and_ack(&second), session_sequence_and_ack(&first));
@@ -103,7 +103,7 @@ fn after_a_lost_connection_a_write_goes_to_the_next_server_with_the_same_sequenc
     let call = machine.start_write(ms(10), ms(1_000), put_command("x"));
     let first = take_only_request(&mut machine, A);
     machine.on_link_down(ms(20), A);
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
     machine.on_link_up(ms(21), B);
     let again = take_only_request(&mut machine, B);
     assert_eq!(session_sequence_and_ack(&again), session_sequence_and_ack(&first));
@@ -118,7 +118,7 @@ fn a_client_leaves_a_silent_leader_but_still_accepts_its_late_response() {
     let first = take_only_request(&mut machine, A);
     let wake = machine.next_tick_at().expect("an attempt is timed");
     machine.tick(wake);
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
     respond_written(&mut machine, 2_000, A, first.id);
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
 }
@@ -134,7 +134,11 @@ fn a_redirect_to_a_leader_that_was_just_silent_is_ignored() {
     let old = Some((NodeId(1), address(1)));
     respond(&mut machine, 311, B, second.id, Err(Refusal::NotLeader { leader: old }));
     machine.tick(ms(340));
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(ServerId(2))], "A was silent, B does not lead");
+    assert_eq!(
+        machine.take_outputs(),
+        vec![ClientAction::Connect(ServerId(2))],
+        "A was silent, B does not lead"
+    );
 }
 
 #[test]
@@ -149,19 +153,19 @@ fn a_slow_write_is_not_resent_while_the_leader_responds_to_other_requests() {
     machine.tick(ms(310));
     assert!(machine.take_outputs().is_empty(), "A has answered within the last 300 ms");
     machine.tick(ms(600));
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
 }
 
 #[test]
 fn connection_attempts_to_several_servers_are_staggered() {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2), remote_server(3)], 4);
     machine.start_read(ms(0), ms(1_000), Query::Len, Reads::Newest);
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(A)]);
     machine.tick(ms(99));
     assert!(machine.take_outputs().is_empty());
     assert_eq!(machine.next_tick_at(), Some(ms(100)));
     machine.tick(ms(100));
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
     machine.on_link_up(ms(110), B);
     take_only_request(&mut machine, B);
 }
@@ -185,14 +189,17 @@ fn a_redirect_to_the_local_nodes_address_uses_the_in_process_link() {
 fn a_client_leaves_a_silent_server_even_if_each_call_has_a_short_deadline() {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
     machine.start_read(ms(0), ms(200), Query::Len, Reads::Newest);
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(A)]);
     machine.on_link_up(ms(0), A);
     machine.on_link_up(ms(0), B);
     take_only_request(&mut machine, A);
     machine.tick(ms(200));
     let short = machine.start_read(ms(200), ms(400), Query::Len, Reads::Newest);
     let outputs = machine.take_outputs();
-    assert!(matches!(outputs.as_slice(), [Output::Finish(..), Output::Send(A, _)]), "{outputs:?}");
+    assert!(
+        matches!(outputs.as_slice(), [ClientAction::Finish(..), ClientAction::Send(A, _)]),
+        "{outputs:?}"
+    );
     machine.tick(ms(400));
     assert_eq!(take_outcome_of(&mut machine, short), CallOutcome::NoAnswer);
     machine.start_read(ms(400), ms(600), Query::Len, Reads::Newest);
@@ -203,11 +210,11 @@ fn a_client_leaves_a_silent_server_even_if_each_call_has_a_short_deadline() {
 fn a_servers_silence_on_an_old_connection_does_not_count_after_a_reconnect() {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
     let first = machine.start_read(ms(0), ms(200), Query::Len, Reads::Newest);
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(A)]);
     machine.on_link_up(ms(0), A);
     take_only_request(&mut machine, A);
     machine.on_link_down(ms(10), A);
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
     machine.on_connect_failed(ms(20), B, "refused".into());
     machine.tick(ms(200));
     take_outcome_of(&mut machine, first);
@@ -256,11 +263,11 @@ fn a_call_fails_at_once_if_every_server_rejects_the_clients_identity() {
     for round in 0..2 {
         let at = round * 1_000;
         let call = machine.start_read(ms(at), ms(at + 900), Query::Len, Reads::Newest);
-        assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
+        assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(A)]);
         machine.on_connect_failed(ms(at + 5), A, stranger());
         assert_eq!(
             machine.take_outputs(),
-            vec![Output::Connect(B)],
+            vec![ClientAction::Connect(B)],
             "the second server may accept the client"
         );
         machine.on_connect_failed(ms(at + 10), B, stranger());
@@ -309,22 +316,22 @@ fn a_listed_leader_is_found_although_redirects_name_an_unreachable_address() {
             machine.tick(ms(now));
             for output in machine.take_outputs() {
                 match output {
-                    Output::Disconnect(_) => panic!("no server reports a cluster id"),
-                    Output::Connect(server) if server.0 < 3 => machine.on_link_up(ms(now), server),
+                    ClientAction::Disconnect(_) => panic!("no server reports a cluster id"),
+                    ClientAction::Connect(server) if server.0 < 3 => machine.on_link_up(ms(now), server),
                     // The connection is either refused, or times out.
-                    Output::Connect(server) if refuses => {
+                    ClientAction::Connect(server) if refuses => {
                         machine.on_connect_failed(ms(now), server, "refused".into());
                     }
-                    Output::Connect(_) => {}
-                    Output::Send(ServerId(2), request) => {
+                    ClientAction::Connect(_) => {}
+                    ClientAction::Send(ServerId(2), request) => {
                         let found = Ok(ResponseBody::Len { index: Index(1), pairs: 3 });
                         respond(&mut machine, now, ServerId(2), request.id, found);
                     }
-                    Output::Send(server, request) => {
+                    ClientAction::Send(server, request) => {
                         asked += 1;
                         respond(&mut machine, now, server, request.id, Err(hint.clone()));
                     }
-                    Output::Finish(id, ending) => {
+                    ClientAction::Finish(id, ending) => {
                         assert_eq!(
                             (id, ending),
                             (call, CallOutcome::Done(ResponseBody::Len { index: Index(1), pairs: 3 }))
@@ -348,14 +355,16 @@ fn a_call_redirected_to_an_unreachable_leader_fails_with_that_leaders_id_and_add
         machine.tick(ms(now));
         for output in machine.take_outputs() {
             match output {
-                Output::Disconnect(_) => panic!("no server reports a cluster id"),
-                Output::Connect(A) => machine.on_link_up(ms(now), A),
-                Output::Connect(server) => machine.on_connect_failed(ms(now), server, "no answer".into()),
-                Output::Send(_, request) => {
+                ClientAction::Disconnect(_) => panic!("no server reports a cluster id"),
+                ClientAction::Connect(A) => machine.on_link_up(ms(now), A),
+                ClientAction::Connect(server) => {
+                    machine.on_connect_failed(ms(now), server, "no answer".into())
+                }
+                ClientAction::Send(_, request) => {
                     let refusal = Refusal::NotLeader { leader: Some((NodeId(2), at)) };
                     respond(&mut machine, now, A, request.id, Err(refusal));
                 }
-                Output::Finish(id, ending) => {
+                ClientAction::Finish(id, ending) => {
                     let why = "no answer".into();
                     assert_eq!(
                         (id, ending),
@@ -371,8 +380,8 @@ fn a_call_redirected_to_an_unreachable_leader_fails_with_that_leaders_id_and_add
 
 #[test]
 fn the_close_of_an_old_connection_does_not_affect_its_replacement() {
-    let mut state = DriverState::new(ClientMachine::new(vec![remote_server(1)], 4));
-    state.on_connected(ms(1), A, Connection { link: Link::Local(Arc::new(SilentNode)), generation: 2 });
+    let mut state = ClientDriverState::new(ClientMachine::new(vec![remote_server(1)], 4));
+    state.on_connected(ms(1), A, Connection { link: ServerLink::Local(Arc::new(SilentNode)), generation: 2 });
     state.on_link_lost(ms(2), A, Some(1));
     state.machine.start_read(ms(3), ms(1_000), Query::Len, Reads::Newest);
     assert!(state.links[0].is_some());
@@ -380,7 +389,7 @@ fn the_close_of_an_old_connection_does_not_affect_its_replacement() {
     state.on_link_lost(ms(4), A, Some(2));
     assert!(state.links[0].is_none());
     state.machine.tick(ms(104));
-    assert_eq!(state.machine.take_outputs(), vec![Output::Connect(A)]);
+    assert_eq!(state.machine.take_outputs(), vec![ClientAction::Connect(A)]);
 }
 
 /// Reads from the servers at addresses 1 to 3, of which `A` and `B` refuse as `redirect` says. Returns when the third was asked,
@@ -395,9 +404,9 @@ fn read_among_followers(
         machine.tick(ms(at));
         for output in machine.take_outputs() {
             match output {
-                Output::Connect(server) => machine.on_link_up(ms(at), server),
-                Output::Send(ServerId(2), _) => return Ok(ms(at)),
-                Output::Send(server, request) => {
+                ClientAction::Connect(server) => machine.on_link_up(ms(at), server),
+                ClientAction::Send(ServerId(2), _) => return Ok(ms(at)),
+                ClientAction::Send(server, request) => {
                     respond(
                         &mut machine,
                         at,
@@ -406,8 +415,8 @@ fn read_among_followers(
                         Err(Refusal::NotLeader { leader: redirect(server) }),
                     );
                 }
-                Output::Finish(_, ending) => return Err(ending),
-                Output::Disconnect(_) => {}
+                ClientAction::Finish(_, ending) => return Err(ending),
+                ClientAction::Disconnect(_) => {}
             }
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use super::super::{Clerk, ConnectOptions, LinkEvents};
 use super::*;
 use crate::clerk::connection::link::Connector;
-use crate::kv::{self, Limits, LogTime, Owner, Proposal, StateMachine};
+use crate::kv::{self, Limits, LogTime, Proposal, SessionOwner, StateMachine};
 use crate::wire::client::response_for_outcome;
 
 #[test]
@@ -77,7 +77,7 @@ fn of_many_late_opened_sessions_the_first_is_kept_and_the_rest_are_closed() {
     while opens.len() < 100 {
         machine.tick(machine.next_tick_at().expect("the request is retried"));
         let asked = machine.take_outputs().into_iter().filter_map(|output| match output {
-            Output::Send(A, request) if request.body == RequestBody::Open => Some(request),
+            ClientAction::Send(A, request) if request.body == RequestBody::Open => Some(request),
             _ => None,
         });
         opens.extend(asked);
@@ -85,7 +85,7 @@ fn of_many_late_opened_sessions_the_first_is_kept_and_the_rest_are_closed() {
     let mut given_back = 0;
     for (nth, open) in (0..).zip(opens) {
         respond(&mut machine, 599_000, A, open.id, Ok(ResponseBody::Opened { session: SessionId(nth) }));
-        let closes = |output: &Output| matches!(output, Output::Send(A, Request { body: RequestBody::Close { session }, .. }) if session.0 == nth);
+        let closes = |output: &ClientAction| matches!(output, ClientAction::Send(A, Request { body: RequestBody::Close { session }, .. }) if session.0 == nth);
         given_back += machine.take_outputs().iter().filter(|output| closes(output)).count();
     }
     assert_eq!(given_back, 99);
@@ -99,7 +99,9 @@ fn a_session_open_is_not_resent_while_the_leader_responds_to_other_requests() {
     machine.take_outputs();
     machine.on_link_up(ms(1), A);
     let requests = machine.take_outputs();
-    let [Output::Send(A, read), Output::Send(A, open)] = requests.as_slice() else { panic!("{requests:?}") };
+    let [ClientAction::Send(A, read), ClientAction::Send(A, open)] = requests.as_slice() else {
+        panic!("{requests:?}")
+    };
     assert_eq!(open.body, RequestBody::Open);
     respond(&mut machine, 250, A, read.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
     machine.take_outputs();
@@ -107,7 +109,7 @@ fn a_session_open_is_not_resent_while_the_leader_responds_to_other_requests() {
     assert!(machine.take_outputs().is_empty(), "A has answered within the last 300 ms");
     assert_eq!(machine.next_tick_at(), Some(ms(550)));
     machine.tick(ms(550));
-    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(B)]);
 }
 
 #[test]
@@ -196,7 +198,7 @@ fn each_session_starts_at_a_random_sequence_number() {
 #[test]
 fn two_clones_of_a_client_process_with_the_same_session_both_get_their_writes_applied() {
     let mut map = StateMachine::new(Limits::default());
-    let owner = Owner([1; 16]);
+    let owner = SessionOwner([1; 16]);
     let mut apply = |request: &Request| {
         let request = match request.body.clone() {
             RequestBody::Write(write) => kv::Request::Write { owner, write },
@@ -213,11 +215,11 @@ fn two_clones_of_a_client_process_with_the_same_session_both_get_their_writes_ap
         let mut now = 10;
         let ending = loop {
             match copy.take_outputs().pop() {
-                Some(Output::Send(A, request)) => {
+                Some(ClientAction::Send(A, request)) => {
                     now += 1;
                     respond(&mut copy, now, A, request.id, apply(&request).0);
                 }
-                Some(Output::Finish(id, ending)) if id == call => break ending,
+                Some(ClientAction::Finish(id, ending)) if id == call => break ending,
                 other => panic!("{other:?}"),
             }
         };

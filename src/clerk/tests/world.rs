@@ -11,11 +11,12 @@ use raftmap_storage::types::{NodeId, Position};
 
 use crate::clerk::Reads;
 use crate::clerk::machine::{
-    CallId, CallOutcome, ClientMachine, Output, ServerAddress, ServerId, ServerInfo, UnsentReason,
+    CallId, CallOutcome, ClientAction, ClientMachine, ServerAddress, ServerId, ServerInfo,
+    UnsentRequestReason,
 };
 use crate::kv::{
-    self, Command, Limits, LogTime, Outcome, Owner, Proposal, SessionId, SnapshotDecoder, StateMachine,
-    Transacted, Transaction,
+    self, ApplyOutcome, Command, Limits, LogTime, Proposal, SessionId, SessionOwner, SnapshotDecoder,
+    StateMachine, Transacted, Transaction,
 };
 use crate::wire::client::{
     Query, Refusal, ReportedClusterId, Request, RequestBody, Response, ResponseBody, response_for_outcome,
@@ -24,7 +25,7 @@ use crate::wire::client::{
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=200;
 /// New calls start for this many milliseconds. Then the remaining calls drain.
 const BUSY_MS: u64 = 20_000;
-const OWNER: Owner = Owner([1; 16]);
+const OWNER: SessionOwner = SessionOwner([1; 16]);
 
 /// A linear congruential generator; its low bits are poor and are not used.
 struct Lcg(u64);
@@ -237,24 +238,28 @@ impl World {
         }
     }
 
-    fn handle_output(&mut self, clerk: usize, output: Output) {
+    fn handle_output(&mut self, clerk: usize, output: ClientAction) {
         match output {
-            Output::Connect(ServerId(server)) => {
+            ClientAction::Connect(ServerId(server)) => {
                 let (delay, succeeds) = (1 + self.random.below(150), self.random.with_percent_chance(80));
                 self.schedule(delay, Event::Connected { clerk, server, succeeds });
             }
-            Output::Send(_, request) if self.random.with_percent_chance(2) => {
-                self.clerks[clerk].machine.on_request_unsent(ms(self.now), request.id, UnsentReason::NoRoom);
+            ClientAction::Send(_, request) if self.random.with_percent_chance(2) => {
+                self.clerks[clerk].machine.on_request_unsent(
+                    ms(self.now),
+                    request.id,
+                    UnsentRequestReason::NoRoom,
+                );
             }
-            Output::Send(ServerId(server), request) => {
+            ClientAction::Send(ServerId(server), request) => {
                 let Link { generation, up } = self.clerks[clerk].links[server];
                 if up && !self.random.with_percent_chance(3) {
                     let delay = self.random.message_delay_ms();
                     self.schedule(delay, Event::Request(LinkId { clerk, server, generation }, request));
                 }
             }
-            Output::Disconnect(_) => panic!("{} no server reports a cluster id", self.replay_hint()),
-            Output::Finish(call, ending) => self.on_call_ended((clerk, call), ending),
+            ClientAction::Disconnect(_) => panic!("{} no server reports a cluster id", self.replay_hint()),
+            ClientAction::Finish(call, ending) => self.on_call_ended((clerk, call), ending),
         }
     }
 
@@ -454,18 +459,21 @@ impl World {
             self.map.apply(at, Proposal { at: LogTime(self.now), request: request.clone() }).unwrap();
         self.record_execution(&request, outcome);
         match outcome {
-            Outcome::Refused { reason } if self.old_servers && reason != kv::SessionError::SessionExpired => {
+            ApplyOutcome::Refused { reason }
+                if self.old_servers && reason != kv::SessionError::SessionExpired =>
+            {
                 Err(Refusal::BadRequest { what: reason.to_string() })
             }
             outcome => response_for_outcome(outcome),
         }
     }
 
-    fn record_execution(&mut self, request: &kv::Request, outcome: Outcome) {
+    fn record_execution(&mut self, request: &kv::Request, outcome: ApplyOutcome) {
         let Some((_, id)) = request.id() else { return };
         let (number, log) = ((id.session, id.sequence), self.ended.len());
         match outcome {
-            Outcome::Executed { .. } | Outcome::Transacted { result: Ok(Transacted::Done { .. }), .. } => {
+            ApplyOutcome::Executed { .. }
+            | ApplyOutcome::Transacted { result: Ok(Transacted::Done { .. }), .. } => {
                 let is_new = self
                     .map
                     .get(b"log")
@@ -475,7 +483,7 @@ impl World {
                     .then(|| parse_tokens(&self.appended_tokens_value()).last().expect("it was appended"));
                 self.outcomes.executed.extend(token.map(|token| (number, (token, log))));
             }
-            Outcome::Transacted { .. } => {
+            ApplyOutcome::Transacted { .. } => {
                 self.outcomes.voided += 1;
                 let earlier = self.outcomes.executed.get(&number).filter(|(_, its_log)| *its_log < log);
                 self.outcomes.rolled_back.extend(earlier.map(|(token, its_log)| (*token, its_log + 1)));

@@ -11,20 +11,20 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::write_set::{PushedKey, WriteSet};
-use crate::clerk::deadline::Countdown;
+use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::{Clerk, Reads, Turn, copy, random_u64, unexpected_response};
+use crate::clerk::{Clerk, Reads, Turn, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    COUNTED_MAX, Condition, Keys, PARTS_MAX, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction,
-    Versioned, Wanted, WantedKey,
+    CONDITIONS_AND_STEPS_MAX, Condition, ConditionalSelect, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Pair,
+    PrefixableKeys, Scan, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, Versioned,
 };
-use crate::wire::turn::RANGES_MAX;
+use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
 
 /// The limit of the exponential backoff between attempts that get no turn.
-const BACKOFF_MAX: Duration = Duration::from_millis(64);
+const TRANSACTION_BACKOFF_MAX: Duration = Duration::from_millis(64);
 
 /// A commit is sent only while at least a fifth of the deadline, or this much, is left.
-const COMMIT_MARGIN_MAX: Duration = Duration::from_secs(1);
+const COMMIT_DEADLINE_MARGIN_MAX: Duration = Duration::from_secs(1);
 
 /// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
@@ -35,28 +35,28 @@ pub struct Attempt {
     clerk: Clerk,
     /// The prefix of this handle's keys.
     prefix: Bytes,
-    budget: TimeBudget,
+    budget: TransactionTimeBudget,
     /// Each read asks a quorum.
     confirms_reads: bool,
-    notes: Arc<Mutex<AttemptState>>,
+    notes: Arc<Mutex<TransactionAttemptState>>,
     /// Serializes reads: each read carries the results of all earlier ones as conditions.
     reads: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The time that one call of [`Clerk::transact`] has for all its attempts.
 #[derive(Clone, Copy, Debug)]
-struct TimeBudget {
-    deadline: Countdown,
+struct TransactionTimeBudget {
+    deadline: DeadlineCountdown,
     /// The duration of this call's slowest commit.
     slowest: Duration,
     /// An earlier attempt had a conflict.
     was_contended: bool,
 }
 
-impl TimeBudget {
+impl TransactionTimeBudget {
     /// The deadline for the next request. Fails if too little time is left for a commit, whose outcome would then be unknown.
     fn next_request_deadline(&self) -> Result<Duration> {
-        let least = (self.deadline.total() / 5).min(COMMIT_MARGIN_MAX).max(2 * self.slowest);
+        let least = (self.deadline.total() / 5).min(COMMIT_DEADLINE_MARGIN_MAX).max(2 * self.slowest);
         match self.deadline.remaining() {
             left if left >= least => Ok(left),
             _ if self.was_contended => Err(Error::Contended),
@@ -67,7 +67,7 @@ impl TimeBudget {
 
 /// An attempt's read set and write set.
 #[derive(Debug, Default)]
-struct AttemptState {
+struct TransactionAttemptState {
     read: BTreeMap<Bytes, Option<Versioned>>,
     /// The conditions on scanned ranges.
     range_conditions: Vec<Condition>,
@@ -86,7 +86,7 @@ struct AttemptState {
     is_unanswered: bool,
 }
 
-impl AttemptState {
+impl TransactionAttemptState {
     fn read_conditions(&self) -> Vec<Condition> {
         let version = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.version);
         let keys =
@@ -109,15 +109,18 @@ impl AttemptState {
     fn add_turn_keys(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
         let own = self.read.keys().chain(&self.missed.0).chain(self.written.keys()).cloned();
         let mut known = BTreeSet::new();
-        *keys =
-            own.chain(std::mem::take(keys)).filter(|key| known.insert(key.clone())).take(PARTS_MAX).collect();
+        *keys = own
+            .chain(std::mem::take(keys))
+            .filter(|key| known.insert(key.clone()))
+            .take(CONDITIONS_AND_STEPS_MAX)
+            .collect();
         let scanned = self.range_conditions.iter().filter_map(|condition| match condition {
             Condition::Count { keys, .. } => Some(keys.clone()),
             Condition::At { .. } | Condition::Present { .. } | Condition::Holds { .. } => None,
         });
         let earlier = std::mem::take(ranges);
         for range in scanned.chain(self.missed.1.clone()).chain(self.written.ranges()).chain(earlier) {
-            if ranges.len() < RANGES_MAX && !ranges.contains(&range) {
+            if ranges.len() < KEY_RANGES_PER_TURN_MAX && !ranges.contains(&range) {
                 ranges.push(range);
             }
         }
@@ -169,9 +172,9 @@ impl Attempt {
         let new: Vec<Bytes> =
             keys.iter().filter(|key| !self.lock_state().knows_value_of(key)).cloned().collect();
         if !self.lock_state().read_from_turn_values(&new) {
-            let wanted = Wanted::Keys(new.iter().cloned().map(WantedKey).collect());
+            let wanted = SelectTarget::Keys(new.iter().cloned().map(SelectedKey).collect());
             match self.select_if_reads_current(wanted).await?.1 {
-                Selected::Values(values) => self.lock_state().read.extend(new.into_iter().zip(values)),
+                SelectResult::Values(values) => self.lock_state().read.extend(new.into_iter().zip(values)),
                 other => return Err(unexpected_response(&other)),
             }
         }
@@ -188,14 +191,14 @@ impl Attempt {
     pub async fn range(&self, mut keys: Keys) -> Result<Vec<Pair>> {
         keys.prepend_prefix(&self.prefix);
         let _in_turn = self.reads.lock().await;
-        let scan = Scan { keys: keys.clone(), after: None, limit: COUNTED_MAX };
-        let (index, page) = match self.select_if_reads_current(Wanted::Page(scan)).await? {
-            (index, Selected::Page(page)) => (index, page),
+        let scan = Scan { keys: keys.clone(), after: None, limit: PAIRS_COUNTED_OR_CLEARED_MAX };
+        let (index, page) = match self.select_if_reads_current(SelectTarget::Page(scan)).await? {
+            (index, SelectResult::Page(page)) => (index, page),
             (_, other) => return Err(unexpected_response(&other)),
         };
         if page.more {
             let message = format!(
-                "more than {COUNTED_MAX} pairs, or 1 MiB of them, cannot be read in a transaction at once"
+                "more than {PAIRS_COUNTED_OR_CLEARED_MAX} pairs, or 1 MiB of them, cannot be read in a transaction at once"
             );
             return Err(Error::TooLarge(message));
         }
@@ -279,12 +282,12 @@ impl Attempt {
 
     /// As [`Transaction::push`]. The new key is known once the attempt has committed: return the result from the closure.
     pub fn push(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PushedKey {
-        self.buffer_push(copy(&prefix), Transaction::new().push(&prefix, value))
+        self.buffer_push(copy_to_bytes(&prefix), Transaction::new().push(&prefix, value))
     }
 
     /// As [`push`](Self::push), and the new key expires after `ttl`.
     pub fn push_for(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> PushedKey {
-        self.buffer_push(copy(&prefix), Transaction::new().push_for(&prefix, value, ttl))
+        self.buffer_push(copy_to_bytes(&prefix), Transaction::new().push_for(&prefix, value, ttl))
     }
 
     fn buffer_steps(&self, mut steps: Transaction) {
@@ -311,12 +314,12 @@ impl Attempt {
     }
 
     /// Reads on the condition that all earlier reads are still current.
-    async fn select_if_reads_current(&self, wanted: Wanted) -> Result<(u64, Selected)> {
+    async fn select_if_reads_current(&self, wanted: SelectTarget) -> Result<(u64, SelectResult)> {
         let (clerk, conditions) = (
             self.clerk.with_deadline(self.budget.next_request_deadline()?),
             self.lock_state().read_conditions(),
         );
-        let select = Select { conditions, wanted: wanted.clone() };
+        let select = ConditionalSelect { conditions, wanted: wanted.clone() };
         let read = match self.confirms_reads {
             true => clerk.select(select).await.map(|read| (read, true)),
             false => clerk.select_at_leader(select).await,
@@ -326,11 +329,11 @@ impl Attempt {
             !matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
         let ((index, selected), is_confirmed) = read?;
         (notes.is_unconfirmed, notes.granted) = (!is_confirmed, BTreeMap::new());
-        if selected == Selected::Unmet {
+        if selected == SelectResult::Unmet {
             notes.is_stale = true;
             match wanted {
-                Wanted::Page(scan) => notes.missed.1.push(scan.keys),
-                Wanted::Keys(keys) | Wanted::Ttls(keys) => {
+                SelectTarget::Page(scan) => notes.missed.1.push(scan.keys),
+                SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                     notes.missed.0.extend(keys.into_iter().map(|key| key.0))
                 }
             }
@@ -344,21 +347,23 @@ impl Attempt {
         if !self.lock_state().is_unconfirmed {
             return Ok(true);
         }
-        let select =
-            Select { conditions: self.lock_state().read_conditions(), wanted: Wanted::Keys(Vec::new()) };
+        let select = ConditionalSelect {
+            conditions: self.lock_state().read_conditions(),
+            wanted: SelectTarget::Keys(Vec::new()),
+        };
         let length = self.budget.deadline.total();
         // The body may have used up the deadline.
-        let clerk = self
-            .clerk
-            .with_deadline(self.budget.deadline.remaining().max((length / 5).min(COMMIT_MARGIN_MAX)));
+        let clerk = self.clerk.with_deadline(
+            self.budget.deadline.remaining().max((length / 5).min(COMMIT_DEADLINE_MARGIN_MAX)),
+        );
         match clerk.select(select).await {
-            Ok((_, selected)) => Ok(selected != Selected::Unmet),
+            Ok((_, selected)) => Ok(selected != SelectResult::Unmet),
             Err(Error::TooLarge(_)) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, AttemptState> {
+    fn lock_state(&self) -> MutexGuard<'_, TransactionAttemptState> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -405,8 +410,8 @@ impl Clerk {
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        let mut budget = TimeBudget {
-            deadline: Countdown::start(self.deadline),
+        let mut budget = TransactionTimeBudget {
+            deadline: DeadlineCountdown::start(self.deadline),
             slowest: Duration::ZERO,
             was_contended: false,
         };
@@ -417,7 +422,10 @@ impl Clerk {
         let mut bound = clerk.with_one_cluster();
         loop {
             let (notes, begun) = (
-                AttemptState { granted: std::mem::take(&mut granted), ..AttemptState::default() },
+                TransactionAttemptState {
+                    granted: std::mem::take(&mut granted),
+                    ..TransactionAttemptState::default()
+                },
                 Instant::now(),
             );
             let (notes, reads, prefix) = (Arc::new(Mutex::new(notes)), Arc::default(), self.prefix.clone());
@@ -480,7 +488,7 @@ impl Clerk {
                 // Jitter, so that conflicting clients do not all retry at once.
                 let wait = pause.mul_f64((random_u64() % 1_000) as f64 / 1_000.0);
                 tokio::time::sleep(wait.min(budget.next_request_deadline()?)).await;
-                pause = BACKOFF_MAX.min(pause * 2);
+                pause = TRANSACTION_BACKOFF_MAX.min(pause * 2);
             }
             budget.next_request_deadline()?;
         }

@@ -9,8 +9,8 @@ use crate::clerk::machine::{CallId, ClientMachine};
 use crate::clerk::reads::check_key_length;
 use crate::clerk::{Clerk, Pending, Reads, unexpected_response};
 use crate::kv::{
-    Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned,
-    Wanted, WantedKey, pushed_key,
+    CONDITIONS_AND_STEPS_MAX, ConditionalSelect, Limits, PrefixableKeys, SELECT_RESPONSE_BYTES_MAX,
+    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, Versioned, pushed_key,
 };
 use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
 
@@ -140,51 +140,54 @@ impl Clerk {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<(u64, Vec<Option<Versioned>>)> {
-        let keys = keys.into_iter().map(|key| WantedKey(Bytes::copy_from_slice(key.as_ref())));
-        let select = Select { conditions: Vec::new(), wanted: Wanted::Keys(keys.collect()) };
+        let keys = keys.into_iter().map(|key| SelectedKey(Bytes::copy_from_slice(key.as_ref())));
+        let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Keys(keys.collect()) };
         match self.select(select).await? {
-            (index, Selected::Values(values)) => Ok((index, values)),
+            (index, SelectResult::Values(values)) => Ok((index, values)),
             (_, other) => Err(unexpected_response(&other)),
         }
     }
 
     /// A conditional read. Also returns the log index of the state that was read.
-    pub(in crate::clerk) async fn select(&self, select: Select) -> Result<(u64, Selected)> {
+    pub(in crate::clerk) async fn select(&self, select: ConditionalSelect) -> Result<(u64, SelectResult)> {
         self.check_select_size(&select)?;
-        into_selected(self.run_query(Query::Select(select), self.reads).await?)
+        into_select_result(self.run_query(Query::Select(select), self.reads).await?)
     }
 
     /// As [`select`](Self::select) from the leader's state, on a handle without a prefix. Also returns whether the read is
     /// linearizable: it is only if that costs nothing.
-    pub(in crate::clerk) async fn select_at_leader(&self, select: Select) -> Result<((u64, Selected), bool)> {
+    pub(in crate::clerk) async fn select_at_leader(
+        &self,
+        select: ConditionalSelect,
+    ) -> Result<((u64, SelectResult), bool)> {
         self.check_select_size(&select)?;
         let query = Query::Select(select);
         check_key_length(query.longest_key_len())?;
         tokio::task::coop::consume_budget().await;
-        match self.read_lent(Reads::Newest, |loan| self.query_lent_map(loan, &query)) {
-            Some(answer) => Ok((into_selected(answer)?, true)),
+        match self.read_from_lent_map(Reads::Newest, |loan| self.query_lent_map(loan, &query)) {
+            Some(answer) => Ok((into_select_result(answer)?, true)),
             None if self.is_private() => {
-                Ok((into_selected(self.run_query(query, Reads::Newest).await?)?, true))
+                Ok((into_select_result(self.run_query(query, Reads::Newest).await?)?, true))
             }
             None => {
                 let answer = self
                     .run_call(|machine, now, deadline| machine.start_unconfirmed_read(now, deadline, query))
                     .await?;
-                Ok((into_selected(answer)?, false))
+                Ok((into_select_result(answer)?, false))
             }
         }
     }
 
-    fn check_select_size(&self, select: &Select) -> Result<()> {
+    fn check_select_size(&self, select: &ConditionalSelect) -> Result<()> {
         let keys = select.wanted.keys().len();
         let bytes = select.memory_bytes() + (keys + 2 * select.conditions.len()) * self.prefix.len();
         check_read_size(keys.max(select.conditions.len()), bytes)
     }
 }
 
-fn into_selected(answer: ResponseBody) -> Result<(u64, Selected)> {
+fn into_select_result(answer: ResponseBody) -> Result<(u64, SelectResult)> {
     match answer {
-        ResponseBody::Selected { selected: Selected::TooLong, .. } => Err(values_too_long_error()),
+        ResponseBody::Selected { selected: SelectResult::TooLong, .. } => Err(values_too_long_error()),
         ResponseBody::Selected { index, selected } => Ok((index.0, selected)),
         other => Err(unexpected_response(&other)),
     }
@@ -216,9 +219,9 @@ impl Pending {
 
 /// Refuses a read that would not fit into a request.
 pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
-    if keys > PARTS_MAX || bytes > REQUEST_BYTES_MAX {
+    if keys > CONDITIONS_AND_STEPS_MAX || bytes > REQUEST_BYTES_MAX {
         let message = format!(
-            "more than {PARTS_MAX} keys, or {REQUEST_BYTES_MAX} bytes of them, cannot be read at once"
+            "more than {CONDITIONS_AND_STEPS_MAX} keys, or {REQUEST_BYTES_MAX} bytes of them, cannot be read at once"
         );
         return Err(Error::TooLarge(message));
     }
@@ -226,7 +229,9 @@ pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()>
 }
 
 pub(in crate::clerk) fn values_too_long_error() -> Error {
-    Error::TooLarge(format!("values of more than {SELECTED_BYTES_MAX} bytes together cannot be read at once"))
+    Error::TooLarge(format!(
+        "values of more than {SELECT_RESPONSE_BYTES_MAX} bytes together cannot be read at once"
+    ))
 }
 
 fn into_transacted(answer: ResponseBody) -> Result<Transacted> {

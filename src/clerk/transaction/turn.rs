@@ -4,22 +4,28 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::clerk::deadline::Countdown;
+use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, random_u64, unexpected_response};
-use crate::kv::{Keys, PARTS_MAX, Prefixed, Selected, Transacted, Transaction, WantedKey, WithTtl};
+use crate::kv::{
+    CONDITIONS_AND_STEPS_MAX, Keys, PrefixableKeys, SelectResult, SelectedKey, Transacted, Transaction,
+    WithTtl,
+};
 use crate::wire::client::{RequestBody, ResponseBody};
-use crate::wire::turn::{RANGES_MAX, TURN_DURATION_RANGE, TurnId, TurnKeys, TurnRequest};
+use crate::wire::turn::{
+    KEY_RANGES_PER_TURN_MAX, TRANSACTION_TURN_DURATION_RANGE, TransactionTurnId, TransactionTurnKeys,
+    TransactionTurnRequest,
+};
 
 /// The most bytes of keys in a turn. A transaction with more gets a turn on its first ones.
-const COVER_BYTES_MAX: usize = 256 << 10;
+const TRANSACTION_TURN_KEY_BYTES_MAX: usize = 256 << 10;
 
 /// A turn that has begun. Dropping it ends it.
 #[derive(Debug)]
 pub struct Turn {
     clerk: Clerk,
     /// `None` once the commit ends the turn.
-    ticket: Option<TurnId>,
+    ticket: Option<TransactionTurnId>,
     /// The values of its keys, as the leader has applied them: no quorum has confirmed that. `None` if they are too many.
     pub found: Option<Vec<Option<WithTtl>>>,
 }
@@ -27,7 +33,9 @@ pub struct Turn {
 impl Turn {
     /// The length of the turn after a conflict: twice the longer of the last turn and the attempt.
     pub fn length_after_conflict(last: Duration, attempt: Duration) -> Duration {
-        last.max(attempt).saturating_mul(2).clamp(TURN_DURATION_RANGE.0, TURN_DURATION_RANGE.1)
+        last.max(attempt)
+            .saturating_mul(2)
+            .clamp(TRANSACTION_TURN_DURATION_RANGE.0, TRANSACTION_TURN_DURATION_RANGE.1)
     }
 
     /// As [`Clerk::commit`] on `clerk`, ahead of the writes that were held back.
@@ -46,8 +54,10 @@ impl Turn {
 impl Drop for Turn {
     /// Sends the request without waiting. If it is lost, the turn runs out.
     fn drop(&mut self) {
-        if let Some(end) = self.ticket.map(|ticket| RequestBody::Turn(TurnRequest::End(ticket).into())) {
-            let clerk = self.clerk.with_internal_deadline(TURN_DURATION_RANGE.1);
+        if let Some(end) =
+            self.ticket.map(|ticket| RequestBody::Turn(TransactionTurnRequest::End(ticket).into()))
+        {
+            let clerk = self.clerk.with_internal_deadline(TRANSACTION_TURN_DURATION_RANGE.1);
             let _unawaited =
                 clerk.start_call(|machine, now, deadline| machine.start_request(now, deadline, end));
         }
@@ -64,11 +74,18 @@ impl Clerk {
         ranges: &[Keys],
         length: Duration,
     ) -> Result<Option<Turn>> {
-        let (cover, ticket, end) =
-            (self.turn_cover(keys, ranges), TurnId(random_u64()), Countdown::start(self.deadline));
-        let (is_whole, length_ms) =
-            (cover.keys.len() == keys.len(), length.min(TURN_DURATION_RANGE.1).as_millis() as u32);
-        let take = RequestBody::Turn(TurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into());
+        let (cover, ticket, end) = (
+            self.keys_for_transaction_turn(keys, ranges),
+            TransactionTurnId(random_u64()),
+            DeadlineCountdown::start(self.deadline),
+        );
+        let (is_whole, length_ms) = (
+            cover.keys.len() == keys.len(),
+            length.min(TRANSACTION_TURN_DURATION_RANGE.1).as_millis() as u32,
+        );
+        let take = RequestBody::Turn(
+            TransactionTurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into(),
+        );
         let mut turn = Turn { clerk: self.clone(), ticket: Some(ticket), found: None };
         loop {
             let clerk = self.with_deadline(end.remaining());
@@ -78,7 +95,7 @@ impl Clerk {
             {
                 Ok(ResponseBody::Queued) => {}
                 Ok(ResponseBody::Selected { selected, .. }) => {
-                    if let Selected::Ttls(found) = selected {
+                    if let SelectResult::Ttls(found) = selected {
                         turn.found = Some(found).filter(|found| is_whole && found.len() == keys.len());
                     }
                     return Ok(Some(turn));
@@ -93,14 +110,14 @@ impl Clerk {
         }
     }
 
-    fn turn_cover(&self, keys: &[Bytes], ranges: &[Keys]) -> TurnKeys {
-        let mut cover = TurnKeys {
-            keys: keys.iter().take(PARTS_MAX).cloned().map(WantedKey).collect(),
-            ranges: ranges.iter().take(RANGES_MAX).cloned().collect(),
+    fn keys_for_transaction_turn(&self, keys: &[Bytes], ranges: &[Keys]) -> TransactionTurnKeys {
+        let mut cover = TransactionTurnKeys {
+            keys: keys.iter().take(CONDITIONS_AND_STEPS_MAX).cloned().map(SelectedKey).collect(),
+            ranges: ranges.iter().take(KEY_RANGES_PER_TURN_MAX).cloned().collect(),
         };
         cover.keys.iter_mut().for_each(|key| key.0.prepend_prefix(&self.prefix));
         cover.ranges.iter_mut().for_each(|range| range.prepend_prefix(&self.prefix));
-        while cover.memory_bytes() > COVER_BYTES_MAX {
+        while cover.memory_bytes() > TRANSACTION_TURN_KEY_BYTES_MAX {
             cover.keys.truncate(cover.keys.len() / 2);
             cover.ranges.truncate(cover.ranges.len() / 2);
         }

@@ -6,15 +6,15 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
-use crate::kv::{Aborted, Keys, Step, Versioned, add_to_decimal, pushed_key, pushed_keys_range};
+use crate::kv::{Aborted, Keys, TransactionStep, Versioned, add_to_decimal, pushed_key, pushed_keys_range};
 
 /// The steps on ranges are committed first. That equals the caller's order, because a clear drops the earlier steps in its range.
 #[derive(Debug, Default)]
 pub(in crate::clerk) struct WriteSet {
     /// The clears and pushes, in order.
-    on_ranges: Vec<Step>,
+    on_ranges: Vec<TransactionStep>,
     /// The steps on each key, in order, from its latest put or delete on.
-    on_keys: BTreeMap<Bytes, Vec<Step>>,
+    on_keys: BTreeMap<Bytes, Vec<TransactionStep>>,
     /// The version of the commit.
     version: Arc<OnceLock<u64>>,
 }
@@ -35,15 +35,17 @@ impl PushedKey {
 }
 
 impl WriteSet {
-    pub(in crate::clerk) fn push(&mut self, step: Step) {
+    pub(in crate::clerk) fn push(&mut self, step: TransactionStep) {
         match &step {
-            Step::Put { key, .. } | Step::Delete { key } => _ = self.on_keys.insert(key.clone(), vec![step]),
-            Step::Append { key, .. }
-            | Step::Add { key, .. }
-            | Step::Touch { key, .. }
-            | Step::Replace { key, .. } => self.on_keys.entry(key.clone()).or_default().push(step),
-            Step::Insert { .. } => self.on_ranges.push(step),
-            Step::Clear { keys } => {
+            TransactionStep::Put { key, .. } | TransactionStep::Delete { key } => {
+                _ = self.on_keys.insert(key.clone(), vec![step])
+            }
+            TransactionStep::Append { key, .. }
+            | TransactionStep::Add { key, .. }
+            | TransactionStep::Touch { key, .. }
+            | TransactionStep::Replace { key, .. } => self.on_keys.entry(key.clone()).or_default().push(step),
+            TransactionStep::Insert { .. } => self.on_ranges.push(step),
+            TransactionStep::Clear { keys } => {
                 self.on_keys.retain(|key, _| !keys.contains(key));
                 self.on_ranges.push(step);
             }
@@ -60,7 +62,7 @@ impl WriteSet {
     }
 
     /// All steps, in the order of the commit.
-    pub(in crate::clerk) fn steps(&self) -> impl Iterator<Item = Step> {
+    pub(in crate::clerk) fn steps(&self) -> impl Iterator<Item = TransactionStep> {
         self.on_ranges.iter().chain(self.on_keys.values().flatten()).cloned()
     }
 
@@ -72,21 +74,29 @@ impl WriteSet {
     /// The ranges that it clears or pushes into.
     pub(in crate::clerk) fn ranges(&self) -> impl Iterator<Item = Keys> {
         self.on_ranges.iter().filter_map(|step| match step {
-            Step::Clear { keys } => Some(keys.clone()),
-            Step::Insert { prefix, .. } => Some(pushed_keys_range(prefix)),
+            TransactionStep::Clear { keys } => Some(keys.clone()),
+            TransactionStep::Insert { prefix, .. } => Some(pushed_keys_range(prefix)),
             _ => None,
         })
     }
 
     /// Whether the new value of `key` does not depend on the stored one.
     pub(in crate::clerk) fn overwrites(&self, key: &Bytes) -> bool {
-        let overwrites =
-            |step: &Step| matches!(step, Step::Put { .. } | Step::Delete { .. } | Step::Replace { .. });
+        let overwrites = |step: &TransactionStep| {
+            matches!(
+                step,
+                TransactionStep::Put { .. }
+                    | TransactionStep::Delete { .. }
+                    | TransactionStep::Replace { .. }
+            )
+        };
         self.is_cleared(key) || self.on_keys.get(key).is_some_and(|steps| steps.iter().any(overwrites))
     }
 
     fn is_cleared(&self, key: &Bytes) -> bool {
-        self.on_ranges.iter().any(|step| matches!(step, Step::Clear { keys } if keys.contains(key)))
+        self.on_ranges
+            .iter()
+            .any(|step| matches!(step, TransactionStep::Clear { keys } if keys.contains(key)))
     }
 
     /// The value of `key` after these writes, given the `stored` one. A written value has version 0.
@@ -102,15 +112,21 @@ impl WriteSet {
         for (position, step) in self.on_keys.get(key).into_iter().flatten().enumerate() {
             let old = found.as_ref().map(|found| &found.value[..]);
             let new = match step {
-                Step::Put { value, .. } | Step::Replace { value, .. } => Some(value.clone()),
-                Step::Append { value, .. } => Some([old.unwrap_or_default(), value].concat().into()),
-                Step::Add { by, .. } => {
+                TransactionStep::Put { value, .. } | TransactionStep::Replace { value, .. } => {
+                    Some(value.clone())
+                }
+                TransactionStep::Append { value, .. } => {
+                    Some([old.unwrap_or_default(), value].concat().into())
+                }
+                TransactionStep::Add { by, .. } => {
                     let aborted =
                         |why| Error::Undone(Aborted { step: self.count_steps_before(key) + position, why });
                     Some(add_to_decimal(old, *by).map_err(aborted)?.to_string().into())
                 }
-                Step::Delete { .. } => None,
-                Step::Touch { .. } | Step::Insert { .. } | Step::Clear { .. } => continue,
+                TransactionStep::Delete { .. } => None,
+                TransactionStep::Touch { .. }
+                | TransactionStep::Insert { .. }
+                | TransactionStep::Clear { .. } => continue,
             };
             found = new.map(|value| Versioned { value, version: 0 });
         }

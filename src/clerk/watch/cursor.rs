@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use imbl::OrdMap;
 
-use crate::kv::{KeyChange, Keys, LoadedThrough, Versioned, WatchRequest, WatchResponse};
+use crate::kv::{KeyChange, Keys, MirrorLoadProgress, Versioned, WatchRequest, WatchResponse};
 
 /// A consistent snapshot of some keys at one log index. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -110,17 +110,17 @@ impl From<KeyChange> for Change {
 
 /// The position of a watch.
 #[derive(Clone, Debug)]
-pub struct Cursor {
+pub struct WatchCursor {
     /// The watched keys.
     pub keys: Keys,
     /// All changes up to this index were delivered.
     pub after: u64,
 }
 
-impl Cursor {
+impl WatchCursor {
     /// The next request.
     pub fn next_request(&self, wait_ms: u32) -> WatchRequest {
-        WatchRequest { keys: self.keys.clone(), after: self.after, through: LoadedThrough::All, wait_ms }
+        WatchRequest { keys: self.keys.clone(), after: self.after, through: MirrorLoadProgress::All, wait_ms }
     }
 
     /// Continues after the index `until` of another cluster's log, and returns the gap.
@@ -156,7 +156,7 @@ pub struct MirrorState {
     shown: View,
     was_loaded: bool,
     /// A copy that replaces `shown` once it is complete, and how far it is loaded.
-    loading: Option<(View, LoadedThrough)>,
+    loading: Option<(View, MirrorLoadProgress)>,
     /// How often loading has restarted since the copy was last complete.
     load_restarts: u32,
     /// The undelivered changes. Bounded by the keys of the two views, however slow the reader is.
@@ -171,7 +171,7 @@ pub struct MirrorState {
 impl MirrorState {
     /// An empty copy that is yet to be loaded.
     pub fn new(keys: Keys) -> Self {
-        let (shown, loading) = (View::default(), Some((View::default(), LoadedThrough::Nothing)));
+        let (shown, loading) = (View::default(), Some((View::default(), MirrorLoadProgress::Nothing)));
         Self {
             keys,
             shown,
@@ -203,7 +203,7 @@ impl MirrorState {
 
     /// Starts loading a new copy, from another cluster. The old copy is shown until the new one is complete.
     pub fn reload(&mut self) {
-        self.loading = Some((View::default(), LoadedThrough::Nothing));
+        self.loading = Some((View::default(), MirrorLoadProgress::Nothing));
     }
 
     /// How often the map has changed faster than the copy was loaded.
@@ -218,7 +218,7 @@ impl MirrorState {
             Some((view, through)) => {
                 WatchRequest { keys, after: view.index, through: through.clone(), wait_ms: 0 }
             }
-            None => WatchRequest { keys, after: self.shown.index, through: LoadedThrough::All, wait_ms },
+            None => WatchRequest { keys, after: self.shown.index, through: MirrorLoadProgress::All, wait_ms },
         }
     }
 
@@ -227,10 +227,10 @@ impl MirrorState {
         if *request != self.next_request(request.wait_ms) {
             return;
         }
-        if request.through != LoadedThrough::Nothing && response.after != request.after {
+        if request.through != MirrorLoadProgress::Nothing && response.after != request.after {
             sometimes!("a follower loaded its copy again");
             self.load_restarts += u32::from(self.is_loading());
-            self.loading = Some((View::default(), LoadedThrough::Nothing));
+            self.loading = Some((View::default(), MirrorLoadProgress::Nothing));
         } else if let Some((view, through)) = self.loading.take() {
             self.apply_loaded_page(view, through, response);
         } else {
@@ -243,19 +243,24 @@ impl MirrorState {
         }
     }
 
-    fn apply_loaded_page(&mut self, mut view: View, mut through: LoadedThrough, response: WatchResponse) {
+    fn apply_loaded_page(
+        &mut self,
+        mut view: View,
+        mut through: MirrorLoadProgress,
+        response: WatchResponse,
+    ) {
         view.index = response.index;
         response.changes.into_iter().for_each(|changed| _ = view.apply(changed));
         if let Some(page) = response.page {
             let last = page.pairs.last().filter(|_| page.more);
-            through = last.map_or(LoadedThrough::All, |pair| LoadedThrough::Key(pair.key.clone()));
+            through = last.map_or(MirrorLoadProgress::All, |pair| MirrorLoadProgress::Key(pair.key.clone()));
             for pair in page.pairs {
                 view.pairs.insert(pair.key, Versioned { value: pair.value, version: pair.version });
             }
         }
         match through {
-            LoadedThrough::All => self.publish_view(view),
-            LoadedThrough::Nothing | LoadedThrough::Key(_) => self.loading = Some((view, through)),
+            MirrorLoadProgress::All => self.publish_view(view),
+            MirrorLoadProgress::Nothing | MirrorLoadProgress::Key(_) => self.loading = Some((view, through)),
         }
     }
 

@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::fork::ProcessBound;
+use crate::clerk::fork::ForkGuarded;
 
 /// A task that is aborted when this is dropped.
 #[derive(Debug)]
@@ -21,15 +21,15 @@ impl Drop for AbortOnDrop {
 
 /// What the task of a watch or a mirror delivers. Ends after the first error, and with its client.
 #[derive(Debug)]
-pub(super) struct TaskFeed<T> {
+pub(super) struct WatchTaskReceiver<T> {
     pub(super) clerk: Clerk,
-    source: ProcessBound<(mpsc::Receiver<Result<T>>, AbortOnDrop)>,
+    source: ForkGuarded<(mpsc::Receiver<Result<T>>, AbortOnDrop)>,
     has_failed: bool,
 }
 
-impl<T> TaskFeed<T> {
+impl<T> WatchTaskReceiver<T> {
     pub(super) fn new(clerk: Clerk, receiver: mpsc::Receiver<Result<T>>, task: JoinHandle<()>) -> Self {
-        Self { clerk, source: ProcessBound::new((receiver, AbortOnDrop(task))), has_failed: false }
+        Self { clerk, source: ForkGuarded::new((receiver, AbortOnDrop(task))), has_failed: false }
     }
 
     /// The next item of a stream. `take` yields one if there is any, and gets each delivery of the task.

@@ -9,7 +9,7 @@ use futures_core::Stream;
 use tokio::sync::mpsc;
 
 use super::cursor::{MirrorState, Update, View};
-use super::feed::TaskFeed;
+use super::feed::WatchTaskReceiver;
 use super::poll::LONG_POLL_WAIT_MS;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
@@ -17,9 +17,9 @@ use crate::clerk::{Clerk, Reads};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 
 /// The limit on restarts of the initial load, which happen when more changes between two pages than the members' history holds.
-const LOAD_RESTARTS_MAX: u32 = 3;
+const MIRROR_LOAD_RESTARTS_MAX: u32 = 3;
 /// Between two polls for whether the log has reached an index.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MIRROR_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A local copy of some keys that stays up to date until it is dropped: see [`Clerk::mirror`]. Lag never makes it fail.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct Mirror {
     clerk: Clerk,
     state: Arc<SharedMirror>,
     /// Signals a possible update, or the error that ended the mirror.
-    updates: TaskFeed<()>,
+    updates: WatchTaskReceiver<()>,
 }
 
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl SharedMirror {
         if changes != copy.request_cluster {
             return;
         }
-        let confirmed = if response.may_be_cut_short() { copy.confirmed } else { clock::now() };
+        let confirmed = if response.may_be_cut_short() { copy.confirmed } else { clock::time_since_boot() };
         copy.replica.apply_response(request, response);
         if !copy.replica.is_loading() {
             (copy.confirmed, copy.view_cluster) = (confirmed, changes);
@@ -117,11 +117,15 @@ impl Clerk {
     /// As [`watch`](Self::watch); the deadline applies to each page. [`Error::Busy`]: the map changes faster than it loads.
     pub async fn mirror(&self, keys: Keys) -> Result<Mirror> {
         let (replica, changes) = (MirrorState::new(keys), self.cluster_changes());
-        let copy =
-            MirrorCopy { replica, confirmed: clock::now(), request_cluster: changes, view_cluster: changes };
+        let copy = MirrorCopy {
+            replica,
+            confirmed: clock::time_since_boot(),
+            request_cluster: changes,
+            view_cluster: changes,
+        };
         let state = Arc::new(SharedMirror(Mutex::new(copy)));
         while state.with_state(|replica| replica.is_loading()) {
-            if state.with_state(|replica| replica.load_restarts()) >= LOAD_RESTARTS_MAX {
+            if state.with_state(|replica| replica.load_restarts()) >= MIRROR_LOAD_RESTARTS_MAX {
                 return Err(Error::Busy("the map changes faster than these keys are loaded: mirror fewer"));
             }
             state.poll_once(self).await?;
@@ -131,7 +135,7 @@ impl Clerk {
         Ok(Mirror {
             clerk: self.with_reads(Reads::Newest),
             state,
-            updates: TaskFeed::new(self.clone(), updates, task),
+            updates: WatchTaskReceiver::new(self.clone(), updates, task),
         })
     }
 }
@@ -169,7 +173,7 @@ impl Mirror {
             while is_behind() {
                 self.state.poll_once(&self.clerk).await?;
                 if is_behind() {
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep(MIRROR_INDEX_POLL_INTERVAL).await;
                 }
             }
             Ok(())
@@ -183,7 +187,7 @@ impl Mirror {
         if self.clerk.is_forked() {
             return Duration::MAX;
         }
-        clock::now().saturating_sub(self.state.lock().confirmed)
+        clock::time_since_boot().saturating_sub(self.state.lock().confirmed)
     }
 }
 

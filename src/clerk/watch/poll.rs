@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::cursor::Cursor;
+use super::cursor::WatchCursor;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, clock, unexpected_response};
 use crate::kv::{WatchRequest, WatchResponse};
@@ -12,13 +12,13 @@ use crate::wire::client::{Query, ResponseBody};
 pub(in crate::clerk) const LONG_POLL_WAIT_MS: u32 = 5_000;
 
 /// A long poll's time beyond its wait. After a silent member is abandoned, the next one starts the full wait again.
-const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+const LONG_POLL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Between a failed request and its retry.
-pub(in crate::clerk) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(in crate::clerk) const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// An upper bound on the keys that one entry changes by its steps, by clearing a range, and by expiry.
-const CHANGED_BY_ENTRY_MAX: usize = 4_096;
+const KEYS_CHANGED_PER_ENTRY_MAX: usize = 4_096;
 
 impl Clerk {
     pub(in crate::clerk) async fn request_changes(&self, watch: WatchRequest) -> Result<WatchResponse> {
@@ -45,7 +45,7 @@ impl Clerk {
                 .run_watch_query(Query::Entry { watch: Box::new(watch.clone()), skip }, Reads::Own)
                 .await?;
             let Some(entry) = part.changes.first().map(|changed| changed.index) else { return Ok(None) };
-            if part.after != watch.after || whole.changes.len() > CHANGED_BY_ENTRY_MAX {
+            if part.after != watch.after || whole.changes.len() > KEYS_CHANGED_PER_ENTRY_MAX {
                 return Ok(None);
             }
             whole.changes.extend(part.changes);
@@ -68,29 +68,29 @@ impl Clerk {
         watch: &WatchRequest,
     ) -> Result<WatchResponse> {
         let long_polling =
-            self.with_internal_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
-        let mut warn_at = Some(clock::now() + POLL_TIMEOUT);
+            self.with_internal_deadline(Duration::from_millis(watch.wait_ms.into()) + LONG_POLL_GRACE_PERIOD);
+        let mut warn_at = Some(clock::time_since_boot() + LONG_POLL_GRACE_PERIOD);
         loop {
             match long_polling.request_changes(watch.clone()).await {
                 Err(error) if !self.is_permanent_error(&error) => {
-                    match warn_at.take_if(|at| *at <= clock::now()) {
+                    match warn_at.take_if(|at| *at <= clock::time_since_boot()) {
                         Some(_) => tracing::warn!(%error, "a watch gets no response, and keeps trying"),
                         None => tracing::debug!(%error, "cannot poll for changes"),
                     }
                 }
                 ended => return ended,
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(WATCH_RETRY_PAUSE).await;
         }
     }
 
     /// A handle for the cluster that the client has changed to, and that cluster's commit index.
     pub(super) async fn bind_to_new_cluster(&self) -> Result<(Self, u64)> {
         loop {
-            let bound = self.with_one_cluster().with_deadline(POLL_TIMEOUT);
+            let bound = self.with_one_cluster().with_deadline(LONG_POLL_GRACE_PERIOD);
             match bound.applied_index_for(Reads::Newest).await {
                 Err(error) if self.survives_cluster_change(&error) || !self.is_permanent_error(&error) => {
-                    tokio::time::sleep(RETRY_PAUSE).await
+                    tokio::time::sleep(WATCH_RETRY_PAUSE).await
                 }
                 index => return index.map(|index| (bound, index)),
             }
@@ -98,7 +98,7 @@ impl Clerk {
     }
 
     /// Returns when one of these keys may have changed.
-    pub(in crate::clerk) async fn wait_for_key_change(&self, mut cursor: Cursor) -> Result<()> {
+    pub(in crate::clerk) async fn wait_for_key_change(&self, mut cursor: WatchCursor) -> Result<()> {
         while cursor
             .apply_response(self.request_changes_with_retry(&cursor.next_request(LONG_POLL_WAIT_MS)).await?)
             .is_empty()

@@ -7,15 +7,15 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use tokio::sync::{Notify, mpsc};
 
-use super::cursor::{Cursor, Event};
-use super::feed::TaskFeed;
-use super::poll::{LONG_POLL_WAIT_MS, RETRY_PAUSE};
+use super::cursor::{Event, WatchCursor};
+use super::feed::WatchTaskReceiver;
+use super::poll::{LONG_POLL_WAIT_MS, WATCH_RETRY_PAUSE};
 use crate::clerk::Clerk;
 use crate::clerk::error::Result;
 use crate::kv::{Keys, WatchResponse};
 
 /// Responses buffered for a slow reader, of at most 2 MiB each. Beyond that, the members' history is the buffer.
-const BUFFERED_RESPONSES: usize = 8;
+const BUFFERED_WATCH_RESPONSES_MAX: usize = 8;
 
 /// A stream of all changes of some keys, in log order: see [`Clerk::watch`]. Dropping it ends the watch.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub struct Watch {
     /// All changes up to this index were delivered, or are in `events`.
     reached: u64,
     /// The events of each response, and the index at which it ends.
-    deliveries: TaskFeed<(Vec<Event>, u64)>,
+    deliveries: WatchTaskReceiver<(Vec<Event>, u64)>,
     /// Makes the task deliver a response without waiting for a change.
     hurry: Arc<Notify>,
 }
@@ -52,9 +52,9 @@ impl Clerk {
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
         let mut bound = self.with_one_cluster();
         let now = bound.applied_index_for(self.reads).await?;
-        let mut cursor = Cursor { keys, after: after.unwrap_or(now) };
+        let mut cursor = WatchCursor { keys, after: after.unwrap_or(now) };
         let events = cursor.apply_response(bound.request_changes(cursor.next_request(0)).await?).into_iter();
-        let (sender, deliveries) = mpsc::channel(BUFFERED_RESPONSES);
+        let (sender, deliveries) = mpsc::channel(BUFFERED_WATCH_RESPONSES_MAX);
         let (reached, hurry) = (cursor.after, Arc::new(Notify::new()));
         let (clerk, hurried) = (self.clone(), hurry.clone());
         let task = tokio::spawn(async move {
@@ -76,11 +76,16 @@ impl Clerk {
                 }
             }
         });
-        Ok(Watch { events, reached, deliveries: TaskFeed::new(self.clone(), deliveries, task), hurry })
+        Ok(Watch {
+            events,
+            reached,
+            deliveries: WatchTaskReceiver::new(self.clone(), deliveries, task),
+            hurry,
+        })
     }
 
     /// One long poll, which `hurry` cuts short. Also returns whether it did.
-    async fn poll_changes(&self, cursor: &Cursor, hurry: &Notify) -> (Result<WatchResponse>, bool) {
+    async fn poll_changes(&self, cursor: &WatchCursor, hurry: &Notify) -> (Result<WatchResponse>, bool) {
         let (long_request, immediate_request) =
             (cursor.next_request(LONG_POLL_WAIT_MS), cursor.next_request(0));
         let mut long_poll = pin!(self.request_changes_with_retry(&long_request));
@@ -130,7 +135,7 @@ impl Watch {
             }
             // The member that answered is behind, or the log is not that long yet.
             if asked_at.replace(self.reached) == Some(self.reached) {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(WATCH_RETRY_PAUSE).await;
             }
             self.hurry.notify_one();
             let delivery =

@@ -4,15 +4,15 @@ use std::borrow::Cow;
 
 use raftmap_storage::table::{self, Access, Part, Table};
 
-use super::{Layers, ReadResult};
+use super::{ReadResult, StorageLayers};
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::store::footprint::PAIR_FOOTPRINT_BYTES;
-use crate::kv::store::page::StoredPage;
+use crate::kv::store::page::LeafPage;
 use crate::kv::store::pairs::Versioned;
 
 /// A pair in some layer. Its value is read only when it is needed.
 pub(in crate::kv) enum FoundPair<'a> {
-    InTree(&'a StoredPage, StoredPair<'a>),
+    InTree(&'a LeafPage, StoredPair<'a>),
     InTable(&'a Table, table::Found, Access),
 }
 
@@ -47,7 +47,7 @@ impl<'a> FoundPair<'a> {
     }
 }
 
-impl Layers {
+impl StorageLayers {
     /// The pair of a key that has none in the newest layer.
     pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
         if *key > *self.older.last_key || self.tombstones.get(key).is_some() {
@@ -81,14 +81,14 @@ impl Layers {
         pair: StoredPair<'_>,
         replaced: Option<usize>,
     ) -> ReadResult<Option<usize>> {
-        self.tree_bytes += record_bytes(pair.key, pair.value.len());
+        self.tree_bytes += table_record_bytes(pair.key, pair.value.len());
         if let Some(length) = replaced {
-            self.tree_bytes -= record_bytes(pair.key, length);
+            self.tree_bytes -= table_record_bytes(pair.key, length);
             return Ok(replaced);
         }
         if self.tombstones.get(pair.key).is_some() {
             self.tombstones.remove(pair.key);
-            self.tree_bytes -= record_bytes(pair.key, 0);
+            self.tree_bytes -= table_record_bytes(pair.key, 0);
             return Ok(None);
         }
         let found =
@@ -103,14 +103,14 @@ impl Layers {
     /// one's changes.
     pub(in crate::kv) fn on_pair_removed(&mut self, key: &[u8], in_tree: Option<usize>) {
         match in_tree {
-            Some(length) => self.tree_bytes -= record_bytes(key, length),
+            Some(length) => self.tree_bytes -= table_record_bytes(key, length),
             None => self.lookups += 1,
         }
         self.tombstones.put(StoredPair { key, value: &[], version: self.index });
-        self.tree_bytes += record_bytes(key, 0);
+        self.tree_bytes += table_record_bytes(key, 0);
     }
 }
 
-fn record_bytes(key: &[u8], value_length: usize) -> u64 {
+fn table_record_bytes(key: &[u8], value_length: usize) -> u64 {
     (key.len() + value_length) as u64 + PAIR_FOOTPRINT_BYTES
 }

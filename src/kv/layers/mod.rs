@@ -2,7 +2,7 @@
 //!
 //! From newest to oldest, they are the tree, the frozen tree while a snapshot writes it to a table, and the tables. Each layer has
 //! pairs and tombstones, and the newest layer that has a key decides. A map that fits in memory is its tree alone, and has no
-//! [`Layers`].
+//! [`StorageLayers`].
 //!
 //! The layers are no replicated state: members with different layers have the same pairs, outcomes and digest. A read of a table
 //! may fail, and **an error is never an absence**. With [`Access::Cached`], which a map has unless it was made
@@ -20,21 +20,21 @@ pub(super) use self::lookup::FoundPair;
 pub(super) use self::scan::MergedScan;
 use super::machine::StateMachine;
 use super::store::pairs::PairStore;
-use super::store::tree::Tree;
+use super::store::tree::PairTree;
 
 /// The result of anything that may read a table.
 pub type ReadResult<T> = Result<T, TableError>;
 
 /// What a map has besides the pairs of its tree.
 #[derive(Clone, Debug)]
-pub(super) struct Layers {
+pub(super) struct StorageLayers {
     /// The tombstones of the newest layer, as pairs without a value.
-    tombstones: Tree,
+    tombstones: PairTree,
     /// The memory of the newest layer, counted as the quota counts pairs.
     tree_bytes: u64,
     /// How many of its keys were found in a table. A restart repeats those lookups.
     lookups: u64,
-    older: Arc<OlderLayers>,
+    older: Arc<ImmutableLayers>,
     access: Access,
     /// The entry that is being applied, or was applied last.
     pub(super) index: u64,
@@ -42,7 +42,7 @@ pub(super) struct Layers {
 
 /// The layers that no entry changes.
 #[derive(Debug, Default)]
-struct OlderLayers {
+struct ImmutableLayers {
     frozen: Option<FrozenTree>,
     /// Oldest first. Each begins where the one before it ends, or earlier.
     tables: Vec<Table>,
@@ -54,12 +54,12 @@ struct OlderLayers {
 #[derive(Clone, Debug)]
 pub struct FrozenTree {
     name: TableName,
-    pairs: Tree,
-    tombstones: Tree,
+    pairs: PairTree,
+    tombstones: PairTree,
     bytes: u64,
 }
 
-impl OlderLayers {
+impl ImmutableLayers {
     fn new(frozen: Option<FrozenTree>, tables: Vec<Table>) -> Arc<Self> {
         let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(Part::Pairs)?.1[..]));
         let of_frozen = frozen.iter().filter_map(|frozen| Some(frozen.pairs.descending(None).next()?.1.key));
@@ -68,14 +68,21 @@ impl OlderLayers {
     }
 }
 
-impl Layers {
+impl StorageLayers {
     /// An empty tree above these tables, which end at `index`.
     pub(super) fn above_tables(tables: Vec<Table>, index: u64) -> Self {
-        Self::new(OlderLayers::new(None, tables), index)
+        Self::new(ImmutableLayers::new(None, tables), index)
     }
 
-    fn new(older: Arc<OlderLayers>, index: u64) -> Self {
-        Self { tombstones: Tree::default(), tree_bytes: 0, lookups: 0, older, access: Access::Cached, index }
+    fn new(older: Arc<ImmutableLayers>, index: u64) -> Self {
+        Self {
+            tombstones: PairTree::default(),
+            tree_bytes: 0,
+            lookups: 0,
+            older,
+            access: Access::Cached,
+            index,
+        }
     }
 }
 
@@ -113,7 +120,7 @@ impl FrozenTree {
 impl PairStore {
     /// These pairs, for a thread that may wait for the disk.
     pub(super) fn blocking_clone(&self) -> Self {
-        let layers = self.layers.clone().map(|layers| Layers { access: Access::Blocking, ..layers });
+        let layers = self.layers.clone().map(|layers| StorageLayers { access: Access::Blocking, ..layers });
         Self { tree: self.tree.clone(), layers, ttls: self.ttls.clone(), ..*self }
     }
 }
@@ -172,15 +179,15 @@ impl StateMachine {
         let (tables, pairs) = (self.tables().to_vec(), std::mem::take(&mut self.pairs.tree));
         self.pairs.tree.retained = pairs.retained.clone();
         let tombstones = self.pairs.layers.take().map(|layers| layers.tombstones).unwrap_or_default();
-        let older = OlderLayers::new(Some(FrozenTree { name, pairs, tombstones, bytes }), tables);
-        self.pairs.layers = Some(Layers::new(older, name.through));
+        let older = ImmutableLayers::new(Some(FrozenTree { name, pairs, tombstones, bytes }), tables);
+        self.pairs.layers = Some(StorageLayers::new(older, name.through));
     }
 
     /// Puts `table` in the place of the frozen tree, and returns that. `None`: it is not this map's frozen tree that was written.
     pub fn replace_frozen(&mut self, table: &Table) -> Option<FrozenTree> {
         let frozen = self.frozen().filter(|frozen| frozen.name == table.name())?.clone();
         let tables = [self.tables(), std::slice::from_ref(table)].concat();
-        self.pairs.layers.as_mut()?.older = OlderLayers::new(None, tables);
+        self.pairs.layers.as_mut()?.older = ImmutableLayers::new(None, tables);
         Some(frozen)
     }
 
@@ -194,25 +201,25 @@ impl StateMachine {
             return None;
         }
         tables.insert(tables.partition_point(|table| table.name() < merged.name()), merged.clone());
-        self.pairs.layers.as_mut()?.older = OlderLayers::new(self.frozen().cloned(), tables);
+        self.pairs.layers.as_mut()?.older = ImmutableLayers::new(self.frozen().cloned(), tables);
         Some(replaced)
     }
 
     /// The index up to which this map lacks tables, because it was built from another member's changes. Usually 0.
-    pub fn lacks_tables_through(&self) -> u64 {
+    pub fn missing_tables_through_index(&self) -> u64 {
         self.tables().first().map_or(0, |oldest| oldest.name().after)
     }
 
     /// Whether `older` has the tables that this map lacks.
     pub fn can_stack_on_tables_of(&self, older: &Self) -> bool {
-        self.lacks_tables_through() <= older.tables().last().map_or(0, |newest| newest.name().through)
+        self.missing_tables_through_index() <= older.tables().last().map_or(0, |newest| newest.name().through)
     }
 
     /// Takes the tables that this map lacks from `older`, an earlier state of the same log that [has them](Self::can_stack_on_tables_of).
     pub fn stack_on_tables_of(&mut self, older: &Self) {
-        let is_lacking = |table: &&Table| table.name().after < self.lacks_tables_through();
+        let is_lacking = |table: &&Table| table.name().after < self.missing_tables_through_index();
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();
-        let layers = OlderLayers::new(None, tables);
+        let layers = ImmutableLayers::new(None, tables);
         self.pairs.layers.iter_mut().for_each(|own| own.older = layers.clone());
     }
 

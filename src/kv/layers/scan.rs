@@ -7,14 +7,14 @@
 use bytes::Bytes;
 use raftmap_storage::table::{Access, Cursor, Direction, Part, Record, RemovedRange, Table, TableError};
 
-use super::{Layers, ReadResult};
+use super::{ReadResult, StorageLayers};
 use crate::kv::query::scan::Pair;
-use crate::kv::store::tree::{Located, Tree};
+use crate::kv::store::tree::{Located, PairTree};
 
 /// A run of removed pairs is noted whenever it has grown by this many.
-const REMOVED_RUN_NOTED_EVERY: u32 = 16;
+const REMOVED_PAIRS_PER_RUN_RECORD: u32 = 16;
 /// A scan that may not block gives up after this many removed pairs: it must not take long either.
-const CACHED_REMOVED_MAX: u32 = 2_048;
+const NONBLOCKING_SCAN_REMOVED_PAIRS_MAX: u32 = 2_048;
 
 /// The pairs of a range, in order. It is at a pair that exists, or at its end.
 pub(in crate::kv) struct MergedScan<'a> {
@@ -26,7 +26,7 @@ pub(in crate::kv) struct MergedScan<'a> {
     start: &'a [u8],
     end: Option<&'a [u8]>,
     direction: Direction,
-    layers: &'a Layers,
+    layers: &'a StorageLayers,
     /// How many keys were passed as removed.
     removed: u32,
     /// How many more records were skipped than returned.
@@ -42,11 +42,11 @@ struct LayerCursor<'a> {
 
 enum LayerPairs<'a> {
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
-    Table(Cursor, Option<RemovedRun>),
+    Table(Cursor, Option<RunOfRemovedPairs>),
 }
 
 /// Consecutive pairs of a table that are all removed.
-struct RemovedRun {
+struct RunOfRemovedPairs {
     /// The first key, in the scan's direction.
     from: Bytes,
     passed: u32,
@@ -55,14 +55,14 @@ struct RemovedRun {
 }
 
 enum LayerTombstones<'a> {
-    Tree(&'a Tree),
+    Tree(&'a PairTree),
     Table(Box<Cursor>),
 }
 
 impl<'a> MergedScan<'a> {
     /// The keys from `start` up to but excluding `end`, in `tree` and the layers below it.
     pub(in crate::kv) fn new(
-        (tree, layers): (&'a Tree, &'a Layers),
+        (tree, layers): (&'a PairTree, &'a StorageLayers),
         (start, end): (&'a [u8], Option<&'a [u8]>),
         direction: Direction,
     ) -> ReadResult<Self> {
@@ -162,7 +162,7 @@ impl<'a> MergedScan<'a> {
                 break;
             };
             self.removed = self.removed.saturating_add(1);
-            if self.layers.access == Access::Cached && self.removed > CACHED_REMOVED_MAX {
+            if self.layers.access == Access::Cached && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX {
                 return Err(TableError::NotCached);
             }
             // The entry at the current index may be a trial, or applied in part.
@@ -192,7 +192,7 @@ impl<'a> MergedScan<'a> {
             }
             (LayerPairs::Table(cursor, run), Some(index)) => {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
-                let run = run.get_or_insert_with(|| RemovedRun { from: from(), passed: 0, index });
+                let run = run.get_or_insert_with(|| RunOfRemovedPairs { from: from(), passed: 0, index });
                 run.index = run.index.max(index);
                 run.skip_removed_pair(cursor, self.direction, self.layers.index)?;
             }
@@ -208,13 +208,13 @@ impl<'a> MergedScan<'a> {
     }
 }
 
-impl RemovedRun {
+impl RunOfRemovedPairs {
     /// Moves `cursor` beyond its removed pair, or beyond a noted range around it. `now` is the index of the state that is read.
     fn skip_removed_pair(&mut self, cursor: &mut Cursor, direction: Direction, now: u64) -> ReadResult<()> {
         let (table, key) = (cursor.table(), cursor.key().unwrap_or_default());
         let noted = self
             .passed
-            .is_multiple_of(REMOVED_RUN_NOTED_EVERY / 2)
+            .is_multiple_of(REMOVED_PAIRS_PER_RUN_RECORD / 2)
             .then(|| table.removed_around(key, now))
             .flatten();
         self.passed = self.passed.wrapping_add(1);
@@ -227,7 +227,7 @@ impl RemovedRun {
             self.index = self.index.max(index);
             return seek_past(cursor, &far);
         }
-        if self.passed.is_multiple_of(REMOVED_RUN_NOTED_EVERY) {
+        if self.passed.is_multiple_of(REMOVED_PAIRS_PER_RUN_RECORD) {
             let (from, to) = (self.from.clone(), Bytes::copy_from_slice(key));
             let (first, last) = if direction == Direction::Ascending { (from, to) } else { (to, from) };
             table.note_removed(RemovedRange { first, last, index: self.index });

@@ -12,18 +12,18 @@ use imbl::OrdMap;
 use raftmap_storage::types::Index;
 use serde::{Deserialize, Serialize};
 
-use super::scan::{PAGE_PAIRS, Page, Scan};
-use super::select::WantedKey;
+use super::scan::{Page, SCAN_PAGE_PAIRS_MAX, Scan};
+use super::select::SelectedKey;
 use crate::codec::{self, optional_octets};
 use crate::kv::layers::{FrozenTree, ReadResult};
 use crate::kv::machine::StateMachine;
 use crate::kv::store::pairs::{PairStore, Versioned};
-use crate::kv::transaction::PARTS_MAX;
+use crate::kv::transaction::CONDITIONS_AND_STEPS_MAX;
 
 /// The most pairs that one request counts.
-const COUNTED_PER_REQUEST_MAX: u32 = 5 * PAGE_PAIRS;
+const PAIRS_COUNTED_PER_REQUEST_MAX: u32 = 5 * SCAN_PAGE_PAIRS_MAX;
 
-/// Names a read snapshot. A retried [`SnapshotRequest::Open`] may find a later state, and never replaces the earlier one.
+/// Names a read snapshot. A retried [`ReadSnapshotRequest::Open`] may find a later state, and never replaces the earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReadSnapshotId {
     /// The log index of its state.
@@ -34,23 +34,23 @@ pub struct ReadSnapshotId {
 
 /// A request about a read snapshot. Each may be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SnapshotRequest {
+pub enum ReadSnapshotRequest {
     /// Holds the applied state, whose index is in the response.
     Open {
         /// See [`ReadSnapshotId::token`].
         token: u64,
     },
     /// Reads from a held state.
-    Read(ReadSnapshotId, SnapshotRead),
+    Read(ReadSnapshotId, ReadSnapshotQuery),
     /// Releases a held state.
     Close(ReadSnapshotId),
 }
 
 /// The data that one request reads from a read snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SnapshotRead {
+pub enum ReadSnapshotQuery {
     /// The values of some keys.
-    Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
+    Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<SelectedKey>),
     /// A page in ascending key order.
     Page(Scan),
     /// A page in descending key order, of the keys below the scan's `after`.
@@ -59,9 +59,9 @@ pub enum SnapshotRead {
     Count(Scan),
 }
 
-/// The result of a [`SnapshotRequest`].
+/// The result of a [`ReadSnapshotRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SnapshotResponse {
+pub enum ReadSnapshotResponse {
     /// The state is held.
     Opened,
     /// The member holds as many read snapshots as it may.
@@ -113,7 +113,7 @@ impl ReadSnapshotLimits {
 #[derive(Debug)]
 pub struct ReadSnapshots {
     limits: ReadSnapshotLimits,
-    held: HeldStates,
+    held: ReadSnapshotStates,
     revision: u64,
     /// The bytes of each tree that was written to a table, and the indexes of the states that hold it.
     written_trees: Vec<(RangeInclusive<u64>, u64)>,
@@ -123,14 +123,18 @@ pub struct ReadSnapshots {
 
 /// The states of a member's read snapshots, each with its expiry time by the member's clock. A clone is one pointer.
 #[derive(Clone, Debug, Default)]
-pub struct HeldStates(OrdMap<ReadSnapshotId, (Arc<PairStore>, Duration)>);
+pub struct ReadSnapshotStates(OrdMap<ReadSnapshotId, (Arc<PairStore>, Duration)>);
 
-impl HeldStates {
+impl ReadSnapshotStates {
     /// Reads from a state, if it is held.
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn read(&self, id: ReadSnapshotId, read: &SnapshotRead) -> ReadResult<Option<SnapshotResponse>> {
+    pub fn read(
+        &self,
+        id: ReadSnapshotId,
+        read: &ReadSnapshotQuery,
+    ) -> ReadResult<Option<ReadSnapshotResponse>> {
         self.0.get(&id).map(|(pairs, _)| pairs.read(read)).transpose()
     }
 
@@ -151,7 +155,7 @@ impl HeldStates {
     }
 }
 
-impl SnapshotRequest {
+impl ReadSnapshotRequest {
     /// The read snapshot that it needs.
     pub fn id(&self) -> Option<ReadSnapshotId> {
         match self {
@@ -161,13 +165,15 @@ impl SnapshotRequest {
     }
 
     /// The keys that it lists, and the range that it scans.
-    pub fn keys_and_scan(&self) -> (&[WantedKey], Option<&Scan>) {
+    pub fn keys_and_scan(&self) -> (&[SelectedKey], Option<&Scan>) {
         match self {
             Self::Open { .. } | Self::Close(_) => (&[], None),
-            Self::Read(_, SnapshotRead::Keys(keys)) => (keys, None),
+            Self::Read(_, ReadSnapshotQuery::Keys(keys)) => (keys, None),
             Self::Read(
                 _,
-                SnapshotRead::Page(scan) | SnapshotRead::PageBack(scan) | SnapshotRead::Count(scan),
+                ReadSnapshotQuery::Page(scan)
+                | ReadSnapshotQuery::PageBack(scan)
+                | ReadSnapshotQuery::Count(scan),
             ) => (&[], Some(scan)),
         }
     }
@@ -193,7 +199,7 @@ impl ReadSnapshots {
     pub fn new(limits: ReadSnapshotLimits) -> Self {
         Self {
             limits,
-            held: HeldStates::default(),
+            held: ReadSnapshotStates::default(),
             revision: 0,
             written_trees: Vec::new(),
             written_bytes_max: 0,
@@ -201,7 +207,7 @@ impl ReadSnapshots {
     }
 
     /// The states that are held now.
-    pub fn states(&self) -> HeldStates {
+    pub fn states(&self) -> ReadSnapshotStates {
         self.held.clone()
     }
 
@@ -254,13 +260,13 @@ impl ReadSnapshots {
         &mut self,
         now: Duration,
         map: &mut StateMachine,
-        request: &SnapshotRequest,
-    ) -> ReadResult<(Index, SnapshotResponse)> {
+        request: &ReadSnapshotRequest,
+    ) -> ReadResult<(Index, ReadSnapshotResponse)> {
         Ok(match request {
-            SnapshotRequest::Open { .. } if self.held.0.len() >= self.limits.count => {
-                (map.applied_index(), SnapshotResponse::TooMany)
+            ReadSnapshotRequest::Open { .. } if self.held.0.len() >= self.limits.count => {
+                (map.applied_index(), ReadSnapshotResponse::TooMany)
             }
-            SnapshotRequest::Open { token } => {
+            ReadSnapshotRequest::Open { token } => {
                 let id = ReadSnapshotId { index: map.applied_index(), token: *token };
                 let pairs = PairStore {
                     tree: map.pairs.tree.clone(),
@@ -270,15 +276,15 @@ impl ReadSnapshots {
                 map.pairs.tree.retained.set_newest(Some(&pairs.tree));
                 self.held.0.insert(id, (pairs.into(), now.saturating_add(self.limits.lifetime)));
                 self.revision += 1;
-                (id.index, SnapshotResponse::Opened)
+                (id.index, ReadSnapshotResponse::Opened)
             }
-            SnapshotRequest::Read(id, read) => {
-                (id.index, self.held.read(*id, read)?.unwrap_or(SnapshotResponse::Gone))
+            ReadSnapshotRequest::Read(id, read) => {
+                (id.index, self.held.read(*id, read)?.unwrap_or(ReadSnapshotResponse::Gone))
             }
-            SnapshotRequest::Close(id) => {
+            ReadSnapshotRequest::Close(id) => {
                 self.release(*id);
                 self.enforce_memory_limit(map);
-                (id.index, SnapshotResponse::Gone)
+                (id.index, ReadSnapshotResponse::Gone)
             }
         })
     }
@@ -306,7 +312,7 @@ impl ReadSnapshots {
 
     /// Releases all, because the map is replaced: each would keep the whole old map alive.
     pub fn clear(&mut self) {
-        (self.held, self.revision) = (HeldStates::default(), self.revision + 1);
+        (self.held, self.revision) = (ReadSnapshotStates::default(), self.revision + 1);
         self.written_trees.clear();
     }
 }
@@ -316,21 +322,22 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn read(&self, read: &SnapshotRead) -> ReadResult<SnapshotResponse> {
+    pub fn read(&self, read: &ReadSnapshotQuery) -> ReadResult<ReadSnapshotResponse> {
         self.pairs.read(read)
     }
 }
 
 impl PairStore {
-    fn read(&self, read: &SnapshotRead) -> ReadResult<SnapshotResponse> {
+    fn read(&self, read: &ReadSnapshotQuery) -> ReadResult<ReadSnapshotResponse> {
         Ok(match read {
-            SnapshotRead::Keys(keys) => self
+            ReadSnapshotQuery::Keys(keys) => self
                 .get_each(keys, |_, found| found)?
-                .map_or(SnapshotResponse::TooLong, SnapshotResponse::Values),
-            SnapshotRead::Page(scan) => SnapshotResponse::Page(self.scan(scan)?),
-            SnapshotRead::PageBack(scan) => SnapshotResponse::Page(self.scan_back(scan)?),
-            SnapshotRead::Count(scan) => {
-                let (limit, mut seen, mut last) = (scan.limit.clamp(1, COUNTED_PER_REQUEST_MAX), 0, None);
+                .map_or(ReadSnapshotResponse::TooLong, ReadSnapshotResponse::Values),
+            ReadSnapshotQuery::Page(scan) => ReadSnapshotResponse::Page(self.scan(scan)?),
+            ReadSnapshotQuery::PageBack(scan) => ReadSnapshotResponse::Page(self.scan_back(scan)?),
+            ReadSnapshotQuery::Count(scan) => {
+                let (limit, mut seen, mut last) =
+                    (scan.limit.clamp(1, PAIRS_COUNTED_PER_REQUEST_MAX), 0, None);
                 self.for_each_key(&scan.keys, scan.after.as_deref(), |key, _| {
                     seen += 1;
                     if seen == limit {
@@ -338,7 +345,7 @@ impl PairStore {
                     }
                     seen <= limit
                 })?;
-                SnapshotResponse::Counted {
+                ReadSnapshotResponse::Counted {
                     pairs: seen.min(limit).into(),
                     last: last.filter(|_| seen > limit),
                 }

@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{self, octets, optional_octets};
 use crate::kv::layers::{MergedScan, ReadResult};
 use crate::kv::prefix::first_key_after_prefix;
-use crate::kv::store::page::StoredPage;
+use crate::kv::store::page::LeafPage;
 use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::Located;
 
 /// The maximum number of pairs in a page, whatever the request's limit.
-pub const PAGE_PAIRS: u32 = 10_000;
+pub const SCAN_PAGE_PAIRS_MAX: u32 = 10_000;
 /// The maximum size of a page's keys and values: 1 MiB. The first pair is always included, whatever its size.
-pub const PAGE_BYTES: u64 = 1024 * 1024;
+pub const SCAN_PAGE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The most pairs for which a page has room from the start: the limit of a scan says little about its range.
-const PREALLOCATED_PAIRS: usize = 16;
+const PREALLOCATED_PAGE_PAIRS_MAX: usize = 16;
 
 /// Which keys to read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,14 +29,14 @@ pub struct Scan {
     /// Return only keys after this one, the last key of the previous page.
     #[serde(with = "optional_octets")]
     pub after: Option<Bytes>,
-    /// The maximum number of pairs, clamped to between 1 and [`PAGE_PAIRS`].
+    /// The maximum number of pairs, clamped to between 1 and [`SCAN_PAGE_PAIRS_MAX`].
     pub limit: u32,
 }
 
 impl Scan {
     /// A scan of all keys that start with `prefix`, with the largest page size.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
-        Self { keys: Keys::prefix(prefix), after: None, limit: PAGE_PAIRS }
+        Self { keys: Keys::prefix(prefix), after: None, limit: SCAN_PAGE_PAIRS_MAX }
     }
 
     /// The length of the longest key in the request.
@@ -84,7 +84,7 @@ pub struct Pair {
 /// One page of a scan's results, in ascending key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// At most [`PAGE_PAIRS`] and about [`PAGE_BYTES`].
+    /// At most [`SCAN_PAGE_PAIRS_MAX`] and about [`SCAN_PAGE_BYTES_MAX`].
     #[serde(deserialize_with = "codec::at_most::<{ PAGE_PAIRS as usize }, _, _>")]
     pub pairs: Vec<Pair>,
     /// Whether the range has more keys after this page.
@@ -242,13 +242,13 @@ impl PairStore {
 
 /// The page that [`fill_page`] gives for the same pairs.
 fn fill_page_from_layers(mut pairs: MergedScan<'_>, limit: u32) -> ReadResult<Page> {
-    let (limit, mut bytes) = (limit.clamp(1, PAGE_PAIRS) as usize, 0);
-    let mut page = Vec::with_capacity(limit.min(PREALLOCATED_PAIRS));
+    let (limit, mut bytes) = (limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize, 0);
+    let mut page = Vec::with_capacity(limit.min(PREALLOCATED_PAGE_PAIRS_MAX));
     while page.len() < limit
         && let Some(pair) = pairs.current_pair()?
     {
         bytes += pair.key.len() as u64 + pair.value.len() as u64;
-        if bytes > PAGE_BYTES && !page.is_empty() {
+        if bytes > SCAN_PAGE_BYTES_MAX && !page.is_empty() {
             break;
         }
         page.push(pair);
@@ -259,12 +259,12 @@ fn fill_page_from_layers(mut pairs: MergedScan<'_>, limit: u32) -> ReadResult<Pa
 
 /// Keys and values are slices of the stored pages: a stored page costs one allocation, and its pairs none.
 fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {
-    let (limit, mut bytes) = (limit.clamp(1, PAGE_PAIRS) as usize, 0);
-    let mut page = Page { pairs: Vec::with_capacity(limit.min(PREALLOCATED_PAIRS)), more: false };
-    let mut current: Option<(&StoredPage, Option<Bytes>)> = None;
+    let (limit, mut bytes) = (limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize, 0);
+    let mut page = Page { pairs: Vec::with_capacity(limit.min(PREALLOCATED_PAGE_PAIRS_MAX)), more: false };
+    let mut current: Option<(&LeafPage, Option<Bytes>)> = None;
     for (from, pair) in pairs {
         bytes += pair.key.len() as u64 + pair.value.len() as u64;
-        page.more = page.pairs.len() == limit || (bytes > PAGE_BYTES && !page.pairs.is_empty());
+        page.more = page.pairs.len() == limit || (bytes > SCAN_PAGE_BYTES_MAX && !page.pairs.is_empty());
         if page.more {
             break;
         }

@@ -11,35 +11,35 @@ use crate::kv::command::LogTime;
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::store::pairs::{PairStore, Versioned};
-use crate::kv::transaction::{Condition, PARTS_MAX};
+use crate::kv::transaction::{CONDITIONS_AND_STEPS_MAX, Condition};
 
 /// The maximum total size of the values in one response: 2 MiB.
-pub const SELECTED_BYTES_MAX: usize = 2 << 20;
+pub const SELECT_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 /// A read that is served only if its conditions are met.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Select {
+pub struct ConditionalSelect {
     /// The conditions that must hold.
     #[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")]
     pub conditions: Vec<Condition>,
     /// The data to read.
-    pub wanted: Wanted,
+    pub wanted: SelectTarget,
 }
 
-/// The data that one [`Select`] reads.
+/// The data that one [`ConditionalSelect`] reads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wanted {
+pub enum SelectTarget {
     /// The values of some keys.
-    Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
+    Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<SelectedKey>),
     /// A page of pairs.
     Page(Scan),
     /// The values of some keys, with their remaining TTLs.
-    Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
+    Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<SelectedKey>),
 }
 
-impl Wanted {
+impl SelectTarget {
     /// The individually listed keys; empty for a page.
-    pub fn keys(&self) -> &[WantedKey] {
+    pub fn keys(&self) -> &[SelectedKey] {
         match self {
             Self::Keys(keys) | Self::Ttls(keys) => keys,
             Self::Page(_) => &[],
@@ -59,24 +59,24 @@ pub struct WithTtl {
 
 /// One key of a multi-key read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WantedKey(#[serde(with = "octets")] pub Bytes);
+pub struct SelectedKey(#[serde(with = "octets")] pub Bytes);
 
-/// The result of a [`Select`], read from one state of the map.
+/// The result of a [`ConditionalSelect`], read from one state of the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Selected {
+pub enum SelectResult {
     /// The values of the keys, in request order.
     Values(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<Versioned>>),
     /// The pairs.
     Page(Page),
     /// A condition was not met.
     Unmet,
-    /// The values have more bytes than [`SELECTED_BYTES_MAX`].
+    /// The values have more bytes than [`SELECT_RESPONSE_BYTES_MAX`].
     TooLong,
     /// As `Values`, with their remaining TTLs.
     Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<WithTtl>>),
 }
 
-impl Selected {
+impl SelectResult {
     /// The approximate number of bytes read.
     pub fn bytes(&self) -> usize {
         match self {
@@ -86,20 +86,20 @@ impl Selected {
                 page.pairs.iter().map(|pair| size_of_val(pair) + pair.key.len() + pair.value.len()).sum()
             }
             Self::Unmet => 0,
-            Self::TooLong => SELECTED_BYTES_MAX,
+            Self::TooLong => SELECT_RESPONSE_BYTES_MAX,
         }
     }
 }
 
-impl Select {
+impl ConditionalSelect {
     /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
         let conditions = self.conditions.iter().map(Condition::longest_key).max().unwrap_or_default();
         conditions.max(match &self.wanted {
-            Wanted::Keys(keys) | Wanted::Ttls(keys) => {
+            SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                 keys.iter().map(|key| key.0.len()).max().unwrap_or_default()
             }
-            Wanted::Page(scan) => scan.longest_key(),
+            SelectTarget::Page(scan) => scan.longest_key(),
         })
     }
 
@@ -127,38 +127,39 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn select(&self, select: &Select, now: LogTime) -> ReadResult<Selected> {
+    pub fn select(&self, select: &ConditionalSelect, now: LogTime) -> ReadResult<SelectResult> {
         if self.pairs.first_unmet_condition(&select.conditions)?.is_some() {
-            return Ok(Selected::Unmet);
+            return Ok(SelectResult::Unmet);
         }
         let with_ttl = |key: &[u8], found| {
             let left = |end: &LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
             WithTtl { found, left: self.pairs.ttls.expiries.get(key).map(left) }
         };
         Ok(match &select.wanted {
-            Wanted::Page(scan) => Selected::Page(self.scan(scan)?),
-            Wanted::Keys(keys) => {
-                self.pairs.get_each(keys, |_, found| found)?.map_or(Selected::TooLong, Selected::Values)
-            }
-            Wanted::Ttls(keys) => {
-                self.pairs.get_each(keys, with_ttl)?.map_or(Selected::TooLong, Selected::Ttls)
+            SelectTarget::Page(scan) => SelectResult::Page(self.scan(scan)?),
+            SelectTarget::Keys(keys) => self
+                .pairs
+                .get_each(keys, |_, found| found)?
+                .map_or(SelectResult::TooLong, SelectResult::Values),
+            SelectTarget::Ttls(keys) => {
+                self.pairs.get_each(keys, with_ttl)?.map_or(SelectResult::TooLong, SelectResult::Ttls)
             }
         })
     }
 }
 
 impl PairStore {
-    /// Maps each key's value through `convert`; `None` if the values exceed [`SELECTED_BYTES_MAX`] in total.
+    /// Maps each key's value through `convert`; `None` if the values exceed [`SELECT_RESPONSE_BYTES_MAX`] in total.
     pub(super) fn get_each<T>(
         &self,
-        keys: &[WantedKey],
+        keys: &[SelectedKey],
         convert: impl Fn(&[u8], Versioned) -> T,
     ) -> ReadResult<Option<Vec<Option<T>>>> {
         let (mut all, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-        for WantedKey(key) in keys {
+        for SelectedKey(key) in keys {
             let found = self.get(key)?;
             bytes += found.as_ref().map_or(0, |found| found.value.len());
-            if bytes > SELECTED_BYTES_MAX {
+            if bytes > SELECT_RESPONSE_BYTES_MAX {
                 return Ok(None);
             }
             all.push(found.map(|found| convert(key, found)));

@@ -4,17 +4,17 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::history::{Effect, History};
-use super::scan::{Keys, PAGE_PAIRS, Page, Scan};
+use super::history::{ChangeHistory, KeyEffect};
+use super::scan::{Keys, Page, SCAN_PAGE_PAIRS_MAX, Scan};
 use crate::codec::{self, octets, optional_octets};
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 
 /// The maximum size of the changes in one response. A larger entry is reported as a gap, and then requested in parts.
-const RESPONSE_BYTES_MAX: usize = 2 << 20;
+const WATCH_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The size charged for each change in addition to its key and value.
-const CHANGE_OVERHEAD_BYTES: usize = 256;
-const CHANGES_MAX: usize = RESPONSE_BYTES_MAX / CHANGE_OVERHEAD_BYTES;
+const WATCH_CHANGE_OVERHEAD_BYTES: usize = 256;
+const CHANGES_PER_WATCH_RESPONSE_MAX: usize = WATCH_RESPONSE_BYTES_MAX / WATCH_CHANGE_OVERHEAD_BYTES;
 
 /// Requests the changes after the index `after`, for a mirror that has loaded `keys` up to `through`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,14 +24,14 @@ pub struct WatchRequest {
     /// The log index of the client's mirror.
     pub after: u64,
     /// How much of the range the mirror has loaded.
-    pub through: LoadedThrough,
+    pub through: MirrorLoadProgress,
     /// How long the member may wait for a change if there is none yet (long polling).
     pub wait_ms: u32,
 }
 
 /// How much of the watched range a mirror has loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LoadedThrough {
+pub enum MirrorLoadProgress {
     /// None yet.
     Nothing,
     /// The keys up to and including this one.
@@ -72,28 +72,32 @@ pub struct KeyChange {
 impl WatchRequest {
     /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
-        self.keys.longest_bound().max(if let LoadedThrough::Key(key) = &self.through { key.len() } else { 0 })
+        self.keys.longest_bound().max(if let MirrorLoadProgress::Key(key) = &self.through {
+            key.len()
+        } else {
+            0
+        })
     }
 
     fn is_key_loaded(&self, key: &[u8]) -> bool {
         match &self.through {
-            LoadedThrough::Nothing => false,
-            LoadedThrough::Key(last) => key <= &last[..] && self.keys.contains(key),
-            LoadedThrough::All => self.keys.contains(key),
+            MirrorLoadProgress::Nothing => false,
+            MirrorLoadProgress::Key(last) => key <= &last[..] && self.keys.contains(key),
+            MirrorLoadProgress::All => self.keys.contains(key),
         }
     }
 }
 
 impl KeyChange {
-    fn from_history((index, key, effect): (u64, &[u8], Effect<'_>)) -> Self {
+    fn from_history((index, key, effect): (u64, &[u8], KeyEffect<'_>)) -> Self {
         let value =
-            if let Effect::Stored(value) = effect { Some(Bytes::copy_from_slice(value)) } else { None };
-        Self { index, key: Bytes::copy_from_slice(key), value, expired: effect == Effect::Expired }
+            if let KeyEffect::Stored(value) = effect { Some(Bytes::copy_from_slice(value)) } else { None };
+        Self { index, key: Bytes::copy_from_slice(key), value, expired: effect == KeyEffect::Expired }
     }
 
     /// The size charged against a response's limit.
     fn charged_bytes(&self) -> usize {
-        CHANGE_OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+        WATCH_CHANGE_OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
@@ -105,7 +109,7 @@ impl WatchResponse {
 
     /// Whether this response is so long that it may end before the member's latest entry.
     pub(crate) fn may_be_cut_short(&self) -> bool {
-        self.changes.iter().map(KeyChange::charged_bytes).sum::<usize>() > RESPONSE_BYTES_MAX / 4
+        self.changes.iter().map(KeyChange::charged_bytes).sum::<usize>() > WATCH_RESPONSE_BYTES_MAX / 4
     }
 }
 
@@ -114,7 +118,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn serve_watch(&self, history: &History, watch: &WatchRequest) -> ReadResult<WatchResponse> {
+    pub fn serve_watch(&self, history: &ChangeHistory, watch: &WatchRequest) -> ReadResult<WatchResponse> {
         let (response, scan) = self.watch_changes(history, watch);
         Ok(WatchResponse { page: scan.map(|scan| self.scan(&scan)).transpose()?, ..response })
     }
@@ -122,29 +126,29 @@ impl StateMachine {
     /// The response to a watch request without its page, and the scan of this very state that gives the page, if it has one.
     pub(crate) fn watch_changes(
         &self,
-        history: &History,
+        history: &ChangeHistory,
         watch: &WatchRequest,
     ) -> (WatchResponse, Option<Scan>) {
         let applied = self.applied.index.0;
         let response = match watch.through {
-            LoadedThrough::Nothing => WatchResponse::without_changes(applied..applied),
-            LoadedThrough::Key(_) | LoadedThrough::All => changes_that_fit(history, watch, applied),
+            MirrorLoadProgress::Nothing => WatchResponse::without_changes(applied..applied),
+            MirrorLoadProgress::Key(_) | MirrorLoadProgress::All => changes_that_fit(history, watch, applied),
         };
         let after = match &watch.through {
-            LoadedThrough::Nothing => None,
-            LoadedThrough::Key(last) if (response.after, response.index) == (watch.after, applied) => {
+            MirrorLoadProgress::Nothing => None,
+            MirrorLoadProgress::Key(last) if (response.after, response.index) == (watch.after, applied) => {
                 Some(last.clone())
             }
-            LoadedThrough::Key(_) | LoadedThrough::All => return (response, None),
+            MirrorLoadProgress::Key(_) | MirrorLoadProgress::All => return (response, None),
         };
-        (response, Some(Scan { keys: watch.keys.clone(), after, limit: PAGE_PAIRS }))
+        (response, Some(Scan { keys: watch.keys.clone(), after, limit: SCAN_PAGE_PAIRS_MAX }))
     }
 
     /// The changes of the first entry that has any, omitting the first `skip`. Until the last of them is included, the response's
     /// index is the one before that entry.
     pub(crate) fn watch_entry_part(
         &self,
-        history: &History,
+        history: &ChangeHistory,
         watch: &WatchRequest,
         skip: u32,
     ) -> WatchResponse {
@@ -159,7 +163,7 @@ impl StateMachine {
             all.take_while(|(index, ..)| *index == entry).skip(skip as usize).map(KeyChange::from_history)
         {
             bytes += changed.charged_bytes();
-            if bytes > RESPONSE_BYTES_MAX {
+            if bytes > WATCH_RESPONSE_BYTES_MAX {
                 response.index = entry - 1;
                 break;
             }
@@ -170,7 +174,7 @@ impl StateMachine {
 }
 
 /// As many whole entries as fit into one response.
-fn changes_that_fit(history: &History, watch: &WatchRequest, applied: u64) -> WatchResponse {
+fn changes_that_fit(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
     let after = watch.after.max(history.complete_after()).min(applied);
     let (mut response, mut bytes) = (WatchResponse::without_changes(after..applied), 0);
     for changed in history
@@ -180,7 +184,7 @@ fn changes_that_fit(history: &History, watch: &WatchRequest, applied: u64) -> Wa
     {
         let index = changed.index;
         bytes += changed.charged_bytes();
-        if bytes > RESPONSE_BYTES_MAX {
+        if bytes > WATCH_RESPONSE_BYTES_MAX {
             response.changes.retain(|change| change.index < index);
             response.index = index - 1;
             return if response.changes.is_empty() {

@@ -28,34 +28,34 @@ use raftmap_storage::types::{Index, Position};
 use smallvec::SmallVec;
 
 use crate::kv::cached_reply::CachedReply;
-use crate::kv::command::{LogTime, Owner, SessionId};
+use crate::kv::command::{LogTime, SessionId, SessionOwner};
 use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::{ExecutedRequest, Session};
 
 /// The format version that every release reads.
-pub(in crate::kv) const FIRST_FORMAT_VERSION: u8 = 1;
+pub(in crate::kv) const FIRST_SNAPSHOT_FORMAT_VERSION: u8 = 1;
 /// The newest format version.
-pub(in crate::kv) const FORMAT_VERSION: u8 = 2;
+pub(in crate::kv) const NEWEST_SNAPSHOT_FORMAT_VERSION: u8 = 2;
 /// Added to the version of a content without pairs, which no earlier release can then take for an empty map.
-pub(in crate::kv) const WITH_TABLES_FLAG: u8 = 128;
+pub(in crate::kv) const SNAPSHOT_HAS_TABLES_FLAG: u8 = 128;
 const _: () = assert!(
-    are_needed_by(&[WITH_TABLES_FLAG + FIRST_FORMAT_VERSION])
-        && are_needed_by(&[WITH_TABLES_FLAG + FORMAT_VERSION]),
+    are_needed_by(&[SNAPSHOT_HAS_TABLES_FLAG + FIRST_SNAPSHOT_FORMAT_VERSION])
+        && are_needed_by(&[SNAPSHOT_HAS_TABLES_FLAG + NEWEST_SNAPSHOT_FORMAT_VERSION]),
     "storage verifies the tables of these versions"
 );
 /// Bytes before a record's body.
-pub(in crate::kv) const RECORD_HEADER_BYTES: usize = 5;
-const HEAD_BODY_BYTES: usize = 64;
-const TTL_FIXED_BYTES: usize = 8;
-const TABLES_BODY_BYTES: usize = 8;
-const PAIR_FIXED_BYTES: usize = 12;
-const SESSION_FIXED_BYTES: usize = 48;
-const REPLY_BYTES: usize = 33;
+pub(in crate::kv) const SNAPSHOT_RECORD_HEADER_BYTES: usize = 5;
+const SNAPSHOT_HEAD_RECORD_BYTES: usize = 64;
+const TTL_RECORD_FIXED_BYTES: usize = 8;
+const SNAPSHOT_TABLES_RECORD_BYTES: usize = 8;
+const PAIR_RECORD_FIXED_BYTES: usize = 12;
+const SESSION_RECORD_FIXED_BYTES: usize = 48;
+const ENCODED_CACHED_REPLY_BYTES: usize = 33;
 
 /// Record kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::kv) enum RecordKind {
+pub(in crate::kv) enum SnapshotRecordKind {
     Head = 1,
     Pair = 2,
     Session = 3,
@@ -65,7 +65,7 @@ pub(in crate::kv) enum RecordKind {
 
 /// The first record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::kv) struct HeadRecord {
+pub(in crate::kv) struct SnapshotHeadRecord {
     pub(in crate::kv) limits: Limits,
     pub(in crate::kv) log_time: LogTime,
     pub(in crate::kv) applied: Position,
@@ -75,7 +75,7 @@ pub(in crate::kv) struct HeadRecord {
     pub(in crate::kv) ttls: u64,
 }
 
-impl RecordKind {
+impl SnapshotRecordKind {
     pub(in crate::kv) fn from_byte(byte: u8) -> Option<Self> {
         [Self::Head, Self::Pair, Self::Session, Self::Ttl, Self::Tables]
             .into_iter()
@@ -85,16 +85,16 @@ impl RecordKind {
     /// The maximum body length for this kind, checked before the body is buffered.
     pub(in crate::kv) fn body_bytes_max(self, version: u8, limits: &Limits) -> usize {
         match self {
-            Self::Head => HeadRecord::length(version),
-            Self::Pair => PAIR_FIXED_BYTES + limits.key_bytes as usize + limits.value_bytes as usize,
-            Self::Session => SESSION_FIXED_BYTES + limits.window as usize * REPLY_BYTES,
-            Self::Ttl => TTL_FIXED_BYTES + limits.key_bytes as usize,
-            Self::Tables => TABLES_BODY_BYTES,
+            Self::Head => SnapshotHeadRecord::length(version),
+            Self::Pair => PAIR_RECORD_FIXED_BYTES + limits.key_bytes as usize + limits.value_bytes as usize,
+            Self::Session => SESSION_RECORD_FIXED_BYTES + limits.window as usize * ENCODED_CACHED_REPLY_BYTES,
+            Self::Ttl => TTL_RECORD_FIXED_BYTES + limits.key_bytes as usize,
+            Self::Tables => SNAPSHOT_TABLES_RECORD_BYTES,
         }
     }
 }
 
-impl HeadRecord {
+impl SnapshotHeadRecord {
     pub(in crate::kv) fn from_machine(machine: &StateMachine) -> Self {
         Self {
             limits: machine.limits,
@@ -107,30 +107,34 @@ impl HeadRecord {
     }
 
     fn length(version: u8) -> usize {
-        if version == FIRST_FORMAT_VERSION { HEAD_BODY_BYTES } else { HEAD_BODY_BYTES + 8 }
+        if version == FIRST_SNAPSHOT_FORMAT_VERSION {
+            SNAPSHOT_HEAD_RECORD_BYTES
+        } else {
+            SNAPSHOT_HEAD_RECORD_BYTES + 8
+        }
     }
 
     pub(in crate::kv) fn encode(&self, version: u8, out: &mut Vec<u8>) {
-        encode_header(out, RecordKind::Head, Self::length(version));
+        encode_record_header(out, SnapshotRecordKind::Head, Self::length(version));
         let Limits { key_bytes, value_bytes, sessions, session_ttl_ms, window } = self.limits;
         [key_bytes, value_bytes, sessions, window].into_iter().for_each(|number| out.put_u32_le(number));
         let Position { index, term } = self.applied;
         [session_ttl_ms, self.log_time.0, index.0, term.0, self.pairs, self.sessions]
             .into_iter()
             .for_each(|number| out.put_u64_le(number));
-        if version != FIRST_FORMAT_VERSION {
+        if version != FIRST_SNAPSHOT_FORMAT_VERSION {
             out.put_u64_le(self.ttls);
         }
     }
 
-    pub(in crate::kv) fn decode(version: u8, mut body: RecordBody<'_>) -> Option<Self> {
+    pub(in crate::kv) fn decode(version: u8, mut body: SnapshotRecordReader<'_>) -> Option<Self> {
         let (key_bytes, value_bytes) = (body.u32()?, body.u32()?);
         let (sessions, window) = (body.u32()?, body.u32()?);
         let limits = Limits { key_bytes, value_bytes, sessions, session_ttl_ms: body.u64()?, window };
         let log_time = LogTime(body.u64()?);
         let applied = Position::new(body.u64()?, body.u64()?);
         let (pairs, sessions) = (body.u64()?, body.u64()?);
-        let ttls = if version == FIRST_FORMAT_VERSION { 0 } else { body.u64()? };
+        let ttls = if version == FIRST_SNAPSHOT_FORMAT_VERSION { 0 } else { body.u64()? };
         body.is_empty().then_some(Self { limits, log_time, applied, pairs, sessions, ttls })
     }
 }
@@ -147,11 +151,11 @@ pub(in crate::kv) struct StoredPair<'a> {
 impl StoredPair<'_> {
     /// The length of the pair's record in bytes.
     pub(in crate::kv) fn length(&self) -> usize {
-        RECORD_HEADER_BYTES + PAIR_FIXED_BYTES + self.key.len() + self.value.len()
+        SNAPSHOT_RECORD_HEADER_BYTES + PAIR_RECORD_FIXED_BYTES + self.key.len() + self.value.len()
     }
 
     pub(in crate::kv) fn encode(&self, out: &mut impl BufMut) {
-        encode_header(out, RecordKind::Pair, self.length() - RECORD_HEADER_BYTES);
+        encode_record_header(out, SnapshotRecordKind::Pair, self.length() - SNAPSHOT_RECORD_HEADER_BYTES);
         out.put_u64_le(self.version);
         out.put_u32_le(length_as_u32(self.key.len()));
         out.put_slice(self.key);
@@ -161,21 +165,21 @@ impl StoredPair<'_> {
 
 /// Iterates over a slice that holds only consecutive pair records.
 #[derive(Clone)]
-pub(in crate::kv) struct PairRecords<'a>(pub(in crate::kv) &'a [u8]);
+pub(in crate::kv) struct PairRecordIter<'a>(pub(in crate::kv) &'a [u8]);
 
-impl<'a> Iterator for PairRecords<'a> {
+impl<'a> Iterator for PairRecordIter<'a> {
     type Item = StoredPair<'a>;
 
     fn next(&mut self) -> Option<StoredPair<'a>> {
-        let (header, rest) = self.0.split_first_chunk::<RECORD_HEADER_BYTES>()?;
+        let (header, rest) = self.0.split_first_chunk::<SNAPSHOT_RECORD_HEADER_BYTES>()?;
         let [_, length @ ..] = *header;
         let (body, rest) = rest.split_at_checked(u32::from_le_bytes(length) as usize)?;
         self.0 = rest;
-        decode_pair(RecordBody(body))
+        decode_pair(SnapshotRecordReader(body))
     }
 }
 
-pub(in crate::kv) fn decode_pair(mut body: RecordBody<'_>) -> Option<StoredPair<'_>> {
+pub(in crate::kv) fn decode_pair(mut body: SnapshotRecordReader<'_>) -> Option<StoredPair<'_>> {
     let version = body.u64()?;
     let key_length = body.u32()?;
     let (key, value) = body.0.split_at_checked(key_length as usize)?;
@@ -183,10 +187,10 @@ pub(in crate::kv) fn decode_pair(mut body: RecordBody<'_>) -> Option<StoredPair<
 }
 
 pub(in crate::kv) fn encode_session(out: &mut Vec<u8>, id: SessionId, session: &Session) {
-    encode_header(
+    encode_record_header(
         out,
-        RecordKind::Session,
-        SESSION_FIXED_BYTES + session.unacknowledged().len() * REPLY_BYTES,
+        SnapshotRecordKind::Session,
+        SESSION_RECORD_FIXED_BYTES + session.unacknowledged().len() * ENCODED_CACHED_REPLY_BYTES,
     );
     out.put_u64_le(id.0);
     out.put_slice(&session.owner.0);
@@ -203,25 +207,28 @@ pub(in crate::kv) fn encode_session(out: &mut Vec<u8>, id: SessionId, session: &
     }
 }
 
-pub(in crate::kv) fn encode_ttl(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
-    encode_header(out, RecordKind::Ttl, TTL_FIXED_BYTES + key.len());
+pub(in crate::kv) fn encode_ttl_record(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
+    encode_record_header(out, SnapshotRecordKind::Ttl, TTL_RECORD_FIXED_BYTES + key.len());
     out.put_u64_le(end.0);
     out.put_slice(key);
 }
 
-pub(in crate::kv) fn encode_tables(out: &mut Vec<u8>, data_bytes: u64) {
-    encode_header(out, RecordKind::Tables, TABLES_BODY_BYTES);
+pub(in crate::kv) fn encode_snapshot_tables_record(out: &mut Vec<u8>, data_bytes: u64) {
+    encode_record_header(out, SnapshotRecordKind::Tables, SNAPSHOT_TABLES_RECORD_BYTES);
     out.put_u64_le(data_bytes);
 }
 
-pub(in crate::kv) fn decode_ttl(mut body: RecordBody<'_>) -> Option<(LogTime, &[u8])> {
+pub(in crate::kv) fn decode_ttl_record(mut body: SnapshotRecordReader<'_>) -> Option<(LogTime, &[u8])> {
     Some((LogTime(body.u64()?), body.0))
 }
 
 /// Decodes a session record of this format version.
-pub(in crate::kv) fn decode_session(version: u8, mut body: RecordBody<'_>) -> Option<(SessionId, Session)> {
+pub(in crate::kv) fn decode_session(
+    version: u8,
+    mut body: SnapshotRecordReader<'_>,
+) -> Option<(SessionId, Session)> {
     let id = SessionId(body.u64()?);
-    let owner = Owner(body.array()?);
+    let owner = SessionOwner(body.array()?);
     let (last_used, queued) = (LogTime(body.u64()?), LogTime(body.u64()?));
     let acked_below = body.u64()?;
     let mut replies = SmallVec::new();
@@ -237,7 +244,7 @@ pub(in crate::kv) fn decode_session(version: u8, mut body: RecordBody<'_>) -> Op
     Some((id, Session { owner, last_used, queued, acked_below, replies }))
 }
 
-fn encode_header(out: &mut impl BufMut, kind: RecordKind, body: usize) {
+fn encode_record_header(out: &mut impl BufMut, kind: SnapshotRecordKind, body: usize) {
     out.put_u8(kind as u8);
     out.put_u32_le(length_as_u32(body));
 }
@@ -248,9 +255,9 @@ fn length_as_u32(bytes: usize) -> u32 {
 }
 
 /// The unread rest of a record.
-pub(in crate::kv) struct RecordBody<'a>(pub(in crate::kv) &'a [u8]);
+pub(in crate::kv) struct SnapshotRecordReader<'a>(pub(in crate::kv) &'a [u8]);
 
-impl RecordBody<'_> {
+impl SnapshotRecordReader<'_> {
     pub(in crate::kv) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -7,31 +7,32 @@ use raftmap_storage::types::Position;
 use thiserror::Error;
 
 use super::format::{
-    FIRST_FORMAT_VERSION, FORMAT_VERSION, HeadRecord, RECORD_HEADER_BYTES, RecordBody, RecordKind,
-    WITH_TABLES_FLAG, decode_pair, decode_session, decode_ttl,
+    FIRST_SNAPSHOT_FORMAT_VERSION, NEWEST_SNAPSHOT_FORMAT_VERSION, SNAPSHOT_HAS_TABLES_FLAG,
+    SNAPSHOT_RECORD_HEADER_BYTES, SnapshotHeadRecord, SnapshotRecordKind, SnapshotRecordReader, decode_pair,
+    decode_session, decode_ttl_record,
 };
 use crate::kv::command::SessionId;
-use crate::kv::layers::Layers;
+use crate::kv::layers::StorageLayers;
 use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::builder::PairStoreBuilder;
 use crate::kv::store::pairs::PairStore;
-use crate::kv::store::ttl::Ttls;
-use crate::kv::transaction::PARTS_MAX;
+use crate::kv::store::ttl::KeyExpiryIndex;
+use crate::kv::transaction::CONDITIONS_AND_STEPS_MAX;
 
 /// Why a snapshot's content was rejected. No part of it is used then.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum RestoreError {
+pub enum SnapshotDecodeError {
     /// Written by a later version of this program.
     #[error(
-        "snapshot content has version {found}, this program reads up to {FORMAT_VERSION}: run the version that wrote it"
+        "snapshot content has version {found}, this program reads up to {NEWEST_SNAPSHOT_FORMAT_VERSION}: run the version that wrote it"
     )]
     Version {
         /// The version found.
         found: u8,
     },
-    /// The content is not what an [`Image`](crate::kv::Image) writes: use another copy of the snapshot.
+    /// The content is not what an [`SnapshotImage`](crate::kv::SnapshotImage) writes: use another copy of the snapshot.
     #[error("snapshot content is invalid in the record at byte {at}: {what}")]
     Damaged {
         /// The record's byte offset in the content.
@@ -69,16 +70,16 @@ pub enum RestoreError {
 pub struct SnapshotDecoder {
     machine: StateMachine,
     pairs: PairStoreBuilder,
-    ttls: Ttls,
+    ttls: KeyExpiryIndex,
     version: u8,
-    head: HeadRecord,
+    head: SnapshotHeadRecord,
     /// Whether the map will have its pairs in tables.
     is_for_tables: bool,
     /// Whether the content leaves them out.
     omits_pairs: bool,
     /// What such a content says of the bytes of all keys and values.
     data_bytes: Option<u64>,
-    next: ExpectedItem,
+    next: ExpectedSnapshotItem,
     /// The part of the next header or body received so far.
     pending: Vec<u8>,
     /// Bytes consumed.
@@ -86,18 +87,18 @@ pub struct SnapshotDecoder {
     /// The offset of the current record.
     record: u64,
     /// The first error, which every later call returns too.
-    failed: Option<RestoreError>,
+    failed: Option<SnapshotDecodeError>,
 }
 
 /// A content that was validated, without its pairs.
 #[derive(Debug)]
-pub(crate) struct SnapshotOutline {
+pub(crate) struct SnapshotWithoutPairs {
     map: StateMachine,
     /// The content's length.
     end: u64,
 }
 
-impl SnapshotOutline {
+impl SnapshotWithoutPairs {
     /// A map with the content's counts, sessions and TTLs, in which no lookup finds a pair.
     pub(crate) fn into_map(self) -> StateMachine {
         self.map
@@ -116,30 +117,30 @@ impl SnapshotOutline {
     }
 
     /// The check of [`SnapshotDecoder::finish`] that needs the pairs, of which `found` have a TTL.
-    pub(crate) fn check_ttls(&self, found: u64) -> Result<(), RestoreError> {
+    pub(crate) fn check_ttls(&self, found: u64) -> Result<(), SnapshotDecodeError> {
         if found == self.ttl_count() {
             Ok(())
         } else {
-            Err(RestoreError::Damaged { at: self.end, what: TTL_OF_ABSENT_KEY })
+            Err(SnapshotDecodeError::Damaged { at: self.end, what: TTL_OF_ABSENT_KEY_MESSAGE })
         }
     }
 }
 
-const TTL_OF_ABSENT_KEY: &str = "TTL of an absent key";
+const TTL_OF_ABSENT_KEY_MESSAGE: &str = "TTL of an absent key";
 
 #[derive(Clone, Copy, Debug)]
-enum ExpectedItem {
+enum ExpectedSnapshotItem {
     Version,
-    Header(RecordKind),
-    Body(RecordKind, usize),
+    Header(SnapshotRecordKind),
+    Body(SnapshotRecordKind, usize),
     End,
 }
 
-impl ExpectedItem {
+impl ExpectedSnapshotItem {
     fn length(self) -> usize {
         match self {
             Self::Version => 1,
-            Self::Header(_) => RECORD_HEADER_BYTES,
+            Self::Header(_) => SNAPSHOT_RECORD_HEADER_BYTES,
             Self::Body(_, length) => length,
             Self::End => 0,
         }
@@ -155,17 +156,17 @@ impl Default for SnapshotDecoder {
 impl SnapshotDecoder {
     /// A decoder that expects the first byte.
     pub fn new() -> Self {
-        let head = HeadRecord::default();
+        let head = SnapshotHeadRecord::default();
         Self {
             machine: StateMachine::new(head.limits),
             pairs: PairStoreBuilder::default(),
-            ttls: Ttls::default(),
-            version: FIRST_FORMAT_VERSION,
+            ttls: KeyExpiryIndex::default(),
+            version: FIRST_SNAPSHOT_FORMAT_VERSION,
             head,
             is_for_tables: false,
             omits_pairs: false,
             data_bytes: None,
-            next: ExpectedItem::Version,
+            next: ExpectedSnapshotItem::Version,
             pending: Vec::new(),
             fed: 0,
             record: 0,
@@ -186,8 +187,8 @@ impl SnapshotDecoder {
     /// Consumes the next chunk, of any length.
     ///
     /// # Errors
-    /// [`RestoreError`]. Every later call returns the same error.
-    pub fn feed(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+    /// [`SnapshotDecodeError`]. Every later call returns the same error.
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         self.feed_and_pass_pairs(bytes, |_| {})
     }
 
@@ -199,7 +200,7 @@ impl SnapshotDecoder {
         &mut self,
         bytes: &[u8],
         mut pass: impl FnMut(Record<'_>),
-    ) -> Result<(), RestoreError> {
+    ) -> Result<(), SnapshotDecodeError> {
         if self.failed.is_none() {
             self.failed = self.consume(bytes, &mut pass).err();
         }
@@ -209,12 +210,12 @@ impl SnapshotDecoder {
     /// Returns the state machine, once the whole content has been fed.
     ///
     /// # Errors
-    /// [`RestoreError::Incomplete`] if the content is truncated, or the error that [`SnapshotDecoder::feed`] returned.
-    pub fn finish(self) -> Result<StateMachine, RestoreError> {
+    /// [`SnapshotDecodeError::Incomplete`] if the content is truncated, or the error that [`SnapshotDecoder::feed`] returned.
+    pub fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
         let (at, map) = (self.record, self.into_state_machine()?);
         match map.pairs.ttls.expiries.keys().all(|key| map.pairs.tree.get(key).is_some()) {
             true => Ok(map),
-            false => Err(RestoreError::Damaged { at, what: TTL_OF_ABSENT_KEY }),
+            false => Err(SnapshotDecodeError::Damaged { at, what: TTL_OF_ABSENT_KEY_MESSAGE }),
         }
     }
 
@@ -222,30 +223,33 @@ impl SnapshotDecoder {
     ///
     /// # Errors
     /// As [`SnapshotDecoder::finish`].
-    pub fn check_complete_with_pairs(&self) -> Result<Position, RestoreError> {
+    pub fn check_complete_with_pairs(&self) -> Result<Position, SnapshotDecodeError> {
         self.check_complete()?;
-        if self.omits_pairs { Err(RestoreError::NeedsTables) } else { Ok(self.head.applied) }
+        if self.omits_pairs { Err(SnapshotDecodeError::NeedsTables) } else { Ok(self.head.applied) }
     }
 
     /// The position, the limits, and the number and the bytes of the pairs, once a content without pairs has been fed.
-    pub(crate) fn summary(&self) -> Result<(Position, Limits, (u64, u64)), RestoreError> {
-        let HeadRecord { applied, limits, pairs, .. } = self.head;
+    pub(crate) fn summary(&self) -> Result<(Position, Limits, (u64, u64)), SnapshotDecodeError> {
+        let SnapshotHeadRecord { applied, limits, pairs, .. } = self.head;
         self.check_complete().map(|()| (applied, limits, (pairs, self.data_bytes.unwrap_or(0))))
     }
 
     /// As [`SnapshotDecoder::check_complete_with_pairs`], and returns what a decoder [`for_tables`](Self::for_tables) has kept.
-    pub(crate) fn finish_without_pairs(self) -> Result<SnapshotOutline, RestoreError> {
+    pub(crate) fn finish_without_pairs(self) -> Result<SnapshotWithoutPairs, SnapshotDecodeError> {
         self.check_complete_with_pairs()?;
-        Ok(SnapshotOutline { end: self.record, map: self.into_state_machine()? })
+        Ok(SnapshotWithoutPairs { end: self.record, map: self.into_state_machine()? })
     }
 
-    fn check_complete(&self) -> Result<(), RestoreError> {
+    fn check_complete(&self) -> Result<(), SnapshotDecodeError> {
         match (&self.failed, self.next) {
             (Some(error), _) => Err(error.clone()),
-            (None, ExpectedItem::End) => Ok(()),
-            (None, ExpectedItem::Version | ExpectedItem::Header(_) | ExpectedItem::Body(..)) => {
-                Err(RestoreError::Incomplete { at: self.fed })
-            }
+            (None, ExpectedSnapshotItem::End) => Ok(()),
+            (
+                None,
+                ExpectedSnapshotItem::Version
+                | ExpectedSnapshotItem::Header(_)
+                | ExpectedSnapshotItem::Body(..),
+            ) => Err(SnapshotDecodeError::Incomplete { at: self.fed }),
         }
     }
 
@@ -254,25 +258,29 @@ impl SnapshotDecoder {
     ///
     /// # Errors
     /// As [`SnapshotDecoder::finish`].
-    pub fn finish_on_tables(self, tables: Vec<Table>) -> Result<StateMachine, RestoreError> {
+    pub fn finish_on_tables(self, tables: Vec<Table>) -> Result<StateMachine, SnapshotDecodeError> {
         let mut map = self.into_state_machine()?;
         let (pairs, bytes) = (map.pairs.length as u64, map.pairs.bytes);
         let has_all = tables.first().is_none_or(|oldest| oldest.name().after == 0);
         if has_all && pairs.saturating_add(bytes) > tables.iter().map(Table::record_bytes).sum() {
-            return Err(RestoreError::Damaged { at: 1, what: "more pairs than its tables have" });
+            return Err(SnapshotDecodeError::Damaged { at: 1, what: "more pairs than its tables have" });
         }
-        map.pairs.layers = Some(Layers::above_tables(tables, map.applied.index.0));
+        map.pairs.layers = Some(StorageLayers::above_tables(tables, map.applied.index.0));
         Ok(map)
     }
 
-    fn into_state_machine(self) -> Result<StateMachine, RestoreError> {
+    fn into_state_machine(self) -> Result<StateMachine, SnapshotDecodeError> {
         self.check_complete()?;
         let pairs = self.pairs.finish();
         let (length, bytes) = (self.head.pairs as usize, self.data_bytes.unwrap_or(pairs.bytes));
         Ok(StateMachine { pairs: PairStore { ttls: self.ttls, length, bytes, ..pairs }, ..self.machine })
     }
 
-    fn consume(&mut self, mut bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
+    fn consume(
+        &mut self,
+        mut bytes: &[u8],
+        pass: &mut impl FnMut(Record<'_>),
+    ) -> Result<(), SnapshotDecodeError> {
         while !bytes.is_empty() {
             let wanted = self.next.length().saturating_sub(self.pending.len());
             if wanted == 0 {
@@ -297,19 +305,23 @@ impl SnapshotDecoder {
     }
 
     /// Processes the expected item, which `bytes` hold completely.
-    fn process_item(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
+    fn process_item(
+        &mut self,
+        bytes: &[u8],
+        pass: &mut impl FnMut(Record<'_>),
+    ) -> Result<(), SnapshotDecodeError> {
         match self.next {
-            ExpectedItem::Version => self.read_version(bytes),
-            ExpectedItem::Header(kind) => self.read_header(kind, bytes),
-            ExpectedItem::Body(kind, _) => {
+            ExpectedSnapshotItem::Version => self.read_version(bytes),
+            ExpectedSnapshotItem::Header(kind) => self.read_header(kind, bytes),
+            ExpectedSnapshotItem::Body(kind, _) => {
                 match kind {
-                    RecordKind::Head => self.read_head(bytes)?,
-                    RecordKind::Pair => self.read_pair(bytes, pass)?,
-                    RecordKind::Session => self.read_session(bytes)?,
-                    RecordKind::Ttl => self.read_ttl(bytes)?,
-                    RecordKind::Tables => {
+                    SnapshotRecordKind::Head => self.read_head(bytes)?,
+                    SnapshotRecordKind::Pair => self.read_pair(bytes, pass)?,
+                    SnapshotRecordKind::Session => self.read_session(bytes)?,
+                    SnapshotRecordKind::Ttl => self.read_ttl(bytes)?,
+                    SnapshotRecordKind::Tables => {
                         self.data_bytes = Some(
-                            RecordBody(bytes)
+                            SnapshotRecordReader(bytes)
                                 .u64()
                                 .ok_or_else(|| self.damage_error("no size of the pairs"))?,
                         );
@@ -319,46 +331,46 @@ impl SnapshotDecoder {
                 self.record = self.fed;
                 Ok(())
             }
-            ExpectedItem::End => Ok(()),
+            ExpectedSnapshotItem::End => Ok(()),
         }
     }
 
     /// The next record to expect, according to the counts in the head.
-    fn next_expected_record(&self) -> ExpectedItem {
+    fn next_expected_record(&self) -> ExpectedSnapshotItem {
         if self.omits_pairs && self.data_bytes.is_none() {
-            ExpectedItem::Header(RecordKind::Tables)
+            ExpectedSnapshotItem::Header(SnapshotRecordKind::Tables)
         } else if !self.omits_pairs && self.pairs.length() < self.head.pairs {
-            ExpectedItem::Header(RecordKind::Pair)
+            ExpectedSnapshotItem::Header(SnapshotRecordKind::Pair)
         } else if (self.machine.sessions.len() as u64) < self.head.sessions {
-            ExpectedItem::Header(RecordKind::Session)
+            ExpectedSnapshotItem::Header(SnapshotRecordKind::Session)
         } else if (self.ttls.expiries.len() as u64) < self.head.ttls {
-            ExpectedItem::Header(RecordKind::Ttl)
+            ExpectedSnapshotItem::Header(SnapshotRecordKind::Ttl)
         } else {
-            ExpectedItem::End
+            ExpectedSnapshotItem::End
         }
     }
 
-    fn read_version(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn read_version(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         match bytes {
-            [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(RestoreError::NeedsTables),
+            [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(SnapshotDecodeError::NeedsTables),
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
-                self.read_version(&[version - WITH_TABLES_FLAG])
+                self.read_version(&[version - SNAPSHOT_HAS_TABLES_FLAG])
             }
-            [version @ FIRST_FORMAT_VERSION..=FORMAT_VERSION] => {
+            [version @ FIRST_SNAPSHOT_FORMAT_VERSION..=NEWEST_SNAPSHOT_FORMAT_VERSION] => {
                 self.version = *version;
-                self.next = ExpectedItem::Header(RecordKind::Head);
+                self.next = ExpectedSnapshotItem::Header(SnapshotRecordKind::Head);
                 self.record = self.fed;
                 Ok(())
             }
-            [found, ..] => Err(RestoreError::Version { found: *found }),
+            [found, ..] => Err(SnapshotDecodeError::Version { found: *found }),
             [] => Err(self.damage_error("no version")),
         }
     }
 
-    fn read_header(&mut self, expected: RecordKind, bytes: &[u8]) -> Result<(), RestoreError> {
-        let mut header = RecordBody(bytes);
-        let kind = header.array().and_then(|[byte]| RecordKind::from_byte(byte));
+    fn read_header(&mut self, expected: SnapshotRecordKind, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
+        let mut header = SnapshotRecordReader(bytes);
+        let kind = header.array().and_then(|[byte]| SnapshotRecordKind::from_byte(byte));
         self.require(kind == Some(expected), "unexpected record kind")?;
         let length = header.u32().map_or(usize::MAX, |length| length as usize);
         self.require(
@@ -367,12 +379,12 @@ impl SnapshotDecoder {
         )?;
         // No body is empty, and an empty one would never be complete.
         self.require(length > 0, "empty body")?;
-        self.next = ExpectedItem::Body(expected, length);
+        self.next = ExpectedSnapshotItem::Body(expected, length);
         Ok(())
     }
 
-    fn read_head(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let head = HeadRecord::decode(self.version, RecordBody(bytes))
+    fn read_head(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
+        let head = SnapshotHeadRecord::decode(self.version, SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("wrong head length"))?;
         self.require(head.limits.check_ranges_with_any_window().is_ok(), "limits out of range")?;
         self.require(
@@ -380,7 +392,8 @@ impl SnapshotDecoder {
             "more sessions than the limits allow",
         )?;
         // Each pair and session was created by an entry of its own, except that one transaction can store several pairs.
-        let together = if self.version == FIRST_FORMAT_VERSION { 1 } else { PARTS_MAX as u64 };
+        let together =
+            if self.version == FIRST_SNAPSHOT_FORMAT_VERSION { 1 } else { CONDITIONS_AND_STEPS_MAX as u64 };
         let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
         self.require(made <= head.applied.index.0, "more records than entries")?;
         self.require(head.ttls <= head.pairs, "more TTLs than pairs")?;
@@ -392,9 +405,13 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    fn read_pair(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
-        let pair =
-            decode_pair(RecordBody(bytes)).ok_or_else(|| self.damage_error("pair shorter than its key"))?;
+    fn read_pair(
+        &mut self,
+        bytes: &[u8],
+        pass: &mut impl FnMut(Record<'_>),
+    ) -> Result<(), SnapshotDecodeError> {
+        let pair = decode_pair(SnapshotRecordReader(bytes))
+            .ok_or_else(|| self.damage_error("pair shorter than its key"))?;
         let limits = &self.head.limits;
         self.require(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
         self.require(limits.check_value(pair.value.len() as u64).is_ok(), "value outside the limits")?;
@@ -409,8 +426,8 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    fn read_session(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let (id, session) = decode_session(self.version, RecordBody(bytes))
+    fn read_session(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
+        let (id, session) = decode_session(self.version, SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("malformed session"))?;
         let rises = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
         self.require(rises, "sessions out of order")?;
@@ -422,16 +439,16 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    fn read_ttl(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let (end, key) =
-            decode_ttl(RecordBody(bytes)).ok_or_else(|| self.damage_error("TTL without an expiry time"))?;
+    fn read_ttl(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
+        let (end, key) = decode_ttl_record(SnapshotRecordReader(bytes))
+            .ok_or_else(|| self.damage_error("TTL without an expiry time"))?;
         let rises = self.ttls.expiries.get_max().is_none_or(|(last, _)| last[..] < *key);
         self.require(rises, "TTLs out of order")?;
         self.ttls.set(key, Some(end));
         Ok(())
     }
 
-    fn check_replies(&self, id: SessionId, session: &Session) -> Result<(), RestoreError> {
+    fn check_replies(&self, id: SessionId, session: &Session) -> Result<(), SnapshotDecodeError> {
         self.require(session.acked_below > 0, "sequence numbers start at 1")?;
         let rising = session.replies.is_sorted_by(|one, next| one.sequence < next.sequence);
         self.require(rising, "replies out of order")?;
@@ -445,11 +462,11 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    fn require(&self, holds: bool, what: &'static str) -> Result<(), RestoreError> {
+    fn require(&self, holds: bool, what: &'static str) -> Result<(), SnapshotDecodeError> {
         if holds { Ok(()) } else { Err(self.damage_error(what)) }
     }
 
-    fn damage_error(&self, what: &'static str) -> RestoreError {
-        RestoreError::Damaged { at: self.record, what }
+    fn damage_error(&self, what: &'static str) -> SnapshotDecodeError {
+        SnapshotDecodeError::Damaged { at: self.record, what }
     }
 }

@@ -7,29 +7,30 @@ use imbl::shared_ptr::DefaultSharedPtr;
 use raftmap_storage::types::Position;
 
 use super::format::{
-    self, HeadRecord, StoredPair, WITH_TABLES_FLAG, encode_session, encode_tables, encode_ttl,
+    self, SNAPSHOT_HAS_TABLES_FLAG, SnapshotHeadRecord, StoredPair, encode_session,
+    encode_snapshot_tables_record, encode_ttl_record,
 };
 use crate::kv::command::{LogTime, SessionId};
-use crate::kv::layers::{FrozenTree, Layers, ReadResult};
+use crate::kv::layers::{FrozenTree, ReadResult, StorageLayers};
 use crate::kv::machine::StateMachine;
 use crate::kv::query::scan::{Pair, Scan};
 use crate::kv::session::Session;
-use crate::kv::store::key::Key;
-use crate::kv::store::page::{PAGE_BYTES, StoredPage};
+use crate::kv::store::key::CompactKey;
+use crate::kv::store::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use crate::kv::store::pairs::PairStore;
-use crate::kv::store::tree::{IntoPages, Tree};
+use crate::kv::store::tree::{LeafPageIntoIter, PairTree};
 
 /// A chunk ends with the record that fills it to this many bytes.
-const CHUNK_BYTES: usize = 64 * 1024;
+const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 
 /// The state at one log position. Cheap to take and to clone, and readable from another thread; it shares memory with the map
 /// copy-on-write.
 #[derive(Clone, Debug)]
-pub struct Image {
+pub struct SnapshotImage {
     machine: StateMachine,
 }
 
-impl Image {
+impl SnapshotImage {
     pub(in crate::kv) fn new(machine: StateMachine) -> Self {
         Self { machine }
     }
@@ -52,7 +53,7 @@ impl Image {
     /// Lets go of the frozen tree and the tables, once all are durable. Only
     /// [`into_chunks_without_pairs`](Self::into_chunks_without_pairs) may follow.
     pub(crate) fn release_pairs(&mut self) {
-        self.machine.pairs.layers = Some(Layers::above_tables(Vec::new(), self.applied().index.0));
+        self.machine.pairs.layers = Some(StorageLayers::above_tables(Vec::new(), self.applied().index.0));
     }
 
     /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
@@ -62,32 +63,32 @@ impl Image {
 
     /// The content of a snapshot, for [`SnapshotDecoder`](crate::kv::SnapshotDecoder): never empty, in lazily built chunks of at most 64 KiB plus
     /// one record. Equal states give equal chunks, whatever their layers. With tables, the chunks wait for the disk.
-    pub fn chunks(&self) -> Chunks {
+    pub fn chunks(&self) -> SnapshotChunks {
         self.clone().into_chunks()
     }
 
     /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
-    pub fn into_chunks(self) -> Chunks {
+    pub fn into_chunks(self) -> SnapshotChunks {
         let start = self.encoded_head();
         let scan =
             self.has_tables().then(|| (Box::new(self.machine.pairs.blocking_clone()), Scan::prefix("")));
-        Chunks { scan, ..Chunks::new(start, self.machine) }
+        SnapshotChunks { scan, ..SnapshotChunks::new(start, self.machine) }
     }
 
     /// The start of that content: its version and its head, whose length depends on the version alone.
     pub(crate) fn encoded_head(&self) -> Vec<u8> {
         let mut start = vec![self.machine.version];
-        HeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
+        SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
         start
     }
 
     /// The content of a snapshot whose pairs are in tables.
-    pub fn into_chunks_without_pairs(mut self) -> Chunks {
-        let mut start = vec![WITH_TABLES_FLAG + self.machine.version];
-        HeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
-        encode_tables(&mut start, self.machine.data_bytes());
-        self.machine.pairs.tree = Tree::default();
-        Chunks::new(start, self.machine)
+    pub fn into_chunks_without_pairs(mut self) -> SnapshotChunks {
+        let mut start = vec![SNAPSHOT_HAS_TABLES_FLAG + self.machine.version];
+        SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
+        encode_snapshot_tables_record(&mut start, self.machine.data_bytes());
+        self.machine.pairs.tree = PairTree::default();
+        SnapshotChunks::new(start, self.machine)
     }
 
     /// BLAKE3 of the content.
@@ -115,28 +116,28 @@ impl Image {
     }
 }
 
-/// The content of an [`Image`], piece by piece. A chunk that has failed can be asked for again.
-pub struct Chunks {
+/// The content of an [`SnapshotImage`], piece by piece. A chunk that has failed can be asked for again.
+pub struct SnapshotChunks {
     /// The version and the head, or a chunk that has failed halfway: the start of the next chunk.
     start: Vec<u8>,
-    pages: IntoPages,
-    page: StoredPage,
+    pages: LeafPageIntoIter,
+    page: LeafPage,
     /// The bytes of `page` that are in chunks already.
     read: usize,
     /// With layers, in place of the pages: the scan for the next pairs, and the rest of its last page.
     scan: Option<(Box<PairStore>, Scan)>,
     scanned: std::vec::IntoIter<Pair>,
     sessions: ordmap::ConsumingIter<SessionId, Arc<Session>, DefaultSharedPtr>,
-    ttls: ordmap::ConsumingIter<Key, LogTime, DefaultSharedPtr>,
+    ttls: ordmap::ConsumingIter<CompactKey, LogTime, DefaultSharedPtr>,
 }
 
-impl Chunks {
+impl SnapshotChunks {
     fn new(start: Vec<u8>, machine: StateMachine) -> Self {
         let PairStore { tree, layers, ttls, .. } = machine.pairs;
         Self {
             start,
-            pages: if layers.is_some() { Tree::default() } else { tree }.into_pages(),
-            page: StoredPage::default(),
+            pages: if layers.is_some() { PairTree::default() } else { tree }.into_pages(),
+            page: LeafPage::default(),
             read: 0,
             scan: None,
             scanned: Vec::new().into_iter(),
@@ -165,10 +166,10 @@ impl Chunks {
             (self.page, self.read) = (page, 0);
         }
         let unread = &self.page.records()[self.read..];
-        if !unread.is_empty() && chunk.len() + unread.len() <= CHUNK_BYTES {
+        if !unread.is_empty() && chunk.len() + unread.len() <= SNAPSHOT_CHUNK_BYTES {
             chunk.extend_from_slice(unread);
             self.read += unread.len();
-        } else if let Some(pair) = format::PairRecords(unread).next() {
+        } else if let Some(pair) = format::PairRecordIter(unread).next() {
             pair.encode(chunk);
             self.read += pair.length();
         } else if let Some(Pair { key, value, version }) = self.next_scanned_pair()? {
@@ -176,7 +177,7 @@ impl Chunks {
         } else if let Some((id, session)) = self.sessions.next() {
             encode_session(chunk, id, &session);
         } else if let Some((key, end)) = self.ttls.next() {
-            encode_ttl(chunk, &key, end);
+            encode_ttl_record(chunk, &key, end);
         } else {
             return Ok(false);
         }
@@ -187,18 +188,18 @@ impl Chunks {
     fn fill_chunk(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         chunk.clear();
         chunk.append(&mut self.start);
-        while chunk.len() < CHUNK_BYTES
+        while chunk.len() < SNAPSHOT_CHUNK_BYTES
             && self.append_next_record(chunk).inspect_err(|_| self.start = chunk.clone())?
         {}
         Ok(!chunk.is_empty())
     }
 }
 
-impl Iterator for Chunks {
+impl Iterator for SnapshotChunks {
     type Item = ReadResult<Vec<u8>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut chunk = Vec::with_capacity(CHUNK_BYTES + PAGE_BYTES);
+        let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES + LEAF_PAGE_BYTES_MAX);
         self.fill_chunk(&mut chunk).map(|is_filled| is_filled.then_some(chunk)).transpose()
     }
 }

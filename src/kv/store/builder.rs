@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use super::key::Key;
-use super::page::{PAGE_BYTES, StoredPage};
+use super::key::CompactKey;
+use super::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use super::pairs::PairStore;
 use super::separators;
-use super::tree::Tree;
+use super::tree::PairTree;
 use crate::kv::snapshot::format::StoredPair;
 
 /// Bulk-loads pairs in ascending key order: fills pages one by one, then builds the tree over them.
@@ -15,7 +15,7 @@ pub(in crate::kv) struct PairStoreBuilder {
     /// Everything except the tree.
     pairs: PairStore,
     /// Finished pages, each with its separator from the page before.
-    pages: Vec<(Key, StoredPage)>,
+    pages: Vec<(CompactKey, LeafPage)>,
     /// The records of the page being filled.
     filling: Vec<u8>,
     last_key: Vec<u8>,
@@ -40,7 +40,7 @@ impl PairStoreBuilder {
 
     /// Adds a pair whose key is after [`PairStoreBuilder::last_key`].
     pub(in crate::kv) fn push(&mut self, pair: StoredPair<'_>) {
-        if self.filling.len() + pair.length() > PAGE_BYTES {
+        if self.filling.len() + pair.length() > LEAF_PAGE_BYTES_MAX {
             self.end_page();
         }
         pair.encode(&mut self.filling);
@@ -57,15 +57,15 @@ impl PairStoreBuilder {
 
     fn end_page(&mut self) {
         if !self.filling.is_empty() {
-            let page = StoredPage::from_records(&self.filling);
+            let page = LeafPage::from_records(&self.filling);
             let before = self.pages.last().map_or(&[][..], |(_, page)| page.last_key());
-            self.pages.push((separators::shortest_between(before, page.first_key()), page));
+            self.pages.push((separators::shortest_separator_between(before, page.first_key()), page));
             self.filling.clear();
         }
     }
 
     pub(in crate::kv) fn finish(mut self) -> PairStore {
         self.end_page();
-        PairStore { tree: Tree::build(self.pages), ..self.pairs }
+        PairStore { tree: PairTree::build(self.pages), ..self.pairs }
     }
 }

@@ -2,25 +2,25 @@
 
 use super::pairs::PairStore;
 use crate::kv::command::Request;
-use crate::kv::command_ref::{CommandRef, CommandVerb};
-use crate::kv::encoded::{StepRef, StepVerb};
+use crate::kv::command_ref::{CommandRef, MapCommandKind};
+use crate::kv::encoded::{TransactionStepKind, TransactionStepRef};
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
-use crate::kv::operation::Operation;
-use crate::kv::query::history::Effect;
+use crate::kv::operation::WriteOperation;
+use crate::kv::query::history::KeyEffect;
 use crate::kv::snapshot::format::StoredPair;
-use crate::kv::transaction::{Condition, PUSHED_DIGITS};
+use crate::kv::transaction::{Condition, PUSHED_KEY_SUFFIX_DIGITS};
 
 /// The overhead of a pair: its header, and its share of a page and of the tree.
 pub(in crate::kv) const PAIR_FOOTPRINT_BYTES: u64 = 64;
 /// The overhead of a TTL, in addition to two more copies of its key.
 const TTL_FOOTPRINT_BYTES: u64 = 160;
 /// Digits of the longest number that an addition stores.
-const NUMBER_DIGITS: u64 = 20;
+const COUNTER_VALUE_DIGITS_MAX: u64 = 20;
 
 /// What a write would do to [`StateMachine::footprint`] if it were applied next and its conditions were met. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Growth {
+pub struct FootprintGrowth {
     /// What it adds minus what it frees.
     pub net: u64,
     /// What it adds, ignoring what it frees under other keys. At least `net`.
@@ -32,12 +32,12 @@ pub struct Growth {
     /// Keys and values do not grow on balance: `net` is the overhead of TTLs.
     pub adds_only_ttls: bool,
     /// The state of its conditions.
-    pub conditions: ConditionState,
+    pub conditions: WriteConditionState,
 }
 
 /// Whether the conditions of a write are met.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ConditionState {
+pub enum WriteConditionState {
     /// They are met now.
     #[default]
     Met,
@@ -63,15 +63,17 @@ impl PairStore {
     }
 }
 
-impl Operation<'_> {
-    /// An upper bound of this write's [`Growth`], whatever the map holds.
+impl WriteOperation<'_> {
+    /// An upper bound of this write's [`FootprintGrowth`], whatever the map holds.
     pub(crate) fn growth_bound(&self) -> u64 {
         match self {
-            Self::Command(CommandRef { verb: CommandVerb::Delete, .. }) => 0,
+            Self::Command(CommandRef { verb: MapCommandKind::Delete, .. }) => 0,
             Self::Command(_) => self.length() as u64 + PAIR_FOOTPRINT_BYTES,
             Self::Transaction(transaction) => {
-                let each =
-                    PAIR_FOOTPRINT_BYTES + TTL_FOOTPRINT_BYTES + NUMBER_DIGITS + 3 * PUSHED_DIGITS as u64;
+                let each = PAIR_FOOTPRINT_BYTES
+                    + TTL_FOOTPRINT_BYTES
+                    + COUNTER_VALUE_DIGITS_MAX
+                    + 3 * PUSHED_KEY_SUFFIX_DIGITS as u64;
                 transaction.steps().map(|step| 3 * step.length() as u64 + each).sum()
             }
         }
@@ -80,16 +82,20 @@ impl Operation<'_> {
     /// Whether it may store a value.
     pub(crate) fn stores_values(&self) -> bool {
         match self {
-            Self::Command(change) => change.verb != CommandVerb::Delete,
-            Self::Transaction(transaction) => transaction
-                .steps()
-                .any(|step| !matches!(step.verb, StepVerb::Delete | StepVerb::Clear(_) | StepVerb::Touch)),
+            Self::Command(change) => change.verb != MapCommandKind::Delete,
+            Self::Transaction(transaction) => transaction.steps().any(|step| {
+                !matches!(
+                    step.verb,
+                    TransactionStepKind::Delete | TransactionStepKind::Clear(_) | TransactionStepKind::Touch
+                )
+            }),
         }
     }
 
     /// Whether it has the shape with which a lock joins its queue.
     pub(crate) fn is_lock_request(&self) -> bool {
-        let joins = |step: StepRef<'_>| step.verb == StepVerb::Insert && step.value.is_empty();
+        let joins =
+            |step: TransactionStepRef<'_>| step.verb == TransactionStepKind::Insert && step.value.is_empty();
         matches!(self, Self::Transaction(it) if it.step_count == 1 && it.steps().all(joins))
     }
 
@@ -97,10 +103,10 @@ impl Operation<'_> {
     /// thousand tombstones.
     pub(crate) fn may_amplify_writes(&self) -> bool {
         match self {
-            Self::Command(change) => change.verb == CommandVerb::Append,
-            Self::Transaction(transaction) => {
-                transaction.steps().any(|step| matches!(step.verb, StepVerb::Append | StepVerb::Clear(_)))
-            }
+            Self::Command(change) => change.verb == MapCommandKind::Append,
+            Self::Transaction(transaction) => transaction
+                .steps()
+                .any(|step| matches!(step.verb, TransactionStepKind::Append | TransactionStepKind::Clear(_))),
         }
     }
 }
@@ -112,12 +118,13 @@ impl StateMachine {
     }
 
     /// An upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
-    pub(crate) fn ttl_growth(&self, operation: Operation<'_>) -> u64 {
-        let Operation::Transaction(transaction) = operation else { return 0 };
+    pub(crate) fn ttl_growth(&self, operation: WriteOperation<'_>) -> u64 {
+        let WriteOperation::Transaction(transaction) = operation else { return 0 };
         let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some());
-        let new = with_ttl
-            .filter(|step| step.verb == StepVerb::Insert || !self.pairs.ttls.expiries.contains_key(step.key));
-        new.map(|step| TTL_FOOTPRINT_BYTES + 2 * (step.key.len() + PUSHED_DIGITS) as u64).sum()
+        let new = with_ttl.filter(|step| {
+            step.verb == TransactionStepKind::Insert || !self.pairs.ttls.expiries.contains_key(step.key)
+        });
+        new.map(|step| TTL_FOOTPRINT_BYTES + 2 * (step.key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64).sum()
     }
 
     /// Bytes of all keys and values, plus the overhead of each pair and each TTL.
@@ -135,17 +142,17 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn growth_of(&self, request: &Request) -> ReadResult<Growth> {
+    pub fn growth_of(&self, request: &Request) -> ReadResult<FootprintGrowth> {
         let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
-        let mut observer = |key: &[u8], _: Effect<'_>| changed.push(key.to_vec());
+        let mut observer = |key: &[u8], _: KeyEffect<'_>| changed.push(key.to_vec());
         let mut conditions = Vec::new();
         trial.layers.iter_mut().for_each(|layers| layers.index = version);
         match request {
             Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
                 let mut change = CommandRef::from(&write.command);
-                if let CommandVerb::CompareAndPut { version } = change.verb {
+                if let MapCommandKind::CompareAndPut { version } = change.verb {
                     conditions.push(Condition::at(change.key, version));
-                    change.verb = CommandVerb::Put;
+                    change.verb = MapCommandKind::Put;
                 }
                 trial.execute_command(change, version, &self.limits, &mut observer)?;
             }
@@ -178,21 +185,21 @@ impl StateMachine {
         let net = trial.footprint().saturating_sub(self.footprint());
         let adds_only_ttls = trial.footprint_without_ttls() <= self.pairs.footprint_without_ttls();
         let conditions = self.condition_state(&conditions)?;
-        Ok(Growth { net, gross: added.max(net), changed, freed, adds_only_ttls, conditions })
+        Ok(FootprintGrowth { net, gross: added.max(net), changed, freed, adds_only_ttls, conditions })
     }
 
-    fn condition_state(&self, conditions: &[Condition]) -> ReadResult<ConditionState> {
+    fn condition_state(&self, conditions: &[Condition]) -> ReadResult<WriteConditionState> {
         if self.pairs.first_unmet_condition(conditions)?.is_none() {
-            return Ok(ConditionState::Met);
+            return Ok(WriteConditionState::Met);
         }
         for condition in conditions {
             if let Condition::At { key, version } = condition
                 && (1..=self.applied.index.0).contains(version)
                 && self.pairs.version(key)? != *version
             {
-                return Ok(ConditionState::Outdated);
+                return Ok(WriteConditionState::Outdated);
             }
         }
-        Ok(ConditionState::Unmet)
+        Ok(WriteConditionState::Unmet)
     }
 }

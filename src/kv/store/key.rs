@@ -11,18 +11,18 @@ const INLINE_KEY_BYTES_MAX: usize = 30;
 /// A key or a part of one, ordered by its bytes. Short keys are stored inline, so that a comparison follows no pointer. Long keys
 /// are shared, so that nodes are cheap to copy during a snapshot.
 #[derive(Clone, Debug)]
-pub(in crate::kv) enum Key {
+pub(in crate::kv) enum CompactKey {
     Short { length: u8, bytes: [u8; INLINE_KEY_BYTES_MAX] },
     Long(Arc<[u8]>),
 }
 
-impl Default for Key {
+impl Default for CompactKey {
     fn default() -> Self {
         Self::copy(&[])
     }
 }
 
-impl Key {
+impl CompactKey {
     /// An owned copy, which keeps no larger buffer alive.
     pub(in crate::kv) fn copy(key: &[u8]) -> Self {
         let mut bytes = [0; INLINE_KEY_BYTES_MAX];
@@ -36,7 +36,7 @@ impl Key {
     }
 }
 
-impl Deref for Key {
+impl Deref for CompactKey {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -47,31 +47,31 @@ impl Deref for Key {
     }
 }
 
-impl Borrow<[u8]> for Key {
+impl Borrow<[u8]> for CompactKey {
     fn borrow(&self) -> &[u8] {
         self
     }
 }
 
-impl Ord for Key {
+impl Ord for CompactKey {
     fn cmp(&self, other: &Self) -> Ordering {
         self[..].cmp(other)
     }
 }
 
-impl PartialOrd for Key {
+impl PartialOrd for CompactKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Key {
+impl PartialEq for CompactKey {
     fn eq(&self, other: &Self) -> bool {
         self[..] == other[..]
     }
 }
 
-impl Eq for Key {}
+impl Eq for CompactKey {}
 
 #[cfg(test)]
 mod tests {
@@ -82,11 +82,15 @@ mod tests {
         let plain: Vec<Vec<u8>> =
             (0..80).flat_map(|length| [0, 7, 255].map(|byte| vec![byte; length])).collect();
         for one in &plain {
-            assert_eq!(&Key::copy(one)[..], one);
+            assert_eq!(&CompactKey::copy(one)[..], one);
             for other in &plain {
-                assert_eq!(Key::copy(one).cmp(&Key::copy(other)), one.cmp(other), "{one:?} {other:?}");
+                assert_eq!(
+                    CompactKey::copy(one).cmp(&CompactKey::copy(other)),
+                    one.cmp(other),
+                    "{one:?} {other:?}"
+                );
             }
         }
-        assert_eq!(size_of::<Key>(), 32);
+        assert_eq!(size_of::<CompactKey>(), 32);
     }
 }

@@ -8,21 +8,21 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 
-use crate::kv::snapshot::format::{PairRecords, StoredPair};
+use crate::kv::snapshot::format::{PairRecordIter, StoredPair};
 
 /// The maximum page size; a longer pair gets its own page. Writes during a snapshot copy each page once, so larger pages make
 /// them more expensive; smaller pages have more memory overhead.
-pub(in crate::kv) const PAGE_BYTES: usize = 1_000;
+pub(in crate::kv) const LEAF_PAGE_BYTES_MAX: usize = 1_000;
 
 const CACHE_LINE_BYTES: usize = 64;
 /// The reference counts of a page, and the allocator's own header.
-const ALLOCATION_BYTES: usize = 32;
+const PAGE_ALLOCATION_OVERHEAD_BYTES: usize = 32;
 
 /// Pair records in ascending key order.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct StoredPage(Arc<[u8]>);
+pub(in crate::kv) struct LeafPage(Arc<[u8]>);
 
-impl StoredPage {
+impl LeafPage {
     /// Copies pair records, which must be in ascending key order.
     pub(in crate::kv) fn from_records(pairs: &[u8]) -> Self {
         Self(pairs.into())
@@ -64,7 +64,7 @@ impl StoredPage {
 
     /// The bytes that it has allocated.
     pub(in crate::kv) fn memory_bytes(&self) -> u64 {
-        (self.0.len() + ALLOCATION_BYTES) as u64
+        (self.0.len() + PAGE_ALLOCATION_OVERHEAD_BYTES) as u64
     }
 
     /// Whether both are the same allocation.
@@ -75,13 +75,13 @@ impl StoredPage {
     /// Reads each cache line; of a long pair only the start, from which the processor reads ahead by itself. The result means
     /// nothing.
     pub(in crate::kv) fn prefetch(&self) -> usize {
-        let start = &self.0[..self.0.len().min(PAGE_BYTES)];
+        let start = &self.0[..self.0.len().min(LEAF_PAGE_BYTES_MAX)];
         let last = start.last().copied().unwrap_or_default();
         start.iter().step_by(CACHE_LINE_BYTES).fold(last, |sum, byte| sum ^ byte).into()
     }
 
-    pub(in crate::kv) fn pairs(&self) -> PairRecords<'_> {
-        PairRecords(&self.0)
+    pub(in crate::kv) fn pairs(&self) -> PairRecordIter<'_> {
+        PairRecordIter(&self.0)
     }
 
     /// Empty where there is none.
@@ -95,7 +95,7 @@ impl StoredPage {
     }
 
     pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<StoredPair<'_>> {
-        PairRecords(&self.0[self.record_range(key)]).next()
+        PairRecordIter(&self.0[self.record_range(key)]).next()
     }
 
     /// The value of a pair in this page: shared if it is most of the page, otherwise copied so as not to keep the page alive.
@@ -110,7 +110,7 @@ impl StoredPage {
 
     /// The records without a copy, for a scan to slice. `None` for the page of a long pair: its key must not keep it alive.
     pub(in crate::kv) fn shared_records(&self) -> Option<Bytes> {
-        (self.0.len() <= PAGE_BYTES).then(|| Bytes::from_owner(Arc::clone(&self.0)))
+        (self.0.len() <= LEAF_PAGE_BYTES_MAX).then(|| Bytes::from_owner(Arc::clone(&self.0)))
     }
 
     /// Stores a pair, in place if the old value has the same length and the page is not shared. Returns the old value's length,
@@ -127,7 +127,7 @@ impl StoredPage {
         let (before, after) = (&self.0[..range.start], &self.0[range.end..]);
         let kept =
             |part: &[u8]| if part.len() == self.0.len() { self.clone() } else { Self::from_records(part) };
-        let fits = |others: usize| others == 0 || others + length <= PAGE_BYTES;
+        let fits = |others: usize| others == 0 || others + length <= LEAF_PAGE_BYTES_MAX;
         // Split at the new pair, so that inserts in ascending order leave full pages untouched.
         let (first, more) = if fits(before.len() + after.len()) {
             (Self::with_pair_between(before, pair, after), [None, None])
@@ -152,7 +152,7 @@ impl StoredPage {
     /// The records below `first` and those above `last`, unless others lie between them.
     pub(in crate::kv) fn records_around(&self, first: &[u8], last: &[u8]) -> Option<(&[u8], &[u8])> {
         let (before, after) = self.0.split_at(self.record_range(first).start);
-        PairRecords(after).next().is_none_or(|next| next.key > last).then_some((before, after))
+        PairRecordIter(after).next().is_none_or(|next| next.key > last).then_some((before, after))
     }
 
     /// The byte range of the record of `key`; if it is absent, an empty range at the insertion point.

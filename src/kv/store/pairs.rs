@@ -5,15 +5,15 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::page::PAGE_BYTES;
-use super::tree::Tree;
-use super::ttl::Ttls;
+use super::page::LEAF_PAGE_BYTES_MAX;
+use super::tree::PairTree;
+use super::ttl::KeyExpiryIndex;
 use crate::codec::octets;
 use crate::kv::command::{LogTime, Reply};
-use crate::kv::command_ref::{CommandRef, CommandVerb};
-use crate::kv::layers::{FoundPair, Layers, ReadResult};
+use crate::kv::command_ref::{CommandRef, MapCommandKind};
+use crate::kv::layers::{FoundPair, ReadResult, StorageLayers};
 use crate::kv::limits::Limits;
-use crate::kv::query::history::{Effect, Observer};
+use crate::kv::query::history::{KeyChangeObserver, KeyEffect};
 use crate::kv::snapshot::format::StoredPair;
 
 /// A value and its version.
@@ -30,14 +30,14 @@ pub struct Versioned {
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct PairStore {
     /// All pairs; with `layers`, those that have changed since the last freeze.
-    pub(in crate::kv) tree: Tree,
-    pub(in crate::kv) layers: Option<Layers>,
+    pub(in crate::kv) tree: PairTree,
+    pub(in crate::kv) layers: Option<StorageLayers>,
     /// Number of pairs.
     pub(in crate::kv) length: usize,
     /// Bytes of all keys and values.
     pub(in crate::kv) bytes: u64,
     /// Holds existing keys only.
-    pub(in crate::kv) ttls: Ttls,
+    pub(in crate::kv) ttls: KeyExpiryIndex,
 }
 
 impl PairStore {
@@ -77,21 +77,21 @@ impl PairStore {
         change: CommandRef<'_>,
         version: u64,
         limits: &Limits,
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<Reply> {
         if let Err(error) = change.check(limits) {
             return Ok(Reply::OutsideLimits(error));
         }
         let CommandRef { verb, key, value } = change;
         Ok(match verb {
-            CommandVerb::Put => {
+            MapCommandKind::Put => {
                 self.put_and_notify(key, value, version, observer)?;
                 self.set_expiry(key, None);
                 Reply::Put { version }
             }
-            CommandVerb::Append => self.append(key, value, version, limits, observer)?,
-            CommandVerb::Delete => Reply::Delete { existed: self.delete_and_notify(key, observer)? },
-            CommandVerb::CompareAndPut { version: expected } => {
+            MapCommandKind::Append => self.append(key, value, version, limits, observer)?,
+            MapCommandKind::Delete => Reply::Delete { existed: self.delete_and_notify(key, observer)? },
+            MapCommandKind::CompareAndPut { version: expected } => {
                 let current = self.version(key)?;
                 if current != expected {
                     return Ok(Reply::Mismatch { current });
@@ -108,10 +108,10 @@ impl PairStore {
         key: &[u8],
         value: &[u8],
         version: u64,
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<()> {
         self.put(key, value, version)?;
-        observer(key, Effect::Stored(value));
+        observer(key, KeyEffect::Stored(value));
         Ok(())
     }
 
@@ -119,11 +119,11 @@ impl PairStore {
     pub(in crate::kv) fn delete_and_notify(
         &mut self,
         key: &[u8],
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<bool> {
         let existed = self.delete(key)?;
         if existed {
-            observer(key, Effect::Removed);
+            observer(key, KeyEffect::Removed);
         }
         Ok(existed)
     }
@@ -159,7 +159,7 @@ impl PairStore {
         let (mut next, mut end, mut bytes) = (0, 0, 0);
         while let Some(first) = pairs.get(next) {
             while let Some(pair) =
-                pairs.get(end).filter(|pair| end == next || bytes + pair.length() <= PAGE_BYTES)
+                pairs.get(end).filter(|pair| end == next || bytes + pair.length() <= LEAF_PAGE_BYTES_MAX)
             {
                 (end, bytes) = (end + 1, bytes + pair.length());
             }
@@ -186,7 +186,7 @@ impl PairStore {
         tail: &[u8],
         version: u64,
         limits: &Limits,
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<Reply> {
         let head = self.value(key)?.unwrap_or_default();
         let length = head.len() as u64 + tail.len() as u64;
@@ -223,7 +223,7 @@ impl PairStore {
         &mut self,
         now: LogTime,
         most: usize,
-        observer: &mut impl Observer,
+        observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<()> {
         for _ in 0..most {
             let Some((_, key)) = self.ttls.earliest_expiry().filter(|(end, _)| *end <= now).cloned() else {
@@ -234,7 +234,7 @@ impl PairStore {
             if !self.delete(&key)? {
                 self.set_expiry(&key, None);
             }
-            observer(&key, Effect::Expired);
+            observer(&key, KeyEffect::Expired);
         }
         Ok(())
     }

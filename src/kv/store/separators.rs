@@ -2,33 +2,35 @@
 //!
 //! A separator is the prefix that all of them share, then a head of up to seven bytes, then a tail, which is usually empty.
 
-use super::key::Key;
+use super::key::CompactKey;
 
 /// Children of a branch, at most.
 pub(super) const BRANCH_CHILDREN_MAX: usize = 64;
 /// Bytes of a key in its head. The eighth byte of the number is their count.
-const HEAD_BYTES: usize = 7;
+const SEPARATOR_HEAD_BYTES: usize = 7;
 /// Heads in a cache line.
-const HEADS_PER_CACHE_LINE: usize = 8;
+const SEPARATOR_HEADS_PER_CACHE_LINE: usize = 8;
 /// The head of an unused slot, above that of any key.
-const UNUSED_HEAD: u64 = u64::MAX;
+const UNUSED_SEPARATOR_HEAD: u64 = u64::MAX;
 
 /// Keys in ascending order: fewer than [`BRANCH_CHILDREN_MAX`], except in a branch that is about to be split.
 #[derive(Clone, Debug)]
-pub(super) struct Separators {
-    prefix: Key,
+pub(super) struct SeparatorKeys {
+    prefix: CompactKey,
     length: usize,
-    /// [`UNUSED_HEAD`] from `length` on. The last slot is the spare for a page that splits in three.
+    /// [`UNUSED_SEPARATOR_HEAD`] from `length` on. The last slot is the spare for a page that splits in three.
     heads: [u64; BRANCH_CHILDREN_MAX + 1],
     /// One for each separator, or none while all tails are empty.
-    tails: Vec<Key>,
+    tails: Vec<CompactKey>,
 }
 
 /// The head and the tail of what follows the prefix. These pairs compare as their keys do.
 #[inline]
-fn split_head_and_tail(rest: &[u8]) -> (u64, &[u8]) {
+fn split_key_into_head_and_tail(rest: &[u8]) -> (u64, &[u8]) {
     match rest.first_chunk() {
-        Some(bytes) => (u64::from_be_bytes(*bytes) & !0xFF | HEAD_BYTES as u64, &rest[HEAD_BYTES..]),
+        Some(bytes) => {
+            (u64::from_be_bytes(*bytes) & !0xFF | SEPARATOR_HEAD_BYTES as u64, &rest[SEPARATOR_HEAD_BYTES..])
+        }
         None => {
             let bytes = rest.iter().enumerate().map(|(at, byte)| u64::from(*byte) << (56 - 8 * at));
             (bytes.fold(rest.len() as u64, |head, byte| head | byte), &[])
@@ -41,33 +43,33 @@ fn common_prefix_length(one: &[u8], other: &[u8]) -> usize {
 }
 
 /// The shortest key that is above `below` and at most `from`.
-pub(super) fn shortest_between(below: &[u8], from: &[u8]) -> Key {
-    Key::copy(from.get(..=common_prefix_length(below, from)).unwrap_or(from))
+pub(super) fn shortest_separator_between(below: &[u8], from: &[u8]) -> CompactKey {
+    CompactKey::copy(from.get(..=common_prefix_length(below, from)).unwrap_or(from))
 }
 
-impl Separators {
+impl SeparatorKeys {
     /// The bytes of its allocations, without those of long keys.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&self.tails[..])
     }
 
-    pub(super) fn from_keys(keys: &[Key]) -> Self {
+    pub(super) fn from_keys(keys: &[CompactKey]) -> Self {
         let ends = keys.first().zip(keys.last());
-        let prefix = ends.map(|(first, last)| Key::copy(&first[..common_prefix_length(first, last)]));
-        let (prefix, heads) = (prefix.unwrap_or_default(), [UNUSED_HEAD; BRANCH_CHILDREN_MAX + 1]);
+        let prefix = ends.map(|(first, last)| CompactKey::copy(&first[..common_prefix_length(first, last)]));
+        let (prefix, heads) = (prefix.unwrap_or_default(), [UNUSED_SEPARATOR_HEAD; BRANCH_CHILDREN_MAX + 1]);
         let mut separators = Self { prefix, length: 0, heads, tails: Vec::new() };
         keys.iter().enumerate().for_each(|(at, key)| separators.insert(at, key));
         separators
     }
 
-    pub(super) fn keys(&self) -> Vec<Key> {
+    pub(super) fn keys(&self) -> Vec<CompactKey> {
         (0..self.length).map(|at| self.key(at)).collect()
     }
 
-    pub(super) fn key(&self, at: usize) -> Key {
+    pub(super) fn key(&self, at: usize) -> CompactKey {
         let [head @ .., length] = self.heads[at].to_be_bytes();
         let tail = self.tails.get(at).map_or(&[][..], |tail| tail);
-        Key::copy(&[&self.prefix, &head[..usize::from(length)], tail].concat())
+        CompactKey::copy(&[&self.prefix, &head[..usize::from(length)], tail].concat())
     }
 
     /// How many separators are at most `key`: the index of the child that would hold it.
@@ -76,14 +78,17 @@ impl Separators {
         let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
             return if *key < self.prefix[..] { 0 } else { self.length };
         };
-        let (head, tail) = split_head_and_tail(rest);
+        let (head, tail) = split_key_into_head_and_tail(rest);
         // One head of each cache line, then one line. A binary search would wait for each line in turn.
-        let line = HEADS_PER_CACHE_LINE
-            * (1..BRANCH_CHILDREN_MAX / HEADS_PER_CACHE_LINE)
-                .filter(|line| self.heads[line * HEADS_PER_CACHE_LINE] <= head)
+        let line = SEPARATOR_HEADS_PER_CACHE_LINE
+            * (1..BRANCH_CHILDREN_MAX / SEPARATOR_HEADS_PER_CACHE_LINE)
+                .filter(|line| self.heads[line * SEPARATOR_HEADS_PER_CACHE_LINE] <= head)
                 .count();
         let end = line
-            + self.heads[line..line + HEADS_PER_CACHE_LINE].iter().filter(|other| **other <= head).count();
+            + self.heads[line..line + SEPARATOR_HEADS_PER_CACHE_LINE]
+                .iter()
+                .filter(|other| **other <= head)
+                .count();
         if self.tails.is_empty() || self.heads[..end].last() != Some(&head) {
             return end;
         }
@@ -93,24 +98,24 @@ impl Separators {
 
     /// Reads each cache line that a search needs. The result means nothing.
     pub(super) fn prefetch(&self) -> usize {
-        let heads = self.heads.iter().step_by(HEADS_PER_CACHE_LINE).fold(0, |sum, head| sum ^ head);
+        let heads = self.heads.iter().step_by(SEPARATOR_HEADS_PER_CACHE_LINE).fold(0, |sum, head| sum ^ head);
         heads as usize ^ self.prefix.len() ^ self.tails.len()
     }
 
-    pub(super) fn insert(&mut self, at: usize, key: &Key) {
+    pub(super) fn insert(&mut self, at: usize, key: &CompactKey) {
         let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
             let mut keys = self.keys();
             keys.insert(at, key.clone());
             *self = Self::from_keys(&keys);
             return;
         };
-        let (head, tail) = split_head_and_tail(rest);
+        let (head, tail) = split_key_into_head_and_tail(rest);
         self.heads.copy_within(at..self.length, at + 1);
         self.heads[at] = head;
         if !tail.is_empty() || !self.tails.is_empty() {
             self.tails.reserve_exact(self.length + 1 - self.tails.len());
-            self.tails.resize(self.length, Key::default());
-            self.tails.insert(at, Key::copy(tail));
+            self.tails.resize(self.length, CompactKey::default());
+            self.tails.insert(at, CompactKey::copy(tail));
         }
         self.length += 1;
     }
@@ -118,7 +123,7 @@ impl Separators {
     pub(super) fn remove(&mut self, at: usize) {
         self.heads.copy_within(at + 1..self.length, at);
         self.length -= 1;
-        self.heads[self.length] = UNUSED_HEAD;
+        self.heads[self.length] = UNUSED_SEPARATOR_HEAD;
         if !self.tails.is_empty() {
             self.tails.remove(at);
             self.tails.shrink_to_fit();

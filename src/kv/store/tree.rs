@@ -14,51 +14,51 @@ use std::{iter, mem, slice, vec};
 
 use smallvec::SmallVec;
 
-use super::key::Key;
-use super::page::{PAGE_BYTES, StoredPage};
-use super::separators::{self, BRANCH_CHILDREN_MAX, Separators};
+use super::key::CompactKey;
+use super::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
+use super::separators::{self, BRANCH_CHILDREN_MAX, SeparatorKeys};
 use crate::kv::snapshot::format::StoredPair;
 
 /// Keys that a prefetch takes down the tree together, at most.
-pub const PREFETCH_KEYS: usize = 16;
+pub const KEYS_PER_PREFETCH_MAX: usize = 16;
 
 /// A pair, and the page that stores it.
-pub(in crate::kv) type Located<'a> = (&'a StoredPage, StoredPair<'a>);
+pub(in crate::kv) type Located<'a> = (&'a LeafPage, StoredPair<'a>);
 
 #[derive(Clone, Debug)]
-pub(in crate::kv) struct Tree {
-    root: Arc<Branch>,
-    pub(in crate::kv) retained: RetainedMemory,
+pub(in crate::kv) struct PairTree {
+    root: Arc<TreeBranch>,
+    pub(in crate::kv) retained: ReadSnapshotMemoryCounter,
 }
 
 /// Counts the memory that writes leave to read snapshots.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct RetainedMemory {
+pub(in crate::kv) struct ReadSnapshotMemoryCounter {
     /// The root of the newest read snapshot. What an older one still shares with the map, this one holds too.
-    newest: Weak<Branch>,
+    newest: Weak<TreeBranch>,
     /// Bytes of the pages and branches that were replaced while a read snapshot held them. No snapshot keeps more alive than this
     /// number has grown since it was opened.
     pub(in crate::kv) bytes: u64,
 }
 
-impl RetainedMemory {
+impl ReadSnapshotMemoryCounter {
     /// Sets the newest read snapshot's clone of the tree.
-    pub(in crate::kv) fn set_newest(&mut self, newest: Option<&Tree>) {
+    pub(in crate::kv) fn set_newest(&mut self, newest: Option<&PairTree>) {
         self.newest = newest.map_or_else(Weak::new, |tree| Arc::downgrade(&tree.root));
     }
 
     /// The bytes that a read snapshot keeps alive if `child` is replaced. Other clones of the tree do not count.
     #[inline]
-    fn held_bytes(&self, child: &Child) -> u64 {
+    fn held_bytes(&self, child: &TreeChild) -> u64 {
         match child {
-            Child::Branch(branch) => self.held_branch_bytes(branch),
-            Child::Page(page) => self.held_page_bytes(page),
+            TreeChild::Branch(branch) => self.held_branch_bytes(branch),
+            TreeChild::Page(page) => self.held_page_bytes(page),
         }
     }
 
     #[inline]
-    fn held_page_bytes(&self, page: &StoredPage) -> u64 {
-        let is_held = |root: Arc<Branch>| {
+    fn held_page_bytes(&self, page: &LeafPage) -> u64 {
+        let is_held = |root: Arc<TreeBranch>| {
             root.page_for(page.first_key()).is_some_and(|held| held.is_same_allocation(page))
         };
         if page.reference_count() > 1 && self.newest.upgrade().is_some_and(is_held) {
@@ -69,13 +69,13 @@ impl RetainedMemory {
     }
 
     #[inline]
-    fn held_branch_bytes(&self, branch: &Arc<Branch>) -> u64 {
+    fn held_branch_bytes(&self, branch: &Arc<TreeBranch>) -> u64 {
         // If the snapshot has the branch, any key below it leads there.
-        let is_held = |root: Arc<Branch>| {
-            let key = branch.page_for(&[]).map_or(&[][..], StoredPage::first_key);
+        let is_held = |root: Arc<TreeBranch>| {
+            let key = branch.page_for(&[]).map_or(&[][..], LeafPage::first_key);
             let mut path = iter::successors(Some(&root), |above| match above.child_for(key)? {
-                Child::Branch(below) => Some(below),
-                Child::Page(_) => None,
+                TreeChild::Branch(below) => Some(below),
+                TreeChild::Page(_) => None,
             });
             path.any(|held| Arc::ptr_eq(held, branch))
         };
@@ -88,38 +88,43 @@ impl RetainedMemory {
 }
 
 #[derive(Debug)]
-struct Branch {
+struct TreeBranch {
     /// One between each two children: above all keys of the left, and at most the first key of the right.
-    separators: Separators,
+    separators: SeparatorKeys,
     /// At most [`BRANCH_CHILDREN_MAX`], without spare capacity.
-    children: Vec<Child>,
+    children: Vec<TreeChild>,
 }
 
 #[derive(Clone, Debug)]
-enum Child {
-    Branch(Arc<Branch>),
-    Page(StoredPage),
+enum TreeChild {
+    Branch(Arc<TreeBranch>),
+    Page(LeafPage),
 }
 
-impl Default for Tree {
+impl Default for PairTree {
     fn default() -> Self {
-        Self { root: Branch::new(&[], Vec::new()), retained: RetainedMemory::default() }
+        Self { root: TreeBranch::new(&[], Vec::new()), retained: ReadSnapshotMemoryCounter::default() }
     }
 }
 
-impl Tree {
+impl PairTree {
     /// Builds a tree from pages in ascending order, each with its separator from the page before.
-    pub(in crate::kv) fn build(pages: Vec<(Key, StoredPage)>) -> Self {
-        let mut level = group_into_branches(pages.into_iter().map(|(from, page)| (from, Child::Page(page))));
+    pub(in crate::kv) fn build(pages: Vec<(CompactKey, LeafPage)>) -> Self {
+        let mut level =
+            group_into_branches(pages.into_iter().map(|(from, page)| (from, TreeChild::Page(page))));
         while level.len() > 1 {
-            level =
-                group_into_branches(level.into_iter().map(|(from, branch)| (from, Child::Branch(branch))));
+            level = group_into_branches(
+                level.into_iter().map(|(from, branch)| (from, TreeChild::Branch(branch))),
+            );
         }
-        level.pop().map(|(_, root)| Self { root, retained: RetainedMemory::default() }).unwrap_or_default()
+        level
+            .pop()
+            .map(|(_, root)| Self { root, retained: ReadSnapshotMemoryCounter::default() })
+            .unwrap_or_default()
     }
 
     /// The page that would hold `key`.
-    pub(in crate::kv) fn page_for(&self, key: &[u8]) -> Option<&StoredPage> {
+    pub(in crate::kv) fn page_for(&self, key: &[u8]) -> Option<&LeafPage> {
         self.root.page_for(key)
     }
 
@@ -148,23 +153,24 @@ impl Tree {
         pairs.skip_while(move |(_, pair)| end.is_some_and(|end| pair.key >= end))
     }
 
-    /// Brings the branches and pages of the first [`PREFETCH_KEYS`] keys into the cache, level by level.
+    /// Brings the branches and pages of the first [`KEYS_PER_PREFETCH_MAX`] keys into the cache, level by level.
     pub(in crate::kv) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let start = |key| Some((key, self.root.child_for(key)?));
-        let mut paths: SmallVec<[_; PREFETCH_KEYS]> = keys.take(PREFETCH_KEYS).filter_map(start).collect();
-        while let Some((_, Child::Branch(_))) = paths.first() {
-            force_reads(paths.iter().map(|(_, child)| match child {
-                Child::Branch(branch) => branch.separators.prefetch() ^ child.reference_count(),
-                Child::Page(_) => 0,
+        let mut paths: SmallVec<[_; KEYS_PER_PREFETCH_MAX]> =
+            keys.take(KEYS_PER_PREFETCH_MAX).filter_map(start).collect();
+        while let Some((_, TreeChild::Branch(_))) = paths.first() {
+            force_prefetch_loads(paths.iter().map(|(_, child)| match child {
+                TreeChild::Branch(branch) => branch.separators.prefetch() ^ child.reference_count(),
+                TreeChild::Page(_) => 0,
             }));
             for (key, child) in &mut paths {
-                if let Child::Branch(branch) = child {
+                if let TreeChild::Branch(branch) = child {
                     *child = branch.child_for(key).unwrap_or(child);
                 }
             }
         }
-        force_reads(paths.iter().map(|(_, child)| child.reference_count()));
-        force_reads(paths.iter().map(|(_, child)| child.prefetch_page()));
+        force_prefetch_loads(paths.iter().map(|(_, child)| child.reference_count()));
+        force_prefetch_loads(paths.iter().map(|(_, child)| child.prefetch_page()));
     }
 
     /// Stores a pair and returns the old value's length, if any.
@@ -184,25 +190,25 @@ impl Tree {
     fn split_root_if_wide(&mut self) {
         if self.root.children.len() > BRANCH_CHILDREN_MAX {
             let (separator, right) = Arc::make_mut(&mut self.root).split();
-            self.root = Branch::new(&[separator], vec![Child::Branch(Arc::clone(&self.root)), right]);
+            self.root = TreeBranch::new(&[separator], vec![TreeChild::Branch(Arc::clone(&self.root)), right]);
         }
     }
 
     /// Drops the levels at the top that have a single child.
     fn collapse_root(&mut self) {
-        while let [Child::Branch(only)] = &self.root.children[..] {
+        while let [TreeChild::Branch(only)] = &self.root.children[..] {
             self.root = Arc::clone(only);
         }
     }
 
     /// The pages in order, starting with the one that would hold `key`.
-    pub(in crate::kv) fn pages_from(&self, key: &[u8]) -> Pages<'_> {
+    pub(in crate::kv) fn pages_from(&self, key: &[u8]) -> LeafPageIter<'_> {
         let (mut path, mut branch) = (Vec::new(), &self.root);
         loop {
             let rest = &branch.children[branch.separators.child_index(key)..];
-            let [Child::Branch(below), later @ ..] = rest else {
+            let [TreeChild::Branch(below), later @ ..] = rest else {
                 path.push(rest.iter());
-                return Pages { path };
+                return LeafPageIter { path };
             };
             path.push(later.iter());
             branch = below;
@@ -213,12 +219,12 @@ impl Tree {
     pub(in crate::kv) fn pages_back_from(
         &self,
         key: Option<&[u8]>,
-    ) -> impl Iterator<Item = &StoredPage> + use<'_> {
+    ) -> impl Iterator<Item = &LeafPage> + use<'_> {
         let (mut path, mut branch) = (Vec::new(), &self.root);
         loop {
             let through = key.and_then(|key| branch.children.get(..=branch.separators.child_index(key)));
             let rest = through.unwrap_or(&branch.children);
-            let [earlier @ .., Child::Branch(below)] = rest else {
+            let [earlier @ .., TreeChild::Branch(below)] = rest else {
                 path.push(rest.iter());
                 break;
             };
@@ -228,8 +234,8 @@ impl Tree {
         iter::from_fn(move || {
             loop {
                 match path.last_mut()?.next_back() {
-                    Some(Child::Branch(branch)) => path.push(branch.children.iter()),
-                    Some(Child::Page(page)) => return Some(page),
+                    Some(TreeChild::Branch(branch)) => path.push(branch.children.iter()),
+                    Some(TreeChild::Page(page)) => return Some(page),
                     None => _ = path.pop(),
                 }
             }
@@ -237,8 +243,8 @@ impl Tree {
     }
 
     /// All pages in order. The iterator keeps none that it has passed.
-    pub(in crate::kv) fn into_pages(self) -> IntoPages {
-        IntoPages { path: vec![vec![Child::Branch(self.root)].into_iter()] }
+    pub(in crate::kv) fn into_pages(self) -> LeafPageIntoIter {
+        LeafPageIntoIter { path: vec![vec![TreeChild::Branch(self.root)].into_iter()] }
     }
 
     /// The number of branches, each checked against the rules of the tree.
@@ -254,8 +260,8 @@ impl Tree {
             let children = level.iter().flat_map(|branch| &branch.children);
             assert!(children.clone().all(|child| child.size_and_limit().0 > 0));
             let below = children.clone().filter_map(|child| match child {
-                Child::Branch(branch) => Some(branch),
-                Child::Page(_) => None,
+                TreeChild::Branch(branch) => Some(branch),
+                TreeChild::Page(_) => None,
             });
             let below: Vec<_> = below.collect();
             assert!(below.is_empty() || below.len() == children.count(), "pages at two depths");
@@ -266,44 +272,49 @@ impl Tree {
 }
 
 /// The branch, copied first if a clone of the tree holds it too.
-fn make_branch_writable<'a>(branch: &'a mut Arc<Branch>, retained: &mut RetainedMemory) -> &'a mut Branch {
+fn make_branch_writable<'a>(
+    branch: &'a mut Arc<TreeBranch>,
+    retained: &mut ReadSnapshotMemoryCounter,
+) -> &'a mut TreeBranch {
     retained.bytes += retained.held_branch_bytes(branch);
     Arc::make_mut(branch)
 }
 
 /// Performs the reads behind `values`, although nothing needs them.
-fn force_reads(values: impl Iterator<Item = usize>) {
+fn force_prefetch_loads(values: impl Iterator<Item = usize>) {
     black_box(values.fold(0, |sum, value| sum ^ value));
 }
 
 /// Gathers one level into full branches. Each child and each branch comes with its separator from the one before.
-fn group_into_branches(mut level: impl Iterator<Item = (Key, Child)>) -> Vec<(Key, Arc<Branch>)> {
+fn group_into_branches(
+    mut level: impl Iterator<Item = (CompactKey, TreeChild)>,
+) -> Vec<(CompactKey, Arc<TreeBranch>)> {
     let next = || {
         let (keys, children): (Vec<_>, _) = level.by_ref().take(BRANCH_CHILDREN_MAX).unzip();
         let (from, separators) = keys.split_first()?;
-        Some((from.clone(), Branch::new(separators, children)))
+        Some((from.clone(), TreeBranch::new(separators, children)))
     };
     iter::from_fn(next).collect()
 }
 
-impl Branch {
-    fn new(separators: &[Key], children: Vec<Child>) -> Arc<Self> {
-        Arc::new(Self { separators: Separators::from_keys(separators), children })
+impl TreeBranch {
+    fn new(separators: &[CompactKey], children: Vec<TreeChild>) -> Arc<Self> {
+        Arc::new(Self { separators: SeparatorKeys::from_keys(separators), children })
     }
 
     #[inline]
-    fn child_for(&self, key: &[u8]) -> Option<&Child> {
+    fn child_for(&self, key: &[u8]) -> Option<&TreeChild> {
         self.children.get(self.separators.child_index(key))
     }
 
     /// The page below this branch that would hold `key`.
     #[inline]
-    fn page_for(&self, key: &[u8]) -> Option<&StoredPage> {
+    fn page_for(&self, key: &[u8]) -> Option<&LeafPage> {
         let mut branch = self;
         loop {
             match branch.child_for(key)? {
-                Child::Branch(below) => branch = below,
-                Child::Page(page) => return Some(page),
+                TreeChild::Branch(below) => branch = below,
+                TreeChild::Page(page) => return Some(page),
             }
         }
     }
@@ -314,10 +325,10 @@ impl Branch {
     }
 
     /// Returns the old value's length. The caller splits a branch that has become too wide.
-    fn put(&mut self, pair: StoredPair<'_>, retained: &mut RetainedMemory) -> Option<usize> {
+    fn put(&mut self, pair: StoredPair<'_>, retained: &mut ReadSnapshotMemoryCounter) -> Option<usize> {
         let at = self.separators.child_index(pair.key);
         let replaced = match self.children.get_mut(at) {
-            Some(Child::Branch(below)) => {
+            Some(TreeChild::Branch(below)) => {
                 let below = make_branch_writable(below, retained);
                 let replaced = below.put(pair, retained);
                 if below.children.len() > BRANCH_CHILDREN_MAX {
@@ -326,7 +337,7 @@ impl Branch {
                 }
                 replaced
             }
-            Some(Child::Page(page)) => {
+            Some(TreeChild::Page(page)) => {
                 let (held, old) = (retained.held_page_bytes(page), page.records().as_ptr());
                 let (replaced, more) = page.put(pair);
                 // A pair that goes before or after a full page leaves that page as it is.
@@ -338,15 +349,16 @@ impl Branch {
                     retained.bytes += held;
                 }
                 for (at, right) in (at..).zip(more.into_iter().flatten()) {
-                    if let Child::Page(left) = &self.children[at] {
-                        let separator = separators::shortest_between(left.last_key(), right.first_key());
-                        self.insert_after(at, &separator, Child::Page(right));
+                    if let TreeChild::Page(left) = &self.children[at] {
+                        let separator =
+                            separators::shortest_separator_between(left.last_key(), right.first_key());
+                        self.insert_after(at, &separator, TreeChild::Page(right));
                     }
                 }
                 replaced
             }
             None => {
-                self.children = vec![Child::Page(StoredPage::default())];
+                self.children = vec![TreeChild::Page(LeafPage::default())];
                 return self.put(pair, retained);
             }
         };
@@ -356,11 +368,11 @@ impl Branch {
         replaced
     }
 
-    fn remove(&mut self, key: &[u8], retained: &mut RetainedMemory) {
+    fn remove(&mut self, key: &[u8], retained: &mut ReadSnapshotMemoryCounter) {
         let at = self.separators.child_index(key);
         match self.children.get_mut(at) {
-            Some(Child::Branch(below)) => make_branch_writable(below, retained).remove(key, retained),
-            Some(Child::Page(page)) => {
+            Some(TreeChild::Branch(below)) => make_branch_writable(below, retained).remove(key, retained),
+            Some(TreeChild::Page(page)) => {
                 retained.bytes += retained.held_page_bytes(page);
                 page.remove(key);
             }
@@ -370,16 +382,16 @@ impl Branch {
     }
 
     /// Keeps the left half, and returns the right half with the separator between them.
-    fn split(&mut self) -> (Key, Child) {
+    fn split(&mut self) -> (CompactKey, TreeChild) {
         let (keys, half) = (self.separators.keys(), self.children.len() / 2);
         let right = Self::new(&keys[half..], self.children.split_off(half));
         self.children.shrink_to_fit();
-        self.separators = Separators::from_keys(&keys[..half - 1]);
-        (keys[half - 1].clone(), Child::Branch(right))
+        self.separators = SeparatorKeys::from_keys(&keys[..half - 1]);
+        (keys[half - 1].clone(), TreeChild::Branch(right))
     }
 
     /// Removes the child at `at` if it has become empty, and merges it with a neighbour if it has become small.
-    fn merge_or_remove_child(&mut self, at: usize, retained: &mut RetainedMemory) {
+    fn merge_or_remove_child(&mut self, at: usize, retained: &mut ReadSnapshotMemoryCounter) {
         let (fill, limit) = self.children[at].size_and_limit();
         if fill == 0 {
             return self.remove_child(at);
@@ -397,17 +409,17 @@ impl Branch {
         retained.bytes +=
             self.children[left..=left + 1].iter().map(|child| retained.held_bytes(child)).sum::<u64>();
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
-            (Child::Page(one), Child::Page(next)) => Child::Page(one.concat(next)),
-            (Child::Branch(one), Child::Branch(next)) => {
+            (TreeChild::Page(one), TreeChild::Page(next)) => TreeChild::Page(one.concat(next)),
+            (TreeChild::Branch(one), TreeChild::Branch(next)) => {
                 let keys = [one.separators.keys(), vec![self.separators.key(left)], next.separators.keys()];
-                Child::Branch(Self::new(&keys.concat(), [&one.children[..], &next.children].concat()))
+                TreeChild::Branch(Self::new(&keys.concat(), [&one.children[..], &next.children].concat()))
             }
-            (Child::Page(_), Child::Branch(_)) | (Child::Branch(_), Child::Page(_)) => return,
+            (TreeChild::Page(_), TreeChild::Branch(_)) | (TreeChild::Branch(_), TreeChild::Page(_)) => return,
         };
         self.remove_child(left + 1);
     }
 
-    fn insert_after(&mut self, at: usize, separator: &Key, child: Child) {
+    fn insert_after(&mut self, at: usize, separator: &CompactKey, child: TreeChild) {
         self.separators.insert(at, separator);
         self.children.reserve_exact(1);
         self.children.insert(at + 1, child);
@@ -424,26 +436,26 @@ impl Branch {
 }
 
 /// An atomic change of a reference count waits for its cache miss alone, so the counts are read first.
-impl Clone for Branch {
+impl Clone for TreeBranch {
     fn clone(&self) -> Self {
-        force_reads(self.children.iter().map(Child::reference_count));
+        force_prefetch_loads(self.children.iter().map(TreeChild::reference_count));
         Self { separators: self.separators.clone(), children: self.children.clone() }
     }
 }
 
 /// The counts are read first, as for a clone.
-impl Drop for Branch {
+impl Drop for TreeBranch {
     fn drop(&mut self) {
-        force_reads(self.children.iter().map(Child::reference_count));
+        force_prefetch_loads(self.children.iter().map(TreeChild::reference_count));
     }
 }
 
-impl Child {
+impl TreeChild {
     /// The size and its limit: in children for a branch, in bytes for a page.
     fn size_and_limit(&self) -> (usize, usize) {
         match self {
             Self::Branch(branch) => (branch.children.len(), BRANCH_CHILDREN_MAX),
-            Self::Page(page) => (page.records().len(), PAGE_BYTES),
+            Self::Page(page) => (page.records().len(), LEAF_PAGE_BYTES_MAX),
         }
     }
 
@@ -463,23 +475,23 @@ impl Child {
     }
 }
 
-/// The pages of a [`Tree`] in order.
-pub(in crate::kv) struct Pages<'a> {
+/// The pages of a [`PairTree`] in order.
+pub(in crate::kv) struct LeafPageIter<'a> {
     /// The remaining children of each branch on the path from the root.
-    path: Vec<slice::Iter<'a, Child>>,
+    path: Vec<slice::Iter<'a, TreeChild>>,
 }
 
-impl<'a> Iterator for Pages<'a> {
-    type Item = &'a StoredPage;
+impl<'a> Iterator for LeafPageIter<'a> {
+    type Item = &'a LeafPage;
 
-    fn next(&mut self) -> Option<&'a StoredPage> {
+    fn next(&mut self) -> Option<&'a LeafPage> {
         loop {
             match self.path.last_mut()?.next() {
-                Some(Child::Branch(branch)) => {
-                    force_reads(branch.children.iter().map(Child::reference_count));
+                Some(TreeChild::Branch(branch)) => {
+                    force_prefetch_loads(branch.children.iter().map(TreeChild::reference_count));
                     self.path.push(branch.children.iter());
                 }
-                Some(Child::Page(page)) => return Some(page),
+                Some(TreeChild::Page(page)) => return Some(page),
                 None => {
                     self.path.pop();
                 }
@@ -488,24 +500,24 @@ impl<'a> Iterator for Pages<'a> {
     }
 }
 
-/// The pages of a [`Tree`] that is consumed.
-pub(in crate::kv) struct IntoPages {
+/// The pages of a [`PairTree`] that is consumed.
+pub(in crate::kv) struct LeafPageIntoIter {
     /// The remaining children of each branch on the path from the root.
-    path: Vec<vec::IntoIter<Child>>,
+    path: Vec<vec::IntoIter<TreeChild>>,
 }
 
-impl Iterator for IntoPages {
-    type Item = StoredPage;
+impl Iterator for LeafPageIntoIter {
+    type Item = LeafPage;
 
-    fn next(&mut self) -> Option<StoredPage> {
+    fn next(&mut self) -> Option<LeafPage> {
         loop {
             match self.path.last_mut()?.next() {
-                Some(Child::Branch(branch)) => {
+                Some(TreeChild::Branch(branch)) => {
                     let mut branch = Arc::unwrap_or_clone(branch);
-                    force_reads(branch.children.iter().map(Child::reference_count));
+                    force_prefetch_loads(branch.children.iter().map(TreeChild::reference_count));
                     self.path.push(mem::take(&mut branch.children).into_iter());
                 }
-                Some(Child::Page(page)) => return Some(page),
+                Some(TreeChild::Page(page)) => return Some(page),
                 None => {
                     self.path.pop();
                 }

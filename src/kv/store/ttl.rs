@@ -3,69 +3,69 @@
 
 use imbl::{OrdMap, OrdSet};
 
-use super::key::Key;
+use super::key::CompactKey;
 use crate::kv::command::{LogTime, Request};
 
 /// The maximum number of expired pairs that one write removes. Hundreds of writes are applied in a batch, and each waits for the
 /// removals of all of them.
-pub(in crate::kv) const EXPIRED_PER_ENTRY: usize = 1;
+pub(in crate::kv) const KEYS_EXPIRED_PER_WRITE_MAX: usize = 1;
 /// The maximum number of expired pairs that a tick removes.
-pub(in crate::kv) const EXPIRED_PER_TICK: usize = 1_024;
+pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
 
 /// The maximum number of expired keys that an entry removes: more than it can give a TTL, so expiry keeps up with any load.
-pub(in crate::kv) fn expiries_allowed_for(request: &Request) -> usize {
+pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     match request {
-        Request::Tick => EXPIRED_PER_TICK,
-        Request::Transact { transact, .. } => EXPIRED_PER_ENTRY + transact.transaction.steps.len(),
-        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => EXPIRED_PER_ENTRY,
+        Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,
+        Request::Transact { transact, .. } => KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len(),
+        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => KEYS_EXPIRED_PER_WRITE_MAX,
     }
 }
 
 /// The expiry times of the keys with a TTL.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct Ttls {
-    pub(in crate::kv) expiries: OrdMap<Key, LogTime>,
-    queue: OrdSet<(LogTime, Key)>,
+pub(in crate::kv) struct KeyExpiryIndex {
+    pub(in crate::kv) expiries: OrdMap<CompactKey, LogTime>,
+    queue: OrdSet<(LogTime, CompactKey)>,
     /// Bytes of the keys in `expiries`.
     pub(in crate::kv) key_bytes: u64,
     /// The keys in `expiries` that are [leased](crate::kv::leftovers). No replicated state.
-    pub(in crate::kv) leased: OrdSet<Key>,
+    pub(in crate::kv) leased: OrdSet<CompactKey>,
 }
 
-impl Ttls {
+impl KeyExpiryIndex {
     /// Lets maps without TTLs skip all TTL work.
     pub(in crate::kv) fn is_empty(&self) -> bool {
         self.expiries.is_empty()
     }
 
     /// The earliest expiry time, with its key.
-    pub(in crate::kv) fn earliest_expiry(&self) -> Option<&(LogTime, Key)> {
+    pub(in crate::kv) fn earliest_expiry(&self) -> Option<&(LogTime, CompactKey)> {
         self.queue.get_min()
     }
 
     /// The keys that have expired by `now`.
-    pub(in crate::kv) fn expired_keys(&self, now: LogTime) -> impl Iterator<Item = &Key> {
+    pub(in crate::kv) fn expired_keys(&self, now: LogTime) -> impl Iterator<Item = &CompactKey> {
         self.queue.iter().take_while(move |(end, _)| *end <= now).map(|(_, key)| key)
     }
 
     /// Counts a key that has a TTL as leased, until its TTL is set again.
     pub(in crate::kv) fn mark_leased(&mut self, key: &[u8]) {
-        self.leased.insert(Key::copy(key));
+        self.leased.insert(CompactKey::copy(key));
     }
 
     /// Sets the expiry time of `key`; `None` removes its TTL.
     pub(in crate::kv) fn set(&mut self, key: &[u8], end: Option<LogTime>) {
         let before = match end {
-            Some(end) => self.expiries.insert(Key::copy(key), end),
+            Some(end) => self.expiries.insert(CompactKey::copy(key), end),
             None => self.expiries.remove(key),
         };
         if let Some(before) = before {
-            self.queue.remove(&(before, Key::copy(key)));
+            self.queue.remove(&(before, CompactKey::copy(key)));
             self.key_bytes -= key.len() as u64;
             self.leased.remove(key);
         }
         if let Some(end) = end {
-            self.queue.insert((end, Key::copy(key)));
+            self.queue.insert((end, CompactKey::copy(key)));
             self.key_bytes += key.len() as u64;
         }
     }

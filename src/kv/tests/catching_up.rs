@@ -54,7 +54,7 @@ struct Member {
     latest: Snapshot,
     recorded: Snapshot,
     /// The state whose tree was frozen, until its table is written.
-    flush: Option<Image>,
+    flush: Option<SnapshotImage>,
     merges: Vec<Merge>,
     /// A received snapshot whose table is written.
     arrived: Option<Snapshot>,

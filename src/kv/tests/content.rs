@@ -42,9 +42,9 @@ fn log_with_every_record_kind() -> Log {
     log
 }
 
-fn damage_reason(result: Result<StateMachine, RestoreError>) -> &'static str {
+fn damage_reason(result: Result<StateMachine, SnapshotDecodeError>) -> &'static str {
     match result {
-        Err(RestoreError::Damaged { what, .. }) => what,
+        Err(SnapshotDecodeError::Damaged { what, .. }) => what,
         other => panic!("not found damaged: {other:?}"),
     }
 }
@@ -208,7 +208,7 @@ fn a_point_in_time_image_is_unchanged_by_later_writes_to_the_map() {
 #[test]
 fn the_map_its_image_and_the_snapshot_decoder_are_send_and_sync() {
     fn sendable<T: Send + Sync + 'static>() {}
-    sendable::<Image>();
+    sendable::<SnapshotImage>();
     sendable::<StateMachine>();
     sendable::<SnapshotDecoder>();
 }
@@ -241,7 +241,7 @@ fn snapshot_content_truncated_at_any_byte_is_rejected_as_incomplete() {
     let content = snapshot_bytes(&log_with_every_record_kind().map.image());
     for cut in 0..content.len() {
         let result = restore_in_chunks(&content[..cut], 64);
-        assert_eq!(result.err(), Some(RestoreError::Incomplete { at: cut as u64 }));
+        assert_eq!(result.err(), Some(SnapshotDecodeError::Incomplete { at: cut as u64 }));
     }
 }
 
@@ -274,7 +274,7 @@ fn snapshot_content_with_a_flipped_bit_is_rejected_or_reencodes_to_the_same_byte
 #[test]
 fn snapshot_content_of_a_newer_format_is_rejected_with_both_version_numbers() {
     let error = restore_in_chunks(&[3, 0, 0], 1).unwrap_err();
-    assert_eq!(error, RestoreError::Version { found: 3 });
+    assert_eq!(error, SnapshotDecodeError::Version { found: 3 });
     assert_eq!(
         error.to_string(),
         "snapshot content has version 3, this program reads up to 2: run the version that wrote it"
@@ -285,9 +285,9 @@ fn snapshot_content_of_a_newer_format_is_rejected_with_both_version_numbers() {
 fn the_snapshot_decoder_repeats_its_first_error_on_every_later_call() {
     let content = snapshot_bytes(&log_with_every_record_kind().map.image());
     let mut restore = SnapshotDecoder::new();
-    assert_eq!(restore.feed(&[9]), Err(RestoreError::Version { found: 9 }));
-    assert_eq!(restore.feed(&content), Err(RestoreError::Version { found: 9 }));
-    assert_eq!(restore.finish().err(), Some(RestoreError::Version { found: 9 }));
+    assert_eq!(restore.feed(&[9]), Err(SnapshotDecodeError::Version { found: 9 }));
+    assert_eq!(restore.feed(&content), Err(SnapshotDecodeError::Version { found: 9 }));
+    assert_eq!(restore.finish().err(), Some(SnapshotDecodeError::Version { found: 9 }));
 }
 
 /// The offsets below are those of `snapshot_content_matches_its_golden_bytes`.
@@ -364,6 +364,6 @@ fn an_oversized_snapshot_record_is_rejected_before_its_body_arrives() {
     let content = snapshot_bytes(&log.map.image());
     let mut restore = SnapshotDecoder::new();
     restore.feed(&content[..71]).unwrap();
-    let error = RestoreError::Damaged { at: 70, what: "length over the limits" };
+    let error = SnapshotDecodeError::Damaged { at: 70, what: "length over the limits" };
     assert_eq!(restore.feed(&u32::MAX.to_le_bytes()), Err(error));
 }

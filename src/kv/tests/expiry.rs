@@ -8,7 +8,7 @@ fn a_session_expires_exactly_at_the_end_of_its_ttl() {
         let mut log = Log::new(SMALL_LIMITS);
         let session = log.open_session(0, ALICE);
         let outcome = log.write(at, session, (1, 1), put("a", "x"));
-        assert_eq!(matches!(outcome, Outcome::Executed { .. }), is_alive, "{at}");
+        assert_eq!(matches!(outcome, ApplyOutcome::Executed { .. }), is_alive, "{at}");
         assert_eq!(outcome == refused(SessionError::SessionExpired), !is_alive, "{at}");
         assert_eq!(log.map.sessions_len(), usize::from(is_alive), "{at}");
     }
@@ -22,8 +22,8 @@ fn every_request_of_its_owner_keeps_a_session_alive() {
     log.write(1_800, session, (1, 1), put("a", "x")); // a duplicate
     log.write(2_700, session, (99, 1), put("a", "x")); // refused by the window
     log.write(3_600, session, (0, 1), put("a", "x")); // refused as acknowledged
-    assert!(matches!(log.write(4_599, session, (2, 1), put("a", "y")), Outcome::Executed { .. }));
-    assert_eq!(log.apply(5_598, Request::Tick), Outcome::Ticked);
+    assert!(matches!(log.write(4_599, session, (2, 1), put("a", "y")), ApplyOutcome::Executed { .. }));
+    assert_eq!(log.apply(5_598, Request::Tick), ApplyOutcome::Ticked);
     assert_eq!(log.map.sessions_len(), 1);
     log.apply(5_599, Request::Tick);
     assert_eq!(log.map.sessions_len(), 0);
@@ -35,7 +35,7 @@ fn log_time_never_goes_back() {
     log.apply(1_000, Request::Tick);
     let session = log.open_session(3, ALICE); // a new leader with an earlier clock: counts as 1,000
     assert_eq!(log.map.log_time(), LogTime(1_000));
-    assert!(matches!(log.write(1_999, session, (1, 1), put("a", "x")), Outcome::Executed { .. }));
+    assert!(matches!(log.write(1_999, session, (1, 1), put("a", "x")), ApplyOutcome::Executed { .. }));
     assert_eq!(log.write(2_999, session, (1, 1), put("a", "x")), refused(SessionError::SessionExpired));
 }
 
@@ -49,7 +49,7 @@ fn a_session_past_its_ttl_is_refused_before_it_is_removed_from_the_table() {
     assert_eq!(log.map.sessions_len(), 66);
     assert_eq!(log.close_session(1_000, ALICE, last), refused(SessionError::SessionExpired));
     assert_eq!(log.map.sessions_len(), 2);
-    assert_eq!(log.apply(1_000, Request::Tick), Outcome::Ticked);
+    assert_eq!(log.apply(1_000, Request::Tick), ApplyOutcome::Ticked);
     assert_eq!((log.map.sessions_len(), log.map.next_session_expiry()), (0, None));
     assert!(log.map.is_empty());
 }
@@ -96,7 +96,7 @@ fn closed_sessions_are_removed_from_the_expiry_queue() {
 fn a_session_with_the_maximum_ttl_expires_only_at_the_maximum_log_time() {
     let mut log = Log::new(Limits { session_ttl_ms: u64::MAX, ..SMALL_LIMITS });
     let session = log.open_session(10, ALICE);
-    assert!(matches!(log.write(u64::MAX - 1, session, (1, 1), put("a", "x")), Outcome::Executed { .. }));
+    assert!(matches!(log.write(u64::MAX - 1, session, (1, 1), put("a", "x")), ApplyOutcome::Executed { .. }));
     assert_eq!(log.write(u64::MAX, session, (2, 1), put("a", "x")), refused(SessionError::SessionExpired));
     // Log time cannot advance any further, and nothing overflows.
     log.open_session(u64::MAX, ALICE);

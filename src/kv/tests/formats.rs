@@ -20,7 +20,7 @@ fn proposal(request: Request) -> Proposal {
 }
 
 fn write_proposal(command: Command) -> Proposal {
-    let (owner, session) = (Owner([0xA1; 16]), SessionId(300));
+    let (owner, session) = (SessionOwner([0xA1; 16]), SessionId(300));
     proposal(Request::Write {
         owner,
         write: Write { id: RequestId { session, sequence: 7, acked_below: 5 }, command },
@@ -31,7 +31,7 @@ const OWNER: &str = "a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1";
 
 #[test]
 fn proposals_match_their_golden_bytes() {
-    let (owner, session) = (Owner([0xA1; 16]), SessionId(300));
+    let (owner, session) = (SessionOwner([0xA1; 16]), SessionId(300));
     // Log time 1000, the request's number, its fields.
     assert_golden_bytes(proposal(Request::Open { owner }), &format!("fbe803 00 {OWNER}"));
     assert_golden_bytes(proposal(Request::Close { owner, session }), &format!("fbe803 01 {OWNER} fb2c01"));
@@ -93,12 +93,12 @@ fn encoded_limits_match_their_golden_bytes() {
 
 #[test]
 fn request_outcomes_match_their_golden_bytes() {
-    assert_golden_bytes(Outcome::Opened { session: SessionId(9) }, "00 09");
-    assert_golden_bytes(Outcome::TableFull, "01");
-    assert_golden_bytes(Outcome::Closed, "02");
+    assert_golden_bytes(ApplyOutcome::Opened { session: SessionId(9) }, "00 09");
+    assert_golden_bytes(ApplyOutcome::TableFull, "01");
+    assert_golden_bytes(ApplyOutcome::Closed, "02");
     assert_golden_bytes(executed(9, Reply::Put { version: 9 }), "03 09 00 09");
     assert_golden_bytes(duplicate(9, Reply::Append { version: 9, length: 4 }), "04 09 01 09 04");
-    assert_golden_bytes(Outcome::Ticked, "05");
+    assert_golden_bytes(ApplyOutcome::Ticked, "05");
     assert_golden_bytes(executed(9, Reply::Delete { existed: true }), "03 09 02 01");
     assert_golden_bytes(executed(9, Reply::Swapped { version: 9 }), "03 09 03 09");
     assert_golden_bytes(executed(9, Reply::Mismatch { current: 0 }), "03 09 04 00");
@@ -111,7 +111,7 @@ fn request_outcomes_match_their_golden_bytes() {
     assert_golden_bytes(refused(SessionError::SessionExpired), "06 01");
     assert_golden_bytes(refused(SessionError::NotOwner), "06 02");
     assert_golden_bytes(refused(SessionError::WindowExceeded { below: 5 }), "06 03 05");
-    let transacted = |result| Outcome::Transacted { at: Index(9), result };
+    let transacted = |result| ApplyOutcome::Transacted { at: Index(9), result };
     assert_golden_bytes(transacted(Ok(Transacted::Done { version: 9, number: -1 })), "07 09 00 00 09 01");
     assert_golden_bytes(transacted(Ok(Transacted::Unmet { condition: 1, current: 7 })), "07 09 00 01 01 07");
     assert_golden_bytes(transacted(Err(Aborted { step: 1, why: AbortReason::Overflow })), "07 09 01 01 01");
@@ -171,7 +171,7 @@ fn the_largest_scan_pages_fit_their_encoded_size_limit() {
     let largest = Limits { key_bytes: 64 * 1024, value_bytes: 1024 * 1024, ..SMALL_LIMITS };
     check(largest, 1, 64 * 1024, 1024 * 1024);
     check(Limits::default(), 1, 4 * 1024, 1024 * 1024);
-    check(SMALL_LIMITS, PAGE_PAIRS as usize, 52, 52);
+    check(SMALL_LIMITS, SCAN_PAGE_PAIRS_MAX as usize, 52, 52);
     check(SMALL_LIMITS, 4, 0, 256 * 1024);
 }
 

@@ -90,24 +90,24 @@ fn commit(map: &mut StateMachine, transaction: Transaction) {
     proposal.encode_into(&mut encoded, log.map.limits()).unwrap();
     let outcome = log.map.apply_bytes(log.next_position(), &encoded, |_, _| {}).unwrap();
     assert!(
-        matches!(outcome, Outcome::Transacted { result: Ok(Transacted::Done { .. }), .. }),
+        matches!(outcome, ApplyOutcome::Transacted { result: Ok(Transacted::Done { .. }), .. }),
         "{outcome:?}"
     );
     log.close_session(0, ALICE, session);
     *map = log.map;
 }
 
-fn random_read(rng: &mut Rng, key: impl Fn(&mut Rng) -> Bytes) -> SnapshotRead {
+fn random_read(rng: &mut Rng, key: impl Fn(&mut Rng) -> Bytes) -> ReadSnapshotQuery {
     let keys = match rng.below(3) {
         0 => Keys::Prefix(key(rng).slice(..rng.below(3) as usize)),
         _ => Keys::Range { start: key(rng), end: (rng.below(2) == 0).then(|| key(rng)) },
     };
     let scan = Scan { keys, after: (rng.below(3) == 0).then(|| key(rng)), limit: 1 + rng.below(8) as u32 };
     match rng.below(4) {
-        0 => SnapshotRead::Page(scan),
-        1 => SnapshotRead::PageBack(scan),
-        2 => SnapshotRead::Count(scan),
-        _ => SnapshotRead::Keys(vec![WantedKey(key(rng)), WantedKey(key(rng))]),
+        0 => ReadSnapshotQuery::Page(scan),
+        1 => ReadSnapshotQuery::PageBack(scan),
+        2 => ReadSnapshotQuery::Count(scan),
+        _ => ReadSnapshotQuery::Keys(vec![SelectedKey(key(rng)), SelectedKey(key(rng))]),
     }
 }
 
@@ -234,5 +234,5 @@ fn a_snapshot_with_its_pairs_in_tables_matches_its_golden_bytes_and_never_loads_
     let content: Vec<u8> = layered.map.image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
     let head = &with_pairs[1..78];
     assert_eq!(content, [&[130], head, &[5, 8, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]].concat());
-    assert_eq!(restore_in_chunks(&content, 7).unwrap_err(), RestoreError::NeedsTables);
+    assert_eq!(restore_in_chunks(&content, 7).unwrap_err(), SnapshotDecodeError::NeedsTables);
 }

@@ -22,8 +22,8 @@ use raftmap_storage::types::{Index, Position};
 
 use super::*;
 
-const ALICE: Owner = Owner([0xA1; 16]);
-const BOB: Owner = Owner([0xB0; 16]);
+const ALICE: SessionOwner = SessionOwner([0xA1; 16]);
+const BOB: SessionOwner = SessionOwner([0xB0; 16]);
 
 /// Small enough that every boundary is near.
 const SMALL_LIMITS: Limits =
@@ -43,18 +43,18 @@ impl Log {
         Position::new(self.map.applied().index.0 + 1, 1)
     }
 
-    fn apply(&mut self, at: u64, request: Request) -> Outcome {
+    fn apply(&mut self, at: u64, request: Request) -> ApplyOutcome {
         self.map.apply(self.next_position(), Proposal { at: LogTime(at), request }).unwrap()
     }
 
-    fn open_session(&mut self, at: u64, owner: Owner) -> SessionId {
+    fn open_session(&mut self, at: u64, owner: SessionOwner) -> SessionId {
         match self.apply(at, Request::Open { owner }) {
-            Outcome::Opened { session } => session,
+            ApplyOutcome::Opened { session } => session,
             other => panic!("not opened: {other:?}"),
         }
     }
 
-    fn close_session(&mut self, at: u64, owner: Owner, session: SessionId) -> Outcome {
+    fn close_session(&mut self, at: u64, owner: SessionOwner, session: SessionId) -> ApplyOutcome {
         self.apply(at, Request::Close { owner, session })
     }
 
@@ -65,7 +65,7 @@ impl Log {
         session: SessionId,
         (sequence, acked_below): (u64, u64),
         command: Command,
-    ) -> Outcome {
+    ) -> ApplyOutcome {
         self.apply(
             at,
             Request::Write {
@@ -81,7 +81,7 @@ impl Log {
         let outcome = self.write(0, session, (1, 1), command);
         self.close_session(0, ALICE, session);
         match outcome {
-            Outcome::Executed { reply, .. } => reply,
+            ApplyOutcome::Executed { reply, .. } => reply,
             other => panic!("not executed: {other:?}"),
         }
     }
@@ -122,23 +122,23 @@ fn compare_and_put(key: &str, version: u64, value: &str) -> Command {
     Command::CompareAndPut { key: bytes(key), version, value: bytes(value) }
 }
 
-fn executed(at: u64, reply: Reply) -> Outcome {
-    Outcome::Executed { at: Index(at), reply }
+fn executed(at: u64, reply: Reply) -> ApplyOutcome {
+    ApplyOutcome::Executed { at: Index(at), reply }
 }
 
-fn duplicate(at: u64, reply: Reply) -> Outcome {
-    Outcome::Duplicate { at: Index(at), reply }
+fn duplicate(at: u64, reply: Reply) -> ApplyOutcome {
+    ApplyOutcome::Duplicate { at: Index(at), reply }
 }
 
-fn refused(reason: SessionError) -> Outcome {
-    Outcome::Refused { reason }
+fn refused(reason: SessionError) -> ApplyOutcome {
+    ApplyOutcome::Refused { reason }
 }
 
-fn snapshot_bytes(image: &Image) -> Vec<u8> {
+fn snapshot_bytes(image: &SnapshotImage) -> Vec<u8> {
     image.chunks().flat_map(Result::unwrap).collect()
 }
 
-fn restore_in_chunks(content: &[u8], piece: usize) -> Result<StateMachine, RestoreError> {
+fn restore_in_chunks(content: &[u8], piece: usize) -> Result<StateMachine, SnapshotDecodeError> {
     let mut restore = SnapshotDecoder::new();
     for bytes in content.chunks(piece) {
         restore.feed(bytes)?;

@@ -148,7 +148,7 @@ fn run_seed(seed: u64, steps: u64) {
         // A map that was never restored still has the fingerprint of each cached reply.
         let remembered = untouched.map.apply(untouched.next_position(), proposal).unwrap();
         let refused = remembered == refused(SessionError::NumberTaken)
-            && matches!(expected, Outcome::Duplicate { .. } | Outcome::Transacted { .. });
+            && matches!(expected, ApplyOutcome::Duplicate { .. } | ApplyOutcome::Transacted { .. });
         assert!(remembered == expected || refused, "step {step}: {remembered:?}");
         if rng.below(40) == 0 {
             let piece = 1 + rng.below(200) as usize;

@@ -16,7 +16,7 @@ pub(super) struct Model {
 }
 
 pub(super) struct ModelSession {
-    pub(super) owner: Owner,
+    pub(super) owner: SessionOwner,
     pub(super) last_used: u64,
     pub(super) acked_below: u64,
     pub(super) replies: BTreeMap<u64, ModelReply>,
@@ -45,7 +45,7 @@ type ModelPairs = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 type Expiries = BTreeMap<Vec<u8>, u64>;
 
 impl Model {
-    pub(super) fn apply(&mut self, limits: &Limits, proposal: &Proposal) -> Outcome {
+    pub(super) fn apply(&mut self, limits: &Limits, proposal: &Proposal) -> ApplyOutcome {
         self.index += 1;
         self.time = self.time.max(proposal.at.0);
         let (now, ttl) = (self.time, limits.session_ttl_ms);
@@ -63,20 +63,20 @@ impl Model {
             self.expiries.remove(&key);
         }
         match &proposal.request {
-            Request::Tick => Outcome::Ticked,
-            Request::Open { .. } if self.sessions.len() as u32 == limits.sessions => Outcome::TableFull,
+            Request::Tick => ApplyOutcome::Ticked,
+            Request::Open { .. } if self.sessions.len() as u32 == limits.sessions => ApplyOutcome::TableFull,
             Request::Open { owner } => {
                 let session =
                     ModelSession { owner: *owner, last_used: now, acked_below: 1, replies: BTreeMap::new() };
                 self.sessions.insert(self.index, session);
-                Outcome::Opened { session: SessionId(self.index) }
+                ApplyOutcome::Opened { session: SessionId(self.index) }
             }
             Request::Close { owner, session } => match self.sessions.get(&session.0) {
                 None => refused(SessionError::SessionExpired),
                 Some(found) if found.owner != *owner => refused(SessionError::NotOwner),
                 Some(_) => {
                     self.sessions.remove(&session.0);
-                    Outcome::Closed
+                    ApplyOutcome::Closed
                 }
             },
             Request::Write {
@@ -99,11 +99,11 @@ impl Model {
     fn execute(
         &mut self,
         limits: &Limits,
-        owner: Owner,
+        owner: SessionOwner,
         session: u64,
         (sequence, acked_below): (u64, u64),
         requested: ModelWrite,
-    ) -> Outcome {
+    ) -> ApplyOutcome {
         let Some(found) = self.sessions.get_mut(&session) else {
             return refused(SessionError::SessionExpired);
         };
@@ -127,7 +127,7 @@ impl Model {
                 _ if another => refused(SessionError::NumberTaken),
                 (ModelResult::Reply(reply), ModelWrite::Command(_)) => duplicate(kept.at, reply),
                 (ModelResult::Transacted(result), ModelWrite::Transaction(_)) => {
-                    Outcome::Transacted { at: Index(kept.at), result }
+                    ApplyOutcome::Transacted { at: Index(kept.at), result }
                 }
                 (ModelResult::Reply(_), ModelWrite::Transaction(_))
                 | (ModelResult::Transacted(_), ModelWrite::Command(_)) => refused(SessionError::NumberTaken),
@@ -144,7 +144,7 @@ impl Model {
             ModelWrite::Transaction(transaction) => {
                 let (pairs, expiries) = (&mut self.pairs, &mut self.expiries);
                 let result = transact(pairs, expiries, limits, (self.index, self.time), transaction);
-                (ModelResult::Transacted(result), Outcome::Transacted { at: Index(self.index), result })
+                (ModelResult::Transacted(result), ApplyOutcome::Transacted { at: Index(self.index), result })
             }
         };
         found
@@ -198,8 +198,9 @@ impl Model {
         assert_eq!(map.len(), self.pairs.len());
         let data: usize = self.pairs.iter().map(|(key, (value, _))| key.len() + value.len()).sum();
         assert_eq!(map.data_bytes(), data as u64);
-        let page =
-            map.scan(&Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: PAGE_PAIRS }).unwrap();
+        let page = map
+            .scan(&Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: SCAN_PAGE_PAIRS_MAX })
+            .unwrap();
         let found = page.pairs.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.pairs.clone()), "pairs differ");
         assert_eq!(map.ttls_len(), self.expiries.len());
@@ -235,25 +236,27 @@ fn transact(
             None => _ = next_expiries.remove(key),
         };
         let (key, value) = match requested {
-            Step::Put { key, value, ttl_ms } => {
+            TransactionStep::Put { key, value, ttl_ms } => {
                 set_ttl(key, ttl_ms);
                 (key.to_vec(), value.to_vec())
             }
-            Step::Replace { key, value } => (key.to_vec(), value.to_vec()),
-            Step::Append { key, value: tail } => (key.to_vec(), [value(key), tail.to_vec()].concat()),
-            Step::Insert { prefix, value, ttl_ms } => {
+            TransactionStep::Replace { key, value } => (key.to_vec(), value.to_vec()),
+            TransactionStep::Append { key, value: tail } => {
+                (key.to_vec(), [value(key), tail.to_vec()].concat())
+            }
+            TransactionStep::Insert { prefix, value, ttl_ms } => {
                 let key = [&prefix[..], format!("{version:016x}{step:03x}").as_bytes()].concat();
                 set_ttl(&key, ttl_ms);
                 (key, value.to_vec())
             }
-            Step::Touch { key, ttl_ms } => {
+            TransactionStep::Touch { key, ttl_ms } => {
                 number = next.contains_key(&key[..]).into();
                 if number == 1 {
                     set_ttl(key, ttl_ms);
                 }
                 continue;
             }
-            Step::Add { key, by, ttl_ms } => {
+            TransactionStep::Add { key, by, ttl_ms } => {
                 if !next.contains_key(&key[..]) {
                     set_ttl(key, ttl_ms);
                 }
@@ -265,12 +268,12 @@ fn transact(
                 number = old.checked_add(*by).ok_or(Aborted { step, why: AbortReason::Overflow })?;
                 (key.to_vec(), number.to_string().into_bytes())
             }
-            Step::Delete { key } => {
+            TransactionStep::Delete { key } => {
                 next.remove(&key[..]);
                 set_ttl(key, &None);
                 continue;
             }
-            Step::Clear { keys } => {
+            TransactionStep::Clear { keys } => {
                 let before = next.len();
                 next.retain(|key, _| !keys.contains(key));
                 next_expiries.retain(|key, _| !keys.contains(key));

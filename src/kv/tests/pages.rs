@@ -8,7 +8,7 @@ use raftmap_storage::random::SplitMix64;
 use super::layers::for_each_seed;
 use super::*;
 use crate::kv::store::builder::PairStoreBuilder;
-use crate::kv::store::page::PAGE_BYTES;
+use crate::kv::store::page::LEAF_PAGE_BYTES_MAX;
 use crate::kv::store::pairs::PairStore;
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
@@ -20,7 +20,7 @@ fn assert_equals_model(pairs: &PairStore, model: &Model) {
     pairs.tree.check_and_count_branches();
     let stored = pairs.tree.pages_from(&[]).flat_map(|page| {
         let bytes: usize = page.pairs().map(|pair| pair.length()).sum();
-        assert!(bytes <= PAGE_BYTES || page.pairs().count() == 1, "a page of {bytes} bytes");
+        assert!(bytes <= LEAF_PAGE_BYTES_MAX || page.pairs().count() == 1, "a page of {bytes} bytes");
         page.pairs().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)))
     });
     assert!(stored.eq(model.clone()));
@@ -146,7 +146,7 @@ fn a_map_that_shrinks_merges_its_pages_and_branches() {
 #[test]
 fn a_long_value_is_shared_with_its_readers() {
     let mut pairs = PairStore::default();
-    pairs.put(b"key", &[7; 2 * PAGE_BYTES], 1).unwrap();
+    pairs.put(b"key", &[7; 2 * LEAF_PAGE_BYTES_MAX], 1).unwrap();
     assert_eq!(
         pairs.get(b"key").unwrap().unwrap().value.as_ptr(),
         pairs.tree.get(b"key").unwrap().1.value.as_ptr()
@@ -171,7 +171,7 @@ fn inserts_in_ascending_key_order_leave_full_pages() {
     let mut pairs = PairStore::default();
     (0..10_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1).unwrap());
     let (pages, bytes) = (pairs.tree.pages_from(&[]).count(), 10_000 * (17 + 4 + 50));
-    assert!(pages * PAGE_BYTES * 9 / 10 < bytes, "{pages} pages for {bytes} bytes");
+    assert!(pages * LEAF_PAGE_BYTES_MAX * 9 / 10 < bytes, "{pages} pages for {bytes} bytes");
 }
 
 #[test]

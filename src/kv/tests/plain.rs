@@ -5,8 +5,8 @@ use std::time::Duration;
 use raftmap_storage::random::SplitMix64;
 
 use super::*;
-use crate::kv::operation::{Operation, WriteRef};
-use crate::kv::store::page::PAGE_BYTES;
+use crate::kv::operation::{WriteOperation, WriteRef};
+use crate::kv::store::page::LEAF_PAGE_BYTES_MAX;
 use crate::kv::store::pairs::PairStore;
 
 const LIMITS: Limits = Limits { key_bytes: 8, value_bytes: 40_000, ..Limits::WIDEST };
@@ -99,7 +99,7 @@ fn compare_in_place_with_overlay(
         let request = transact(session, (sequence, step - 1), last.clone());
         let (proposal, position) = (Proposal { at: LogTime(step), request }, in_place.next_position());
         let bytes = encoded(&proposal);
-        let Some((_, WriteRef { operation: Operation::Transaction(read), .. })) =
+        let Some((_, WriteRef { operation: WriteOperation::Transaction(read), .. })) =
             WriteRef::read_proposal(&bytes, &limits)
         else {
             assert!(bytes.len() > limits.proposal_bytes());
@@ -107,17 +107,17 @@ fn compare_in_place_with_overlay(
         };
         let mut trial = in_place.map.pairs.clone();
         let plain = trial
-            .transact_in_place(read, step, LogTime(step), &limits, &mut |_: &[u8], _: Effect<'_>| {})
+            .transact_in_place(read, step, LogTime(step), &limits, &mut |_: &[u8], _: KeyEffect<'_>| {})
             .unwrap();
         taken += u64::from(matches!(plain, Some(Transacted::Done { .. })));
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-        let change = |key: &[u8], effect: Effect<'_>| match effect {
-            Effect::Stored(value) => (key.to_vec(), Some(value.to_vec())),
-            Effect::Removed | Effect::Expired => (key.to_vec(), None),
+        let change = |key: &[u8], effect: KeyEffect<'_>| match effect {
+            KeyEffect::Stored(value) => (key.to_vec(), Some(value.to_vec())),
+            KeyEffect::Removed | KeyEffect::Expired => (key.to_vec(), None),
         };
         let outcome =
             in_place.map.apply_bytes(position, &bytes, |key, effect| ours.push(change(key, effect))).unwrap();
-        let mut observer = |key: &[u8], effect: Effect<'_>| theirs.push(change(key, effect));
+        let mut observer = |key: &[u8], effect: KeyEffect<'_>| theirs.push(change(key, effect));
         assert_eq!(
             outcome,
             decoded.map.apply_decoded(position, proposal, &mut observer).unwrap(),
@@ -145,8 +145,11 @@ fn ascending_pairs_fill_their_pages_in_a_tree_of_three_levels() {
     for chunk in keys.chunks(1_000) {
         pairs.put_ascending(&Vec::from_iter(chunk.iter().map(|key| (&key[..], &[7; 300][..]))), 2).unwrap();
     }
-    let pages =
-        pairs.tree.pages_from(&[]).inspect(|page| assert!(page.records().len() <= PAGE_BYTES)).count();
+    let pages = pairs
+        .tree
+        .pages_from(&[])
+        .inspect(|page| assert!(page.records().len() <= LEAF_PAGE_BYTES_MAX))
+        .count();
     assert!(pages < 6_700 && pairs.tree.check_and_count_branches() > 66, "{pages} pages");
     assert!(keys.iter().all(|key| pairs.tree.get(key).is_some()));
     assert_eq!(

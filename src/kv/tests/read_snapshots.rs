@@ -7,7 +7,8 @@ use raftmap_storage::random::SplitMix64;
 
 use super::*;
 use crate::kv::{
-    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshots, SnapshotRead, SnapshotRequest, SnapshotResponse,
+    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse,
+    ReadSnapshots,
 };
 
 const LIMITS: ReadSnapshotLimits =
@@ -19,21 +20,26 @@ fn map_with_pairs(pairs: u64) -> StateMachine {
     map
 }
 
-fn open_read_snapshot(held: &mut ReadSnapshots, map: &mut StateMachine, second: u64) -> SnapshotResponse {
-    held.serve(Duration::from_secs(second), map, &SnapshotRequest::Open { token: second }).unwrap().1
+fn open_read_snapshot(held: &mut ReadSnapshots, map: &mut StateMachine, second: u64) -> ReadSnapshotResponse {
+    held.serve(Duration::from_secs(second), map, &ReadSnapshotRequest::Open { token: second }).unwrap().1
 }
 
 fn is_held(held: &mut ReadSnapshots, map: &mut StateMachine, token: u64) -> bool {
-    let read =
-        SnapshotRequest::Read(ReadSnapshotId { index: Index(0), token }, SnapshotRead::Keys(Vec::new()));
-    held.serve(Duration::ZERO, map, &read).unwrap().1 != SnapshotResponse::Gone
+    let read = ReadSnapshotRequest::Read(
+        ReadSnapshotId { index: Index(0), token },
+        ReadSnapshotQuery::Keys(Vec::new()),
+    );
+    held.serve(Duration::ZERO, map, &read).unwrap().1 != ReadSnapshotResponse::Gone
 }
 
 #[test]
 fn read_snapshots_are_limited_in_number_and_lifetime() {
     let (mut map, held) = (map_with_pairs(1), &mut ReadSnapshots::new(LIMITS));
     let opened = [1, 2, 3].map(|second| open_read_snapshot(held, &mut map, second));
-    assert_eq!(opened, [SnapshotResponse::Opened, SnapshotResponse::Opened, SnapshotResponse::TooMany]);
+    assert_eq!(
+        opened,
+        [ReadSnapshotResponse::Opened, ReadSnapshotResponse::Opened, ReadSnapshotResponse::TooMany]
+    );
     held.release_expired(Duration::from_secs(11));
     assert_eq!([1, 2, 3].map(|token| is_held(held, &mut map, token)), [false, true, false]);
 }

@@ -84,11 +84,11 @@ fn scan_pages_are_bounded_in_bytes_and_hold_at_least_one_pair() {
 #[test]
 fn scan_pages_are_bounded_in_their_number_of_pairs() {
     let mut map = StateMachine::new(Limits::default());
-    for number in 0..u64::from(PAGE_PAIRS) + 1 {
+    for number in 0..u64::from(SCAN_PAGE_PAIRS_MAX) + 1 {
         map.pairs.put(&number.to_be_bytes(), &[], 1).unwrap();
     }
     let page = map.scan(&Scan { keys: prefix(""), after: None, limit: u32::MAX }).unwrap();
-    assert_eq!((page.pairs.len(), page.more), (PAGE_PAIRS as usize, true));
+    assert_eq!((page.pairs.len(), page.more), (SCAN_PAGE_PAIRS_MAX as usize, true));
     assert!(crate::codec::encode(&page, SMALL_LIMITS.page_bytes()).is_ok());
     let after = page.pairs.last().map(|pair| pair.key.clone());
     let rest = map.scan(&Scan { keys: prefix(""), after, limit: u32::MAX }).unwrap();

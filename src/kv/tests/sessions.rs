@@ -92,7 +92,10 @@ fn writes_within_the_session_window_are_executed_in_any_order_of_arrival() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open_session(0, ALICE);
     for (sequence, text) in [(3, "c"), (1, "a"), (4, "d"), (2, "b")] {
-        assert!(matches!(log.write(0, session, (sequence, 1), append("k", text)), Outcome::Executed { .. }));
+        assert!(matches!(
+            log.write(0, session, (sequence, 1), append("k", text)),
+            ApplyOutcome::Executed { .. }
+        ));
     }
     assert_eq!(log.value("k"), Some(b"cadb".to_vec()));
     for (sequence, at, length) in [(1, 3, 2), (2, 5, 4), (3, 2, 1), (4, 4, 3)] {
@@ -111,7 +114,7 @@ fn a_write_with_an_acknowledged_sequence_number_is_refused() {
     let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 2 });
     assert_eq!(log.write(0, session, (1, 1), append("k", "a")), acknowledged);
     assert_eq!(log.value("k"), Some(b"ab".to_vec()));
-    assert!(matches!(log.write(0, session, (2, 2), append("k", "b")), Outcome::Duplicate { .. }));
+    assert!(matches!(log.write(0, session, (2, 2), append("k", "b")), ApplyOutcome::Duplicate { .. }));
 }
 
 #[test]
@@ -130,7 +133,7 @@ fn session_sequence_numbers_start_at_one() {
     let session = log.open_session(0, ALICE);
     let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 1 });
     assert_eq!(log.write(0, session, (0, 0), append("k", "a")), acknowledged);
-    assert!(matches!(log.write(0, session, (1, 0), append("k", "a")), Outcome::Executed { .. }));
+    assert!(matches!(log.write(0, session, (1, 0), append("k", "a")), ApplyOutcome::Executed { .. }));
 }
 
 #[test]
@@ -144,7 +147,7 @@ fn a_sessions_acknowledgement_never_decreases_and_frees_cached_replies() {
     log.write(0, session, (5, 4), append("k", "x"));
     assert_eq!(log.map.replies_len(), 2);
     // A late, older request does not lower the acknowledgement.
-    assert!(matches!(log.write(0, session, (5, 1), append("k", "x")), Outcome::Duplicate { .. }));
+    assert!(matches!(log.write(0, session, (5, 1), append("k", "x")), ApplyOutcome::Duplicate { .. }));
     let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 4 });
     assert_eq!(log.write(0, session, (3, 1), append("k", "x")), acknowledged);
     log.close_session(0, ALICE, session);
@@ -159,7 +162,7 @@ fn the_acknowledgement_in_a_write_takes_effect_before_the_write_is_checked() {
         log.write(0, session, (sequence, 1), append("k", "x"));
     });
     // The window has moved with the acknowledgement that this very request carries.
-    assert!(matches!(log.write(0, session, (5, 2), append("k", "x")), Outcome::Executed { .. }));
+    assert!(matches!(log.write(0, session, (5, 2), append("k", "x")), ApplyOutcome::Executed { .. }));
     // A request that acknowledges its own sequence number is refused.
     let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 10 });
     assert_eq!(log.write(0, session, (6, 10), append("k", "x")), acknowledged);
@@ -170,11 +173,11 @@ fn the_acknowledgement_in_a_write_takes_effect_before_the_write_is_checked() {
 fn a_sequence_number_beyond_the_session_window_is_refused() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open_session(0, ALICE);
-    assert!(matches!(log.write(0, session, (4, 1), put("a", "x")), Outcome::Executed { .. }));
+    assert!(matches!(log.write(0, session, (4, 1), put("a", "x")), ApplyOutcome::Executed { .. }));
     let over = refused(SessionError::WindowExceeded { below: 5 });
     assert_eq!(log.write(0, session, (5, 1), put("b", "x")), over);
     assert_eq!(log.value("b"), None);
-    assert!(matches!(log.write(0, session, (5, 2), put("b", "x")), Outcome::Executed { .. }));
+    assert!(matches!(log.write(0, session, (5, 2), put("b", "x")), ApplyOutcome::Executed { .. }));
     let far = refused(SessionError::WindowExceeded { below: 6 });
     assert_eq!(log.write(0, session, (u64::MAX, 2), put("b", "x")), far);
 }
@@ -205,7 +208,7 @@ fn a_session_refuses_requests_from_a_client_other_than_its_owner() {
         write: Write { id: RequestId { session, sequence, acked_below: 1 }, command: command.clone() },
     };
     let mut twin = Log { map: log.map.clone() };
-    assert!(matches!(log.apply(999, request(1)), Outcome::Executed { .. }));
+    assert!(matches!(log.apply(999, request(1)), ApplyOutcome::Executed { .. }));
     assert_eq!(twin.apply(1_000, request(1)), refused(SessionError::SessionExpired));
 }
 
@@ -216,7 +219,7 @@ fn requests_in_an_unknown_or_closed_session_are_refused() {
     assert_eq!(log.write(0, SessionId(0), (1, 1), put("a", "x")), gone);
     assert_eq!(log.write(0, SessionId(77), (1, 1), put("a", "x")), gone);
     let session = log.open_session(0, ALICE);
-    assert_eq!(log.close_session(0, ALICE, session), Outcome::Closed);
+    assert_eq!(log.close_session(0, ALICE, session), ApplyOutcome::Closed);
     assert_eq!(log.close_session(0, ALICE, session), gone);
     assert_eq!(log.write(0, session, (1, 1), put("a", "x")), gone);
     assert!(log.map.is_empty());
@@ -227,7 +230,7 @@ fn sequence_numbers_of_different_sessions_are_independent() {
     let mut log = Log::new(SMALL_LIMITS);
     let (one, two) = (log.open_session(0, ALICE), log.open_session(0, ALICE));
     log.write(0, one, (1, 1), append("k", "a"));
-    assert!(matches!(log.write(0, two, (1, 1), append("k", "b")), Outcome::Executed { .. }));
+    assert!(matches!(log.write(0, two, (1, 1), append("k", "b")), ApplyOutcome::Executed { .. }));
     assert_eq!(log.value("k"), Some(b"ab".to_vec()));
 }
 
@@ -235,15 +238,15 @@ fn sequence_numbers_of_different_sessions_are_independent() {
 fn a_full_session_table_refuses_new_sessions_and_evicts_no_session() {
     let mut log = Log::new(SMALL_LIMITS);
     let sessions: Vec<_> = (0..4).map(|_| log.open_session(0, ALICE)).collect();
-    assert_eq!(log.apply(999, Request::Open { owner: BOB }), Outcome::TableFull);
-    assert!(matches!(log.write(999, sessions[0], (1, 1), put("a", "x")), Outcome::Executed { .. }));
+    assert_eq!(log.apply(999, Request::Open { owner: BOB }), ApplyOutcome::TableFull);
+    assert!(matches!(log.write(999, sessions[0], (1, 1), put("a", "x")), ApplyOutcome::Executed { .. }));
     log.close_session(999, ALICE, sessions[1]);
     log.open_session(999, BOB);
-    assert_eq!(log.apply(999, Request::Open { owner: BOB }), Outcome::TableFull);
+    assert_eq!(log.apply(999, Request::Open { owner: BOB }), ApplyOutcome::TableFull);
     // Two sessions have expired by now. The session that was used, and Bob's, have not.
     log.open_session(1_000, BOB);
     log.open_session(1_000, BOB);
-    assert_eq!(log.apply(1_000, Request::Open { owner: BOB }), Outcome::TableFull);
+    assert_eq!(log.apply(1_000, Request::Open { owner: BOB }), ApplyOutcome::TableFull);
 }
 
 #[test]

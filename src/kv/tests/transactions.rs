@@ -12,7 +12,7 @@ impl Log {
         let outcome = self.apply(0, transact(session, (1, 1), transaction));
         self.close_session(0, ALICE, session);
         match outcome {
-            Outcome::Transacted { result, .. } => result,
+            ApplyOutcome::Transacted { result, .. } => result,
             other => panic!("not executed: {other:?}"),
         }
     }
@@ -109,7 +109,7 @@ fn a_duplicate_transaction_is_executed_once_even_after_a_snapshot_restore() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open_session(0, ALICE);
     let add = |sequence| transact(session, (sequence, 1), Transaction::new().add("n", 1));
-    let first = Outcome::Transacted { at: Index(2), result: done(2, 1) };
+    let first = ApplyOutcome::Transacted { at: Index(2), result: done(2, 1) };
     assert_eq!(log.apply(0, add(1)), first);
     assert_eq!(log.apply(0, add(1)), first);
     assert_eq!(
@@ -238,30 +238,30 @@ fn every_transaction_within_the_limits_fits_into_a_proposal() {
 fn a_conditional_read_enforces_its_conditions_and_its_size_limit() {
     let mut log = Log::new(Limits::default());
     log.write_in_new_session(put("a", "x"));
-    let keys = |keys: &[&str]| Wanted::Keys(keys.iter().map(|key| WantedKey(bytes(key))).collect());
-    let select = |condition, wanted| Select { conditions: vec![condition], wanted };
+    let keys = |keys: &[&str]| SelectTarget::Keys(keys.iter().map(|key| SelectedKey(bytes(key))).collect());
+    let select = |condition, wanted| ConditionalSelect { conditions: vec![condition], wanted };
     let found = log.map.select(&select(Condition::at("a", 2), keys(&["b", "a"])), LogTime(0)).unwrap();
-    assert_eq!(found, Selected::Values(vec![None, log.map.get(b"a").unwrap()]));
+    assert_eq!(found, SelectResult::Values(vec![None, log.map.get(b"a").unwrap()]));
     assert_eq!(
         log.map.select(&select(Condition::at("a", 1), keys(&["a"])), LogTime(0)).unwrap(),
-        Selected::Unmet
+        SelectResult::Unmet
     );
     let page = log.map.scan(&Scan::prefix("a")).unwrap();
     assert_eq!(
         log.map
-            .select(&select(Condition::present("a"), Wanted::Page(Scan::prefix("a"))), LogTime(0))
+            .select(&select(Condition::present("a"), SelectTarget::Page(Scan::prefix("a"))), LogTime(0))
             .unwrap(),
-        Selected::Page(page)
+        SelectResult::Page(page)
     );
     log.write_in_new_session(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
     let long = |times| keys(&vec!["long"; times]);
     assert!(matches!(
         log.map.select(&select(Condition::present("a"), long(2)), LogTime(0)).unwrap(),
-        Selected::Values(_)
+        SelectResult::Values(_)
     ));
     assert_eq!(
         log.map.select(&select(Condition::present("a"), long(3)), LogTime(0)).unwrap(),
-        Selected::TooLong
+        SelectResult::TooLong
     );
 }
 
@@ -329,7 +329,7 @@ fn a_snapshot_keeps_ttls_and_is_rejected_if_a_ttl_has_no_key() {
     *other.last_mut().unwrap() = b'c';
     assert!(matches!(
         restore_in_chunks(&other, 99),
-        Err(RestoreError::Damaged { what: "TTL of an absent key", .. })
+        Err(SnapshotDecodeError::Damaged { what: "TTL of an absent key", .. })
     ));
     for bit in 0..content.len() * 8 {
         let mut flipped = content.clone();

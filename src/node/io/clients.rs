@@ -24,7 +24,7 @@ pub trait ResponseSink: Send + Sync {
 
 /// The connected clients. Bounded by the connections that the network layer accepts.
 #[derive(Default)]
-pub struct Clients {
+pub struct ConnectedClients {
     next_id: AtomicU64,
     connected: Mutex<HashMap<ClientId, Arc<dyn ResponseSink>>>,
     /// The refusals so far, by the name of their counter.
@@ -47,7 +47,7 @@ fn refusal_counter_name(refusal: &Refusal) -> &'static str {
     }
 }
 
-impl Clients {
+impl ConnectedClients {
     /// A client has connected.
     pub fn add(&self, reply_to: Arc<dyn ResponseSink>) -> ClientId {
         let id = ClientId(self.next_id.fetch_add(1, Ordering::Relaxed));
@@ -120,7 +120,7 @@ impl Clients {
     }
 }
 
-impl std::fmt::Debug for Clients {
+impl std::fmt::Debug for ConnectedClients {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Clients")
     }

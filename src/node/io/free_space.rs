@@ -6,52 +6,52 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 /// How long the replica waits for a new measurement.
-const MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(10);
+const FREE_SPACE_MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(10);
 /// The shortest time between two measurements.
-const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(1);
+const FREE_SPACE_MEASUREMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// An older measurement is not reported.
-const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(600);
+const REPORTED_FREE_SPACE_AGE_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy)]
-struct Measurement {
+struct FreeSpaceMeasurement {
     at: Instant,
     bytes: Option<u64>,
 }
 
-impl Measurement {
+impl FreeSpaceMeasurement {
     fn now(bytes: Option<u64>) -> Self {
         Self { at: Instant::now(), bytes }
     }
 }
 
 /// The latest measurement, and at most one that is under way.
-pub(in crate::node) struct FreeSpace {
-    latest: Cell<Measurement>,
-    in_progress: Cell<Option<Receiver<Measurement>>>,
+pub(in crate::node) struct FreeDiskSpaceCache {
+    latest: Cell<FreeSpaceMeasurement>,
+    in_progress: Cell<Option<Receiver<FreeSpaceMeasurement>>>,
 }
 
-impl FreeSpace {
+impl FreeDiskSpaceCache {
     pub(in crate::node) fn new(bytes: Option<u64>) -> Self {
-        Self { latest: Measurement::now(bytes).into(), in_progress: None.into() }
+        Self { latest: FreeSpaceMeasurement::now(bytes).into(), in_progress: None.into() }
     }
 
     /// The free bytes: from `measure` if the disk is quick, or else from an earlier call.
     pub(super) fn free_bytes(&self, measure: impl FnOnce() -> Option<u64> + Send + 'static) -> Option<u64> {
         self.receive_measurement(Duration::ZERO);
         match self.in_progress.take() {
-            None if self.latest.get().at.elapsed() >= MEASUREMENT_INTERVAL => {
+            None if self.latest.get().at.elapsed() >= FREE_SPACE_MEASUREMENT_INTERVAL => {
                 let (sender, receiver) = sync_channel(1);
                 // Without a thread the channel closes, and the next call tries again.
                 let _detached = std::thread::Builder::new()
                     .name("raftmap-statfs".into())
-                    .spawn(move || sender.send(Measurement::now(measure())));
+                    .spawn(move || sender.send(FreeSpaceMeasurement::now(measure())));
                 self.in_progress.set(Some(receiver));
-                self.receive_measurement(MEASUREMENT_TIMEOUT);
+                self.receive_measurement(FREE_SPACE_MEASUREMENT_TIMEOUT);
             }
             under_way => self.in_progress.set(under_way),
         }
-        let Measurement { at, bytes } = self.latest.get();
-        bytes.filter(|_| at.elapsed() < MEASUREMENT_AGE_MAX)
+        let FreeSpaceMeasurement { at, bytes } = self.latest.get();
+        bytes.filter(|_| at.elapsed() < REPORTED_FREE_SPACE_AGE_MAX)
     }
 
     fn receive_measurement(&self, wait: Duration) {
@@ -70,8 +70,11 @@ mod tests {
 
     #[test]
     fn a_hanging_free_space_measurement_is_started_once_and_blocks_no_caller() {
-        let (free, (response, disk)) = (FreeSpace::new(None), sync_channel(0));
-        free.latest.set(Measurement { at: Instant::now() - MEASUREMENT_INTERVAL, bytes: Some(7) });
+        let (free, (response, disk)) = (FreeDiskSpaceCache::new(None), sync_channel(0));
+        free.latest.set(FreeSpaceMeasurement {
+            at: Instant::now() - FREE_SPACE_MEASUREMENT_INTERVAL,
+            bytes: Some(7),
+        });
         assert_eq!(free.free_bytes(move || disk.recv().ok()), Some(7));
         assert_eq!(free.free_bytes(|| Some(1)), Some(7));
         response.send(5).unwrap();

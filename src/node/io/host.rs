@@ -10,50 +10,50 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, NodeId};
 use tokio::sync::{mpsc, watch};
 
-use super::free_space::FreeSpace;
-use super::peers::PeerOutput;
+use super::free_space::FreeDiskSpaceCache;
+use super::peers::PeerSender;
 use super::reachability::AddressProber;
 use super::state_files::StateFiles;
 use crate::clerk::machine::LentMap;
-use crate::node::host::{Effects, MembershipEffects, Observation};
-use crate::node::log::threads::WriterHandle;
+use crate::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
+use crate::node::log::threads::LogWriterHandle;
 use crate::node::membership::files::{StateFile, StateFileError};
 use crate::node::membership::revocation;
-use crate::node::membership::{Admission, LeaderRequest};
+use crate::node::membership::{PeerAdmission, RequestToLeader};
 use crate::node::monitor::ClusterView;
-use crate::node::replica::{ClientId, ClockAnchor, Job, LatencyKind};
-use crate::node::shared::{SharedState, lock};
+use crate::node::replica::{BackgroundJob, ClientId, LatencyKind, WallClockAnchor};
+use crate::node::shared::{SharedNodeState, lock};
 use crate::node::snapshot::jobs::JobSender;
-use crate::node::snapshot::receive::{ProgressGauge, ReceiveProgress};
+use crate::node::snapshot::receive::{SnapshotProgressGauge, SnapshotReceiveProgress};
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
-use crate::wire::footprint::{DISK_FREE_GAUGE, RESIDENT_GAUGE};
+use crate::wire::footprint::{DISK_FREE_GAUGE, RESIDENT_MEMORY_GAUGE};
 use crate::wire::handshake::PeerNote;
-use crate::wire::hello::Hello;
+use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
 
 pub(in crate::node) struct LiveHost<F: Fs> {
     /// `None` for a private map.
-    pub(in crate::node) peers: Option<PeerOutput>,
-    pub(in crate::node) writer: WriterHandle<F>,
-    pub(in crate::node) shared: Arc<SharedState>,
+    pub(in crate::node) peers: Option<PeerSender>,
+    pub(in crate::node) writer: LogWriterHandle<F>,
+    pub(in crate::node) shared: Arc<SharedNodeState>,
     pub(in crate::node) jobs: JobSender,
     pub(in crate::node) soft_state: watch::Sender<SoftState>,
     pub(in crate::node) views: watch::Sender<ClusterView>,
     pub(in crate::node) files: StateFiles<F>,
     /// `None` for a private map, which sends no heartbeats and so asks its disk directly.
-    pub(in crate::node) free_space: Option<FreeSpace>,
+    pub(in crate::node) free_space: Option<FreeDiskSpaceCache>,
     /// Requests to the leader: see [`leader_client`](super::leader_client).
-    pub(in crate::node) leader_requests: mpsc::Sender<LeaderRequest>,
+    pub(in crate::node) leader_requests: mpsc::Sender<RequestToLeader>,
     /// `None` for a private map.
     pub(in crate::node) reachability: Option<Arc<AddressProber>>,
     pub(in crate::node) started: Instant,
     /// The hello of this process.
-    pub(in crate::node) hello: Hello,
+    pub(in crate::node) hello: MemberHello,
     /// Progress of an incoming snapshot.
-    pub(in crate::node) receive_progress: ProgressGauge,
+    pub(in crate::node) receive_progress: SnapshotProgressGauge,
     /// See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
     pub(in crate::node) memory: Option<u64>,
     /// The usable memory as the start has just found it, which answers the first poll.
@@ -66,7 +66,7 @@ impl<F: Fs> LiveHost<F> {
     }
 }
 
-impl<F: Fs> Effects for LiveHost<F> {
+impl<F: Fs> ReplicaEffects for LiveHost<F> {
     fn send(&mut self, outbound: Outbound) {
         self.peers.as_ref().inspect(|peers| peers.send(&outbound));
     }
@@ -95,7 +95,7 @@ impl<F: Fs> Effects for LiveHost<F> {
         self.shared.shelf.set_lent_map(lent);
     }
 
-    fn start_job(&mut self, job: Job) {
+    fn start_job(&mut self, job: BackgroundJob) {
         self.jobs.start(job);
     }
 
@@ -118,7 +118,7 @@ impl<F: Fs> Effects for LiveHost<F> {
         }
     }
 
-    fn store_clock_anchor(&mut self, anchor: ClockAnchor) -> Result<bool, StopReason> {
+    fn store_clock_anchor(&mut self, anchor: WallClockAnchor) -> Result<bool, StopReason> {
         self.files.store_clock_anchor(anchor).map_err(StopReason::Storage)
     }
 
@@ -128,7 +128,7 @@ impl<F: Fs> Effects for LiveHost<F> {
 }
 
 impl<F: Fs> MembershipEffects for LiveHost<F> {
-    fn publish_admission(&mut self, admission: &Arc<Admission>) {
+    fn publish_admission(&mut self, admission: &Arc<PeerAdmission>) {
         self.shared.set_admission(admission);
         self.network().inspect(|peers| set_dial_addresses(peers, admission));
     }
@@ -145,7 +145,7 @@ impl<F: Fs> MembershipEffects for LiveHost<F> {
         self.network().inspect(|peers| peers.meet_again());
     }
 
-    fn send_to_leader(&mut self, request: LeaderRequest) {
+    fn send_to_leader(&mut self, request: RequestToLeader) {
         let _asked_again_in_a_second = self.leader_requests.try_send(request);
     }
 
@@ -178,7 +178,7 @@ impl<F: Fs> MembershipEffects for LiveHost<F> {
     }
 }
 
-impl<F: Fs> Observation for LiveHost<F> {
+impl<F: Fs> HostMeasurements for LiveHost<F> {
     fn free_bytes(&self) -> Option<u64> {
         self.files.free_bytes()
     }
@@ -194,7 +194,7 @@ impl<F: Fs> Observation for LiveHost<F> {
     fn snapshot_progress(&self) -> Option<(u64, u64)> {
         self.receive_progress
             .read()
-            .map(|ReceiveProgress { received_bytes, total_bytes }| (received_bytes, total_bytes))
+            .map(|SnapshotReceiveProgress { received_bytes, total_bytes }| (received_bytes, total_bytes))
     }
 
     fn check_revocation(&self, key: [u8; 32], configuration: &Configuration) -> Result<(), String> {
@@ -222,7 +222,7 @@ impl<F: Fs> Observation for LiveHost<F> {
         let mut counters = self.network().map_or_else(Peers::no_counters, Peers::counters);
         counters.extend(self.shared.inbox.counters());
         counters.extend(self.shared.clients.counters());
-        let ReceiveProgress { received_bytes, total_bytes } =
+        let SnapshotReceiveProgress { received_bytes, total_bytes } =
             self.receive_progress.read().unwrap_or_default();
         counters.extend([
             ("node_release", release_number()),
@@ -238,7 +238,9 @@ impl<F: Fs> Observation for LiveHost<F> {
         };
         // A file system without a limit reports the maximum.
         counters.extend(free.filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)));
-        counters.extend(crate::node::start::memory::resident_memory().map(|bytes| (RESIDENT_GAUGE, bytes)));
+        counters.extend(
+            crate::node::start::memory::resident_memory().map(|bytes| (RESIDENT_MEMORY_GAUGE, bytes)),
+        );
         counters
     }
 }
@@ -251,7 +253,7 @@ fn release_number() -> u64 {
 }
 
 /// Gives the network the members' addresses to dial.
-pub(in crate::node) fn set_dial_addresses(peers: &Peers, admission: &Admission) {
+pub(in crate::node) fn set_dial_addresses(peers: &Peers, admission: &PeerAdmission) {
     let members = admission.addresses_to_dial().into_iter();
     peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());
 }

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use crate::node::replica::Input;
+use crate::node::replica::ReplicaInput;
 use crate::raft::{Body, Message};
 
 /// Maximum preallocated capacity of an empty inbox, in inputs.
-const PREALLOCATED_INPUTS_MAX: usize = 256;
+const INBOX_PREALLOCATED_INPUTS_MAX: usize = 256;
 
 /// The limits on queued inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Default for InboxLimits {
 
 /// The source of an input, which decides which of the [`InboxLimits`] applies.
 #[derive(Clone, Copy, Debug)]
-pub enum Lane {
+pub enum InboxLane {
     /// The node's own threads; bounded by what they were given to do.
     Internal,
     /// Members' votes, heartbeats and acknowledgements, with the bytes of the message.
@@ -45,7 +45,7 @@ pub enum Lane {
     Client(usize),
 }
 
-impl Lane {
+impl InboxLane {
     /// The lane for a member's message of size `bytes`.
     pub fn for_message(message: &Message, bytes: usize) -> Self {
         match message.body {
@@ -67,7 +67,7 @@ impl Lane {
 
 /// Why an input was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PushError {
+pub enum InboxPushError {
     /// The input's lane is at its bound: try later.
     Full,
     /// The inbox is closed.
@@ -77,7 +77,7 @@ pub enum PushError {
 #[derive(Default)]
 struct InboxState {
     limits: InboxLimits,
-    inputs: VecDeque<Input>,
+    inputs: VecDeque<ReplicaInput>,
     urgent_bytes: usize,
     peer_bytes: usize,
     clients: usize,
@@ -120,19 +120,22 @@ impl Inbox {
     }
 
     /// Puts an input in; never blocks.
-    pub fn push(&self, lane: Lane, input: Input) -> Result<(), PushError> {
+    pub fn push(&self, lane: InboxLane, input: ReplicaInput) -> Result<(), InboxPushError> {
         let now = match lane {
-            Lane::Client(_) => self.started.elapsed(),
-            Lane::Internal | Lane::Urgent(_) | Lane::Peer(_) => Duration::ZERO,
+            InboxLane::Client(_) => self.started.elapsed(),
+            InboxLane::Internal | InboxLane::Urgent(_) | InboxLane::Peer(_) => Duration::ZERO,
         };
-        let count =
-            if let Input::Client { request, .. } = &input { request.single_request_count() } else { 1 };
+        let count = if let ReplicaInput::Client { request, .. } = &input {
+            request.single_request_count()
+        } else {
+            1
+        };
         let mut state = self.lock();
         if state.closed {
-            return Err(PushError::Closed);
+            return Err(InboxPushError::Closed);
         }
         if !state.try_reserve(lane, count) {
-            return Err(PushError::Full);
+            return Err(InboxPushError::Full);
         }
         state.inputs.push_back(input);
         state.arrival_time_sum += now * count as u32;
@@ -160,8 +163,8 @@ impl Inbox {
     }
 
     /// Lets this thread stand in for the replica's task, if that sleeps: no input wakes the task until the result is dropped.
-    pub fn take_over(&self) -> Option<TakeOverGuard<'_>> {
-        std::mem::take(&mut self.lock().sleeping).then(|| TakeOverGuard { inbox: self, is_done: false })
+    pub fn take_over(&self) -> Option<InlineReplicaGuard<'_>> {
+        std::mem::take(&mut self.lock().sleeping).then(|| InlineReplicaGuard { inbox: self, is_done: false })
     }
 
     /// Whether an input waits.
@@ -170,7 +173,7 @@ impl Inbox {
     }
 
     /// Takes everything that waits. `None` once closed and empty.
-    pub fn drain(&self) -> Option<VecDeque<Input>> {
+    pub fn drain(&self) -> Option<VecDeque<ReplicaInput>> {
         let mut state = self.lock();
         if state.closed && state.inputs.is_empty() {
             return None;
@@ -186,7 +189,7 @@ impl Inbox {
         state.clients = 0;
         state.client_bytes = 0;
         // The next batch is probably of similar size: avoid reallocation.
-        let next = VecDeque::with_capacity(state.inputs.len().min(PREALLOCATED_INPUTS_MAX));
+        let next = VecDeque::with_capacity(state.inputs.len().min(INBOX_PREALLOCATED_INPUTS_MAX));
         Some(std::mem::replace(&mut state.inputs, next))
     }
 
@@ -216,13 +219,13 @@ impl Inbox {
 
 /// A thread that runs the replica in place of its task. Dropping it wakes the task, unless nothing is left to do.
 #[derive(Debug)]
-pub struct TakeOverGuard<'a> {
+pub struct InlineReplicaGuard<'a> {
     inbox: &'a Inbox,
     /// The replica needs no turn before the task's own timer.
     pub is_done: bool,
 }
 
-impl Drop for TakeOverGuard<'_> {
+impl Drop for InlineReplicaGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.inbox.lock();
         state.sleeping = self.is_done && state.inputs.is_empty();
@@ -234,20 +237,20 @@ impl Drop for TakeOverGuard<'_> {
 }
 
 impl InboxState {
-    fn try_reserve(&mut self, lane: Lane, count: usize) -> bool {
+    fn try_reserve(&mut self, lane: InboxLane, count: usize) -> bool {
         match lane {
-            Lane::Internal => true,
-            Lane::Urgent(bytes) => {
+            InboxLane::Internal => true,
+            InboxLane::Urgent(bytes) => {
                 let fits = self.urgent_bytes + bytes <= self.limits.urgent_bytes;
                 self.urgent_bytes += if fits { bytes } else { 0 };
                 fits
             }
-            Lane::Peer(bytes) => {
+            InboxLane::Peer(bytes) => {
                 let fits = self.peer_bytes + bytes <= self.limits.peer_bytes || self.peer_bytes == 0;
                 self.peer_bytes += if fits { bytes } else { 0 };
                 fits
             }
-            Lane::Client(bytes) => {
+            InboxLane::Client(bytes) => {
                 let InboxLimits { clients, client_bytes, .. } = self.limits;
                 let fits = self.clients + count <= clients && self.client_bytes + bytes <= client_bytes;
                 if fits {
@@ -267,27 +270,27 @@ mod tests {
     #[test]
     fn each_inbox_lane_refuses_inputs_at_its_limit_until_the_inbox_is_drained() {
         let (inbox, bounds) = (Inbox::default(), InboxLimits::default());
-        assert!(inbox.push(Lane::Peer(bounds.peer_bytes), Input::Tick).is_ok());
-        assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(PushError::Full));
-        assert!(inbox.push(Lane::Urgent(bounds.urgent_bytes), Input::Tick).is_ok());
-        assert_eq!(inbox.push(Lane::Urgent(1), Input::Tick), Err(PushError::Full));
-        assert!(inbox.push(Lane::Client(bounds.client_bytes), Input::Tick).is_ok());
-        assert_eq!(inbox.push(Lane::Client(1), Input::Tick), Err(PushError::Full));
-        assert!(inbox.push(Lane::Internal, Input::Tick).is_ok());
+        assert!(inbox.push(InboxLane::Peer(bounds.peer_bytes), ReplicaInput::Tick).is_ok());
+        assert_eq!(inbox.push(InboxLane::Peer(1), ReplicaInput::Tick), Err(InboxPushError::Full));
+        assert!(inbox.push(InboxLane::Urgent(bounds.urgent_bytes), ReplicaInput::Tick).is_ok());
+        assert_eq!(inbox.push(InboxLane::Urgent(1), ReplicaInput::Tick), Err(InboxPushError::Full));
+        assert!(inbox.push(InboxLane::Client(bounds.client_bytes), ReplicaInput::Tick).is_ok());
+        assert_eq!(inbox.push(InboxLane::Client(1), ReplicaInput::Tick), Err(InboxPushError::Full));
+        assert!(inbox.push(InboxLane::Internal, ReplicaInput::Tick).is_ok());
         assert_eq!(inbox.drain().map(|inputs| inputs.len()), Some(4));
-        assert!(inbox.push(Lane::Peer(1), Input::Tick).is_ok());
-        assert!(inbox.push(Lane::Client(1), Input::Tick).is_ok());
+        assert!(inbox.push(InboxLane::Peer(1), ReplicaInput::Tick).is_ok());
+        assert!(inbox.push(InboxLane::Client(1), ReplicaInput::Tick).is_ok());
     }
 
     #[test]
     fn an_empty_inbox_takes_an_oversized_append_and_limits_the_number_of_requests() {
         let inbox =
             Inbox::new(InboxLimits { peer_bytes: 10, urgent_bytes: 10, clients: 2, client_bytes: 100 });
-        assert!(inbox.push(Lane::Peer(11), Input::Tick).is_ok());
-        assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(PushError::Full));
-        assert_eq!(inbox.push(Lane::Urgent(11), Input::Tick), Err(PushError::Full));
-        for taken in [Ok(()), Ok(()), Err(PushError::Full)] {
-            assert_eq!(inbox.push(Lane::Client(1), Input::Tick), taken);
+        assert!(inbox.push(InboxLane::Peer(11), ReplicaInput::Tick).is_ok());
+        assert_eq!(inbox.push(InboxLane::Peer(1), ReplicaInput::Tick), Err(InboxPushError::Full));
+        assert_eq!(inbox.push(InboxLane::Urgent(11), ReplicaInput::Tick), Err(InboxPushError::Full));
+        for taken in [Ok(()), Ok(()), Err(InboxPushError::Full)] {
+            assert_eq!(inbox.push(InboxLane::Client(1), ReplicaInput::Tick), taken);
         }
     }
 
@@ -295,7 +298,9 @@ mod tests {
     async fn a_wait_on_the_inbox_ends_at_an_input_at_the_timeout_and_at_the_close() {
         let (inbox, long) = (Inbox::default(), Duration::from_secs(60));
         let started = tokio::time::Instant::now();
-        tokio::join!(inbox.wait(long), async { inbox.push(Lane::Internal, Input::Tick) }).1.expect("open");
+        tokio::join!(inbox.wait(long), async { inbox.push(InboxLane::Internal, ReplicaInput::Tick) })
+            .1
+            .expect("open");
         inbox.wait(long).await;
         assert_eq!((inbox.drain().map(|inputs| inputs.len()), started.elapsed()), (Some(1), Duration::ZERO));
         inbox.wait(long).await;
@@ -308,9 +313,9 @@ mod tests {
     #[test]
     fn a_closed_inbox_refuses_new_inputs_and_still_drains_queued_inputs() {
         let inbox = Inbox::default();
-        assert!(inbox.push(Lane::Internal, Input::Tick).is_ok());
+        assert!(inbox.push(InboxLane::Internal, ReplicaInput::Tick).is_ok());
         inbox.close();
-        assert_eq!(inbox.push(Lane::Internal, Input::Tick), Err(PushError::Closed));
+        assert_eq!(inbox.push(InboxLane::Internal, ReplicaInput::Tick), Err(InboxPushError::Closed));
         assert_eq!(inbox.drain().map(|inputs| inputs.len()), Some(1));
         assert!(inbox.drain().is_none());
     }

@@ -5,26 +5,30 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use super::inbox::Lane;
+use super::inbox::InboxLane;
 use crate::clerk::Clerk;
-use crate::node::membership::{LeaderRequest, LeaderResponse};
-use crate::node::replica::Input;
-use crate::node::shared::SharedState;
+use crate::node::membership::{LeaderResponse, RequestToLeader};
+use crate::node::replica::ReplicaInput;
+use crate::node::shared::SharedNodeState;
 use crate::wire::members::AdminRequest;
 
 /// Timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts the task, which sends one request at a time and ends when the sender is dropped.
-pub(in crate::node) fn start(clerk: Clerk, shared: Arc<SharedState>) -> mpsc::Sender<LeaderRequest> {
+pub(in crate::node) fn start_leader_client(
+    clerk: Clerk,
+    shared: Arc<SharedNodeState>,
+) -> mpsc::Sender<RequestToLeader> {
     let (sender, mut leader_requests) = mpsc::channel(1);
     tokio::spawn(async move {
         while let Some(request) = leader_requests.recv().await {
-            let response = send_request(&clerk.with_deadline(REQUEST_TIMEOUT), request).await;
+            let response = send_request(&clerk.with_deadline(LEADER_REQUEST_TIMEOUT), request).await;
             // A request that was queued meanwhile is out of date.
             while leader_requests.try_recv().is_ok() {}
             if let Some(response) = response {
-                let _stopping = shared.inbox.push(Lane::Internal, Input::LeaderResponded(response));
+                let _stopping =
+                    shared.inbox.push(InboxLane::Internal, ReplicaInput::LeaderResponded(response));
             }
         }
     });
@@ -33,7 +37,7 @@ pub(in crate::node) fn start(clerk: Clerk, shared: Arc<SharedState>) -> mpsc::Se
 
 async fn send_request(
     clerk: &Clerk,
-    LeaderRequest { joiner, peer_sockets }: LeaderRequest,
+    RequestToLeader { joiner, peer_sockets }: RequestToLeader,
 ) -> Option<LeaderResponse> {
     peer_sockets.into_iter().for_each(|address| clerk.add_server(&address.into()));
     match joiner {

@@ -7,21 +7,21 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, oneshot};
 
 use super::clients::ResponseSink;
-use super::inbox::Lane;
+use super::inbox::InboxLane;
 use super::serve;
 use crate::clerk::LinkEvents;
 use crate::clerk::connection::link::{ConnectionListener, LocalServer, SendOutcome};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerInfo;
-use crate::kv::Owner;
-use crate::node::replica::{ClientId, Input, Requester};
-use crate::node::shared::{SharedState, lock};
+use crate::kv::SessionOwner;
+use crate::node::replica::{ClientId, ReplicaInput, Requester};
+use crate::node::shared::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 #[derive(Clone, Debug)]
 pub(in crate::node) struct LocalClients {
-    shared: Arc<SharedState>,
-    owner: Owner,
+    shared: Arc<SharedNodeState>,
+    owner: SessionOwner,
     pending_calls: Arc<PendingCalls>,
     handle_client_id: ClientId,
 }
@@ -43,7 +43,7 @@ impl ResponseSink for PendingCalls {
 }
 
 impl LocalClients {
-    pub(in crate::node) fn new(shared: Arc<SharedState>, owner: Owner) -> Self {
+    pub(in crate::node) fn new(shared: Arc<SharedNodeState>, owner: SessionOwner) -> Self {
         let pending_calls = Arc::new(PendingCalls::default());
         let handle_client_id = shared.clients.add(pending_calls.clone());
         Self { shared, owner, pending_calls, handle_client_id }
@@ -60,10 +60,10 @@ impl LocalClients {
     /// Gives the replica an input that no client can send, and waits for its response.
     pub(in crate::node) async fn send_input(
         &self,
-        input: impl FnOnce(Requester) -> Input,
+        input: impl FnOnce(Requester) -> ReplicaInput,
     ) -> Result<ResponseBody> {
         self.submit_and_wait(|requester| {
-            self.shared.inbox.push(Lane::Internal, input(requester)).map_err(|_| Refusal::Stopping)
+            self.shared.inbox.push(InboxLane::Internal, input(requester)).map_err(|_| Refusal::Stopping)
         })
         .await
     }
@@ -108,9 +108,9 @@ impl ResponseSink for ClerkResponseSink {
 }
 
 /// Ends the in-process links that are left when the replica's task ends, however that happens. Their requests are then in doubt.
-pub(super) struct EndLinksOnDrop<'a>(pub(super) &'a SharedState);
+pub(super) struct CloseLocalLinksOnDrop<'a>(pub(super) &'a SharedNodeState);
 
-impl Drop for EndLinksOnDrop<'_> {
+impl Drop for CloseLocalLinksOnDrop<'_> {
     fn drop(&mut self) {
         self.0.clients.notify_node_stopped(false);
     }
@@ -123,8 +123,8 @@ impl ResponseSink for mpsc::UnboundedSender<Response> {
 }
 
 struct ClerkLink {
-    shared: Arc<SharedState>,
-    owner: Owner,
+    shared: Arc<SharedNodeState>,
+    owner: SessionOwner,
     client: ClientId,
 }
 

@@ -5,20 +5,20 @@ use raftmap_net::Role;
 use raftmap_net::identity::Rights;
 use raftmap_storage::types::NodeId;
 
-use crate::kv::{Condition, KEY_BYTES_MAX, Keys, Operation, Step, Transaction, Wanted};
+use crate::kv::{Condition, KEY_BYTES_MAX, Keys, SelectTarget, Transaction, TransactionStep, WriteOperation};
 use crate::raft::membership::request::AdminRequest;
 use crate::wire::client::{Query, Refusal, RequestBody};
-use crate::wire::turn::TurnRequest;
+use crate::wire::turn::TransactionTurnRequest;
 
 /// What one certificate allows.
 #[derive(Debug)]
-pub(super) struct Permissions {
+pub(super) struct ClientPermissions {
     role: Role,
     /// `None`: the whole map.
     rights: Option<Rights>,
 }
 
-impl Permissions {
+impl ClientPermissions {
     pub(super) fn for_role(role: Role) -> Self {
         Self { rights: role.rights(), role }
     }
@@ -31,7 +31,7 @@ impl Permissions {
         is_removed: impl Fn(NodeId) -> bool,
     ) -> Result<(), Refusal> {
         let only_if = |may| if may { Ok(()) } else { Err(Refusal::NotAllowed) };
-        let limited = self.rights.as_ref().map(KeyChecker);
+        let limited = self.rights.as_ref().map(KeyPermissionChecker);
         match request_body {
             // A member that removes itself repeats the request until that is final.
             RequestBody::AdminRequest(AdminRequest::Remove(id)) if self.role == Role::Node(id.0) => Ok(()),
@@ -49,12 +49,14 @@ impl Permissions {
                 only_if(self.role == Role::Node(joiner.incarnation.id.0))
             }
             RequestBody::Write(write) => {
-                limited.map_or(Ok(()), |limited| limited.check_key(write.command.key(), Access::Write))
+                limited.map_or(Ok(()), |limited| limited.check_key(write.command.key(), KeyAccess::Write))
             }
             RequestBody::WriteBatch(batch) => limited.map_or(Ok(()), |limited| {
                 batch.operations().try_for_each(|(_, operation)| match operation {
-                    Operation::Command(change) => limited.check_key(change.key, Access::Write),
-                    Operation::Transaction(transaction) => limited.check_transaction(&transaction.into()),
+                    WriteOperation::Command(change) => limited.check_key(change.key, KeyAccess::Write),
+                    WriteOperation::Transaction(transaction) => {
+                        limited.check_transaction(&transaction.into())
+                    }
                 })
             }),
             RequestBody::Transact(transact) => {
@@ -69,7 +71,7 @@ impl Permissions {
             }
             // A digest would confirm a guess of the other keys.
             RequestBody::Digest => {
-                limited.map_or(Ok(()), |limited| limited.check_range(&Keys::prefix(""), Access::Read))
+                limited.map_or(Ok(()), |limited| limited.check_range(&Keys::prefix(""), KeyAccess::Read))
             }
             RequestBody::Open
             | RequestBody::Close { .. }
@@ -94,37 +96,37 @@ impl Permissions {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Access {
+enum KeyAccess {
     Read,
     Write,
 }
 
 /// Checks the keys of a restricted client's request.
 #[derive(Clone, Copy)]
-struct KeyChecker<'a>(&'a Rights);
+struct KeyPermissionChecker<'a>(&'a Rights);
 
-impl KeyChecker<'_> {
+impl KeyPermissionChecker<'_> {
     fn check_query(self, query: &Query) -> Result<(), Refusal> {
         match query {
-            Query::Get { key } => self.check_key(key, Access::Read),
-            Query::Scan(scan) => self.check_range(&scan.keys, Access::Read),
+            Query::Get { key } => self.check_key(key, KeyAccess::Read),
+            Query::Scan(scan) => self.check_range(&scan.keys, KeyAccess::Read),
             // Every client needs it for a read index, and the status has the same number.
             Query::Len => Ok(()),
             Query::Select(select) => {
                 self.check_conditions(&select.conditions).and_then(|()| match &select.wanted {
-                    Wanted::Keys(keys) | Wanted::Ttls(keys) => {
-                        keys.iter().try_for_each(|key| self.check_key(&key.0, Access::Read))
+                    SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
+                        keys.iter().try_for_each(|key| self.check_key(&key.0, KeyAccess::Read))
                     }
-                    Wanted::Page(scan) => self.check_range(&scan.keys, Access::Read),
+                    SelectTarget::Page(scan) => self.check_range(&scan.keys, KeyAccess::Read),
                 })
             }
             Query::WatchRequest(watch) | Query::Entry { watch, .. } => {
-                self.check_range(&watch.keys, Access::Read)
+                self.check_range(&watch.keys, KeyAccess::Read)
             }
             Query::Snapshot(request) => {
                 let (keys, scan) = request.keys_and_scan();
-                keys.iter().try_for_each(|key| self.check_key(&key.0, Access::Read))?;
-                scan.map_or(Ok(()), |scan| self.check_range(&scan.keys, Access::Read))
+                keys.iter().try_for_each(|key| self.check_key(&key.0, KeyAccess::Read))?;
+                scan.map_or(Ok(()), |scan| self.check_range(&scan.keys, KeyAccess::Read))
             }
         }
     }
@@ -136,61 +138,63 @@ impl KeyChecker<'_> {
     }
 
     /// A turn delays the writers of its keys, so only a writer may take one.
-    fn check_turn(self, request: &TurnRequest) -> Result<(), Refusal> {
+    fn check_turn(self, request: &TransactionTurnRequest) -> Result<(), Refusal> {
         match request {
-            TurnRequest::Take { keys, .. } => {
-                keys.keys.iter().try_for_each(|key| self.check_key(&key.0, Access::Write))?;
-                keys.ranges.iter().try_for_each(|range| self.check_range(range, Access::Write))
+            TransactionTurnRequest::Take { keys, .. } => {
+                keys.keys.iter().try_for_each(|key| self.check_key(&key.0, KeyAccess::Write))?;
+                keys.ranges.iter().try_for_each(|range| self.check_range(range, KeyAccess::Write))
             }
-            TurnRequest::Commit { transact, .. } => self.check_transaction(&transact.transaction),
-            TurnRequest::End(_) => Ok(()),
+            TransactionTurnRequest::Commit { transact, .. } => self.check_transaction(&transact.transaction),
+            TransactionTurnRequest::End(_) => Ok(()),
         }
     }
 
     fn check_conditions(self, conditions: &[Condition]) -> Result<(), Refusal> {
         conditions.iter().try_for_each(|condition| match condition {
             Condition::At { key, .. } | Condition::Present { key } | Condition::Holds { key, .. } => {
-                self.check_key(key, Access::Read)
+                self.check_key(key, KeyAccess::Read)
             }
-            Condition::Count { keys, .. } => self.check_range(keys, Access::Read),
+            Condition::Count { keys, .. } => self.check_range(keys, KeyAccess::Read),
         })
     }
 
-    fn check_step(self, step: &Step) -> Result<(), Refusal> {
+    fn check_step(self, step: &TransactionStep) -> Result<(), Refusal> {
         match step {
-            Step::Put { key, .. }
-            | Step::Append { key, .. }
-            | Step::Delete { key }
-            | Step::Add { key, .. }
-            | Step::Touch { key, .. }
-            | Step::Replace { key, .. } => self.check_key(key, Access::Write),
-            Step::Insert { prefix, .. } => self.check_range(&Keys::Prefix(prefix.clone()), Access::Write),
-            Step::Clear { keys } => self.check_range(keys, Access::Write),
+            TransactionStep::Put { key, .. }
+            | TransactionStep::Append { key, .. }
+            | TransactionStep::Delete { key }
+            | TransactionStep::Add { key, .. }
+            | TransactionStep::Touch { key, .. }
+            | TransactionStep::Replace { key, .. } => self.check_key(key, KeyAccess::Write),
+            TransactionStep::Insert { prefix, .. } => {
+                self.check_range(&Keys::Prefix(prefix.clone()), KeyAccess::Write)
+            }
+            TransactionStep::Clear { keys } => self.check_range(keys, KeyAccess::Write),
         }
     }
 
-    fn check_key(self, key: &[u8], access: Access) -> Result<(), Refusal> {
+    fn check_key(self, key: &[u8], access: KeyAccess) -> Result<(), Refusal> {
         self.require_prefix(access, |prefix| key.starts_with(prefix))
             .ok_or_else(|| permission_denied(key, false, access))
     }
 
     /// A range is refused whole, never filtered: a partial result would pass for a complete one.
-    fn check_range(self, keys: &Keys, access: Access) -> Result<(), Refusal> {
+    fn check_range(self, keys: &Keys, access: KeyAccess) -> Result<(), Refusal> {
         self.require_prefix(access, |prefix| keys.is_within_prefix(prefix))
             .ok_or_else(|| permission_denied(keys.start_key(), true, access))
     }
 
-    fn require_prefix(self, access: Access, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
+    fn require_prefix(self, access: KeyAccess, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
         match access {
-            Access::Read => self.0.readable().any(covers).then_some(()),
-            Access::Write => self.0.writable().any(covers).then_some(()),
+            KeyAccess::Read => self.0.readable().any(covers).then_some(()),
+            KeyAccess::Write => self.0.writable().any(covers).then_some(()),
         }
     }
 }
 
-fn permission_denied(key: &[u8], is_range: bool, access: Access) -> Refusal {
+fn permission_denied(key: &[u8], is_range: bool, access: KeyAccess) -> Refusal {
     let key = Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX as usize)]);
-    Refusal::PermissionDenied { key, is_range, is_write: access == Access::Write }
+    Refusal::PermissionDenied { key, is_range, is_write: access == KeyAccess::Write }
 }
 
 #[cfg(test)]
@@ -262,15 +266,15 @@ mod tests {
 
     #[test]
     fn a_restricted_client_may_read_only_its_own_prefix_from_a_read_snapshot() {
-        use crate::kv::{ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, WantedKey};
+        use crate::kv::{ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, Scan, SelectedKey};
         let (role, id) =
             (Role::Client("app?v=1&read=a/".into()), ReadSnapshotId { index: Index(1), token: 1 });
         for (prefix, may) in [("a/", true), ("", false), ("b/", false)] {
-            let scans = [SnapshotRead::Page, SnapshotRead::PageBack, SnapshotRead::Count]
+            let scans = [ReadSnapshotQuery::Page, ReadSnapshotQuery::PageBack, ReadSnapshotQuery::Count]
                 .map(|read| read(Scan::prefix(prefix)));
-            for read in scans.into_iter().chain([SnapshotRead::Keys(vec![WantedKey(prefix.into())])]) {
+            for read in scans.into_iter().chain([ReadSnapshotQuery::Keys(vec![SelectedKey(prefix.into())])]) {
                 let request_body =
-                    RequestBody::Stale(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
+                    RequestBody::Stale(Query::Snapshot(ReadSnapshotRequest::Read(id, read).into()));
                 assert_eq!(is_allowed(&role, &request_body), may, "{request_body:?}");
             }
         }
@@ -293,7 +297,7 @@ mod tests {
     }
 
     fn is_allowed(role: &Role, request_body: &RequestBody) -> bool {
-        Permissions::for_role(role.clone()).check(request_body, |id| id == REMOVED).is_ok()
+        ClientPermissions::for_role(role.clone()).check(request_body, |id| id == REMOVED).is_ok()
     }
 
     #[test]

@@ -9,17 +9,17 @@ use raftmap_storage::names::{CLOCK, LEASES};
 use raftmap_storage::types::{DiskId, Index, Term};
 
 use super::state_files::StateFiles;
-use crate::kv::{Image, LeasedKeyExpiry, LogTime, StateMachine};
+use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotImage, StateMachine};
 use crate::node::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
-use crate::node::replica::{ClockAnchor, WallClock};
+use crate::node::replica::{WallClockAnchor, WallClockMapping};
 
 /// Magic and format version.
-const CLOCK_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";
-const LEASES_MAGIC: &[u8] = b"RAFTLEAS\x01\0\0\0";
+const CLOCK_FILE_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";
+const LEASES_FILE_MAGIC: &[u8] = b"RAFTLEAS\x01\0\0\0";
 /// Bytes of `CLOCK`: it is overwritten in place, within one sector.
-const CLOCK_BYTES: usize = 84;
+const CLOCK_FILE_BYTES: usize = 84;
 /// The most bytes of `LEASES` that are read.
-const LEASES_BYTES_MAX: usize = 1 << 30;
+const LEASES_FILE_BYTES_MAX: usize = 1 << 30;
 
 /// Milliseconds since 1970; 0 before that.
 pub(super) fn wall_clock_ms() -> u64 {
@@ -33,18 +33,22 @@ impl<F: Fs> StateFiles<F> {
     ///
     /// # Errors
     /// The disk has failed.
-    pub(in crate::node) fn load_wall_clock(&self, logged: Term, term: Term) -> Result<WallClock, String> {
-        let found = self.read_optional(CLOCK, CLOCK_BYTES, decode_clock);
+    pub(in crate::node) fn load_wall_clock(
+        &self,
+        logged: Term,
+        term: Term,
+    ) -> Result<WallClockMapping, String> {
+        let found = self.read_optional(CLOCK, CLOCK_FILE_BYTES, decode_clock_file);
         let Some(anchor) = found.filter(|anchor| anchor.term >= logged) else {
-            return Ok(WallClock::new(None));
+            return Ok(WallClockMapping::new(None));
         };
-        let extended = ClockAnchor { term, ..anchor };
-        Ok(WallClock::new(Some(if self.store_clock_anchor(extended)? { extended } else { anchor })))
+        let extended = WallClockAnchor { term, ..anchor };
+        Ok(WallClockMapping::new(Some(if self.store_clock_anchor(extended)? { extended } else { anchor })))
     }
 
     /// Makes `CLOCK` durable. `false`: the disk is full.
-    pub(super) fn store_clock_anchor(&self, anchor: ClockAnchor) -> Result<bool, String> {
-        match self.overwrite_durably(CLOCK, &encode_clock(self.disk(), anchor)) {
+    pub(super) fn store_clock_anchor(&self, anchor: WallClockAnchor) -> Result<bool, String> {
+        match self.overwrite_durably(CLOCK, &encode_clock_file(self.disk(), anchor)) {
             Ok(()) => Ok(true),
             Err(StateFileError::NoSpace) => Ok(false),
             Err(StateFileError::Failed(why)) => Err(why),
@@ -52,10 +56,10 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// Records the leased keys of an image, before its snapshot is written. That syncs the directory.
-    pub(in crate::node) fn store_leased_keys(&self, image: &Image) {
+    pub(in crate::node) fn store_leased_keys(&self, image: &SnapshotImage) {
         let mut leased = image.leased_keys().peekable();
         if leased.peek().is_some() {
-            self.replace_or_warn(LEASES, &encode_leases(self.disk(), image.applied().index, leased));
+            self.replace_or_warn(LEASES, &encode_leases_file(self.disk(), image.applied().index, leased));
         }
     }
 
@@ -65,35 +69,35 @@ impl<F: Fs> StateFiles<F> {
         if map.ttls_len() == 0 {
             return;
         }
-        let found = self.read_optional(LEASES, LEASES_BYTES_MAX, decode_leases);
+        let found = self.read_optional(LEASES, LEASES_FILE_BYTES_MAX, decode_leases_file);
         if let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) {
             leased.iter().for_each(|key| map.restore_leased_key(key));
         }
     }
 }
 
-fn encode_clock(disk: DiskId, ClockAnchor { term, log_time, wall_ms }: ClockAnchor) -> Vec<u8> {
+fn encode_clock_file(disk: DiskId, WallClockAnchor { term, log_time, wall_ms }: WallClockAnchor) -> Vec<u8> {
     let numbers = [term.0, log_time.0, wall_ms].map(u64::to_le_bytes);
-    append_hash([CLOCK_MAGIC, &disk.0, numbers.as_flattened()].concat())
+    append_hash([CLOCK_FILE_MAGIC, &disk.0, numbers.as_flattened()].concat())
 }
 
-fn decode_clock(bytes: &[u8]) -> Option<(DiskId, ClockAnchor)> {
-    let (disk, rest) = strip_magic_and_hash(bytes, CLOCK_MAGIC)?.split_first_chunk()?;
+fn decode_clock_file(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
+    let (disk, rest) = strip_magic_and_hash(bytes, CLOCK_FILE_MAGIC)?.split_first_chunk()?;
     let (&[term, log_time, wall_ms], []) = rest.as_chunks() else { return None };
     let [term, log_time, wall_ms] = [term, log_time, wall_ms].map(u64::from_le_bytes);
-    Some((DiskId(*disk), ClockAnchor { term: Term(term), log_time: LogTime(log_time), wall_ms }))
+    Some((DiskId(*disk), WallClockAnchor { term: Term(term), log_time: LogTime(log_time), wall_ms }))
 }
 
-fn encode_leases(disk: DiskId, index: Index, leased: impl Iterator<Item = LeasedKeyExpiry>) -> Vec<u8> {
-    let mut bytes = [LEASES_MAGIC, &disk.0, &index.0.to_le_bytes()].concat();
+fn encode_leases_file(disk: DiskId, index: Index, leased: impl Iterator<Item = LeasedKeyExpiry>) -> Vec<u8> {
+    let mut bytes = [LEASES_FILE_MAGIC, &disk.0, &index.0.to_le_bytes()].concat();
     for (key, end) in leased {
         bytes.extend(end.0.to_le_bytes().into_iter().chain((key.len() as u32).to_le_bytes()).chain(key));
     }
     append_hash(bytes)
 }
 
-fn decode_leases(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpiry>))> {
-    let (disk, rest) = strip_magic_and_hash(bytes, LEASES_MAGIC)?.split_first_chunk()?;
+fn decode_leases_file(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpiry>))> {
+    let (disk, rest) = strip_magic_and_hash(bytes, LEASES_FILE_MAGIC)?.split_first_chunk()?;
     let ((index, mut rest), mut leased) = (rest.split_first_chunk()?, Vec::new());
     while !rest.is_empty() {
         let (end, after) = rest.split_first_chunk()?;
@@ -112,11 +116,11 @@ mod tests {
 
     #[test]
     fn the_clock_file_has_its_golden_bytes() {
-        let anchor = ClockAnchor { term: Term(3), log_time: LogTime(9), wall_ms: 1 << 40 };
+        let anchor = WallClockAnchor { term: Term(3), log_time: LogTime(9), wall_ms: 1 << 40 };
         let numbers = "030000000000000009000000000000000000000000010000";
         let golden = format!("52414654434c434b01000000{}{numbers}", "d1".repeat(16));
-        check_golden_file(&encode_clock(DISK, anchor), &golden, decode_clock, (DISK, anchor));
-        assert_eq!(encode_clock(DISK, anchor).len(), CLOCK_BYTES);
+        check_golden_file(&encode_clock_file(DISK, anchor), &golden, decode_clock_file, (DISK, anchor));
+        assert_eq!(encode_clock_file(DISK, anchor).len(), CLOCK_FILE_BYTES);
     }
 
     #[test]
@@ -124,7 +128,7 @@ mod tests {
         let leased = vec![(Bytes::from("a"), LogTime(7)), (Bytes::from("bc"), LogTime(256))];
         let body = "0900000000000000070000000000000001000000610001000000000000020000006263";
         let golden = format!("524146544c45415301000000{}{body}", "d1".repeat(16));
-        let bytes = encode_leases(DISK, Index(9), leased.iter().cloned());
-        check_golden_file(&bytes, &golden, decode_leases, (DISK, (Index(9), leased)));
+        let bytes = encode_leases_file(DISK, Index(9), leased.iter().cloned());
+        check_golden_file(&bytes, &golden, decode_leases_file, (DISK, (Index(9), leased)));
     }
 }

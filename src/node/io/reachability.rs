@@ -10,34 +10,38 @@ use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use super::inbox::Lane;
+use super::inbox::InboxLane;
 use crate::admin::Conversation;
 use crate::clerk::error::Error;
-use crate::node::membership::ProbeResult;
-use crate::node::replica::Input;
-use crate::node::shared::{SharedState, lock};
+use crate::node::membership::AddressProbeResult;
+use crate::node::replica::ReplicaInput;
+use crate::node::shared::{SharedNodeState, lock};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{ANY_DISK, MEMBERS_MAX};
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::members::Address;
 
 /// Timeout for a handshake, and for a response.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const ADDRESS_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Addresses of one name that are tried.
-const ADDRESSES_MAX: usize = 4;
+const PROBED_ADDRESSES_PER_HOST_MAX: usize = 4;
 /// Probes in flight. A further one is not started, and the replica asks for it again.
-const RUNNING_PROBES_MAX: usize = 4 * MEMBERS_MAX;
+const RUNNING_ADDRESS_PROBES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// Runs probes, at most one at a time for each address.
 pub(in crate::node) struct AddressProber {
     endpoint: ClientEndpoint,
     runtime: Handle,
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     running: Mutex<BTreeSet<Address>>,
 }
 
 impl AddressProber {
-    pub(in crate::node) fn new(endpoint: ClientEndpoint, runtime: Handle, shared: Arc<SharedState>) -> Self {
+    pub(in crate::node) fn new(
+        endpoint: ClientEndpoint,
+        runtime: Handle,
+        shared: Arc<SharedNodeState>,
+    ) -> Self {
         Self { endpoint, runtime, shared, running: Mutex::default() }
     }
 
@@ -45,27 +49,34 @@ impl AddressProber {
     /// failing probe takes longer than a joining node waits, so its repeated request is judged by the result before.
     pub(in crate::node) fn probe(self: &Arc<Self>, address: Address, then: impl FnOnce() + Send + 'static) {
         let mut running = lock(&self.running);
-        let is_started = running.len() < RUNNING_PROBES_MAX && running.insert(address.clone());
+        let is_started = running.len() < RUNNING_ADDRESS_PROBES_MAX && running.insert(address.clone());
         drop(running);
         if !is_started {
             return then();
         }
         let this = self.clone();
         self.runtime.spawn(async move {
-            let responder =
-                probe_all_sockets(&this.endpoint, &address).await.unwrap_or_else(ProbeResult::Unreachable);
+            let responder = probe_all_sockets(&this.endpoint, &address)
+                .await
+                .unwrap_or_else(AddressProbeResult::Unreachable);
             lock(&this.running).remove(&address);
-            let _stopping = this.shared.inbox.push(Lane::Internal, Input::ProbeFinished(address, responder));
+            let _stopping =
+                this.shared.inbox.push(InboxLane::Internal, ReplicaInput::ProbeFinished(address, responder));
             then();
         });
     }
 }
 
 /// Dials all addresses of a name at once: `localhost` has one on which few nodes listen.
-async fn probe_all_sockets(endpoint: &ClientEndpoint, address: &Address) -> Result<ProbeResult, String> {
+async fn probe_all_sockets(
+    endpoint: &ClientEndpoint,
+    address: &Address,
+) -> Result<AddressProbeResult, String> {
     let found = tokio::net::lookup_host(address.as_str()).await.map_err(|error| error.to_string())?;
-    let mut asking: JoinSet<_> =
-        found.take(ADDRESSES_MAX).map(|socket| probe_socket(endpoint.clone(), socket)).collect();
+    let mut asking: JoinSet<_> = found
+        .take(PROBED_ADDRESSES_PER_HOST_MAX)
+        .map(|socket| probe_socket(endpoint.clone(), socket))
+        .collect();
     let mut why = "the name has no address".to_owned();
     while let Some(Ok(asked)) = asking.join_next().await {
         why = match asked {
@@ -77,8 +88,8 @@ async fn probe_all_sockets(endpoint: &ClientEndpoint, address: &Address) -> Resu
     Err(why)
 }
 
-async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<ProbeResult, Error> {
-    let mut conversation = Conversation::connect(socket, endpoint, PROBE_TIMEOUT).await?;
+async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<AddressProbeResult, Error> {
+    let mut conversation = Conversation::connect(socket, endpoint, ADDRESS_PROBE_TIMEOUT).await?;
     let unexpected = || Error::Protocol("the response is of another kind than the request".into());
     let ResponseBody::Status(status) = conversation.request(RequestBody::Status).await? else {
         return Err(unexpected());
@@ -92,5 +103,5 @@ async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<Pr
             _ => return Err(unexpected()),
         },
     };
-    Ok(ProbeResult::Node { incarnation, cluster_id })
+    Ok(AddressProbeResult::Node { incarnation, cluster_id })
 }

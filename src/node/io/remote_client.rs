@@ -7,10 +7,11 @@ use raftmap_net::{ReplySender, SendError};
 use raftmap_storage::types::NodeId;
 
 use super::clients::ResponseSink;
-use crate::kv::SnapshotResponse;
-use crate::node::shared::{SharedState, lock};
+use crate::kv::ReadSnapshotResponse;
+use crate::node::shared::{SharedNodeState, lock};
 use crate::wire::client::{
-    ClientHello, Refusal, ReportedClusterId, Response, ResponseBody, ServerTiming, Welcome, encode_response,
+    ClientHello, Refusal, ReportedClusterId, Response, ResponseBody, ServerTiming, ServerWelcome,
+    encode_response,
 };
 use crate::wire::pack;
 
@@ -25,7 +26,7 @@ pub(super) struct RemoteClient {
 
 /// Sends a client the cluster id, if the node learned it after the welcome.
 pub(super) struct ClusterIdNotifier {
-    pub(super) shared: Arc<SharedState>,
+    pub(super) shared: Arc<SharedNodeState>,
     pub(super) node: NodeId,
     pub(super) timing: ServerTiming,
     /// Locked until a notice is queued, so that no response of another thread overtakes it.
@@ -43,7 +44,7 @@ impl ClusterIdNotifier {
         if cluster == *last_sent {
             return;
         }
-        let welcome = Welcome {
+        let welcome = ServerWelcome {
             node: self.node,
             era: self.shared.era().unwrap_or(0),
             cluster,
@@ -71,8 +72,9 @@ impl ResponseSink for RemoteClient {
             if let Err(refusal) = &mut response.body {
                 self.hello.downgrade_refusal(refusal);
             }
-            let is_packed = takes_packs && response.is_packable() && pack::encode(&response, &mut packed);
-            if !is_packed || self.replies.try_send_packed(pack::PACK_PREFIX, &packed).is_err() {
+            let is_packed =
+                takes_packs && response.is_packable() && pack::append_to_packed_frame(&response, &mut packed);
+            if !is_packed || self.replies.try_send_packed(pack::PACKED_FRAME_PREFIX, &packed).is_err() {
                 self.send_unpacked(response);
             }
         }
@@ -102,7 +104,7 @@ impl RemoteClient {
 fn is_safe_to_retry(response: &Response) -> bool {
     match &response.body {
         // A repeated request would open a second one.
-        Ok(ResponseBody::Snapshot { response, .. }) => *response != SnapshotResponse::Opened,
+        Ok(ResponseBody::Snapshot { response, .. }) => *response != ReadSnapshotResponse::Opened,
         Ok(
             ResponseBody::Got { .. }
             | ResponseBody::Page { .. }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Maximum of worker threads. The replica runs on one at a time; more than a few would only pass work around.
-const THREADS_MAX: usize = 8;
+const RUNTIME_WORKER_THREADS_MAX: usize = 8;
 /// How long a stopping node waits for its last messages to be sent.
 pub(in crate::node) const SHUTDOWN_FLUSH_DELAY: Duration = Duration::from_millis(50);
 
@@ -20,7 +20,7 @@ struct RuntimeOwner(Option<Runtime>, Handle);
 
 /// Half of the processors: the log writer and other work have their own threads.
 pub(in crate::node) fn worker_thread_count() -> usize {
-    (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, THREADS_MAX)
+    (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, RUNTIME_WORKER_THREADS_MAX)
 }
 
 impl NodeRuntime {

@@ -9,31 +9,31 @@ use raftmap_storage::types::NodeId;
 use tokio::sync::watch;
 
 use super::clients::ResponseSink;
-use super::inbox::{Inbox, Lane, PushError};
-use super::permissions::Permissions;
+use super::inbox::{Inbox, InboxLane, InboxPushError};
+use super::permissions::ClientPermissions;
 use super::reachability::AddressProber;
 use super::remote_client::{ClusterIdNotifier, RemoteClient};
-use crate::kv::Owner;
-use crate::node::replica::{ClientId, Input};
-use crate::node::shared::SharedState;
+use crate::kv::SessionOwner;
+use crate::node::replica::{ClientId, ReplicaInput};
+use crate::node::shared::SharedNodeState;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
 use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{
-    ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, Welcome, decode_request,
+    ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, ServerWelcome, decode_request,
 };
 use crate::wire::{WireError, pack};
 
 /// The session owner for a certificate. It depends on cluster and role only, so a renewed certificate keeps its sessions.
-pub fn session_owner(name: &Name) -> Owner {
+pub fn session_owner(name: &Name) -> SessionOwner {
     let digest = blake3::hash(name.to_string().as_bytes());
-    let mut owner = Owner::default();
+    let mut owner = SessionOwner::default();
     owner.0.iter_mut().zip(digest.as_bytes()).for_each(|(to, from)| *to = *from);
     owner
 }
 
 /// Accepts client connections.
 pub(in crate::node) struct ClientAcceptor {
-    pub(in crate::node) shared: Arc<SharedState>,
+    pub(in crate::node) shared: Arc<SharedNodeState>,
     pub(in crate::node) node: NodeId,
     pub(in crate::node) timing: ServerTiming,
     pub(in crate::node) soft_state: watch::Receiver<SoftState>,
@@ -50,7 +50,7 @@ impl ClientService for ClientAcceptor {
         let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
         hello.check_protocol()?;
         let cluster = self.shared.cluster_id().into();
-        let welcome = Welcome {
+        let welcome = ServerWelcome {
             node: self.node,
             era: self.shared.era().unwrap_or(0),
             cluster,
@@ -69,7 +69,7 @@ impl ClientService for ClientAcceptor {
         let connection = ServedClient {
             client: self.shared.clients.add(replies.clone()),
             owner: session_owner(&client.name),
-            permissions: Permissions::for_role(client.name.role),
+            permissions: ClientPermissions::for_role(client.name.role),
             key_fingerprint: client.fingerprint,
             replies,
             shared: self.shared.clone(),
@@ -82,12 +82,12 @@ impl ClientService for ClientAcceptor {
 
 struct ServedClient {
     client: ClientId,
-    owner: Owner,
-    permissions: Permissions,
+    owner: SessionOwner,
+    permissions: ClientPermissions,
     /// The fingerprint of the certificate's key.
     key_fingerprint: [u8; 32],
     replies: Arc<RemoteClient>,
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     soft_state: watch::Receiver<SoftState>,
     prober: Arc<AddressProber>,
 }
@@ -177,14 +177,14 @@ impl Drop for ServedClient {
 pub fn submit_request(
     inbox: &Inbox,
     client: ClientId,
-    owner: Owner,
+    owner: SessionOwner,
     request: Request,
     length: usize,
 ) -> Result<(), Refusal> {
-    inbox.push(Lane::Client(length), Input::Client { client, owner, request }).map_err(
+    inbox.push(InboxLane::Client(length), ReplicaInput::Client { client, owner, request }).map_err(
         |refused| match refused {
-            PushError::Full => Refusal::Busy,
-            PushError::Closed => Refusal::Stopping,
+            InboxPushError::Full => Refusal::Busy,
+            InboxPushError::Closed => Refusal::Stopping,
         },
     )
 }

@@ -9,11 +9,11 @@ use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
 use crate::node::membership::files::{
-    self, ClusterRecord, FILE_BYTES_MAX, PeerStarts, StateFile, StateFileError,
+    self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFile, StateFileError,
 };
-use crate::node::membership::lineage::Lineage;
+use crate::node::membership::lineage::RestoreLineage;
 use crate::node::stop::chain;
-use crate::node::tables::damage::ScrubMark;
+use crate::node::tables::damage::ScrubResumeMark;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommitMark;
 
@@ -46,25 +46,27 @@ impl<F: Fs> StateFiles<F> {
     /// The mark in `COMMIT`, which a power cut may have torn.
     pub(in crate::node) fn read_commit_mark(&self) -> io::Result<Option<CommitMark>> {
         let found =
-            read_state_file(&self.fs, &self.dir, COMMIT)?.and_then(|bytes| files::decode_commit(&bytes));
+            read_state_file(&self.fs, &self.dir, COMMIT)?.and_then(|bytes| files::decode_commit_file(&bytes));
         Ok(found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark))
     }
 
     /// The content of `PEERS`.
-    pub(in crate::node) fn read_peers(&self) -> io::Result<PeerStarts> {
-        let Some(bytes) = read_state_file(&self.fs, &self.dir, PEERS)? else { return Ok(PeerStarts::new()) };
-        Ok(files::decode_peers(&bytes).unwrap_or_else(|| {
+    pub(in crate::node) fn read_peers(&self) -> io::Result<PeerStartRecords> {
+        let Some(bytes) = read_state_file(&self.fs, &self.dir, PEERS)? else {
+            return Ok(PeerStartRecords::new());
+        };
+        Ok(files::decode_peers_file(&bytes).unwrap_or_else(|| {
             tracing::warn!(dir = %self.dir.display(), "{PEERS} cannot be read: it is rebuilt from new handshakes");
-            PeerStarts::new()
+            PeerStartRecords::new()
         }))
     }
 
     /// The mark in `SCRUB`. Without one, a pass begins.
-    pub(in crate::node) fn read_scrub_mark(&self) -> ScrubMark {
+    pub(in crate::node) fn read_scrub_mark(&self) -> ScrubResumeMark {
         let found = read_state_file(&self.fs, &self.dir, SCRUB)
             .ok()
             .flatten()
-            .and_then(|it| files::decode_scrub(&it));
+            .and_then(|it| files::decode_scrub_file(&it));
         found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark).unwrap_or_default()
     }
 
@@ -76,17 +78,18 @@ impl<F: Fs> StateFiles<F> {
         let (name, written) = match file {
             StateFile::Cluster(record) => return self.replace_durably(CLUSTER, &record.encode(self.disk)),
             StateFile::Fenced(why) => {
-                return self.replace_durably(FENCED, &files::encode_fenced(self.disk, why));
+                return self.replace_durably(FENCED, &files::encode_fenced_file(self.disk, why));
             }
             StateFile::Lineage(lineage) => return self.replace_durably(LINEAGE, &lineage.encode(self.disk)),
             StateFile::Commit { mark, sync } => {
-                (COMMIT, self.overwrite(COMMIT, &files::encode_commit(self.disk, *mark), *sync))
+                (COMMIT, self.overwrite(COMMIT, &files::encode_commit_file(self.disk, *mark), *sync))
             }
-            StateFile::Scrub(mark) => {
-                (SCRUB, self.overwrite(SCRUB, &files::encode_scrub(self.disk, mark), mark.suspect.is_some()))
-            }
+            StateFile::Scrub(mark) => (
+                SCRUB,
+                self.overwrite(SCRUB, &files::encode_scrub_file(self.disk, mark), mark.suspect.is_some()),
+            ),
             // No fsync of the directory: a failure is reported only once, and the log writer must be the one to see it.
-            StateFile::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers(peers))),
+            StateFile::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers_file(peers))),
         };
         self.warn_unless_written(name, written);
         Ok(())
@@ -192,20 +195,24 @@ pub fn read_cluster_id(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
 }
 
 /// The content of `LINEAGE` in the data directory `dir`, whose id is `disk`. Without it, a restored log counts as written to.
-pub(in crate::node) fn read_lineage(fs: &impl Fs, dir: &Path, disk: DiskId) -> io::Result<Option<Lineage>> {
-    let found = read_state_file(fs, dir, LINEAGE)?.and_then(|bytes| Lineage::decode(&bytes));
+pub(in crate::node) fn read_lineage(
+    fs: &impl Fs,
+    dir: &Path,
+    disk: DiskId,
+) -> io::Result<Option<RestoreLineage>> {
+    let found = read_state_file(fs, dir, LINEAGE)?.and_then(|bytes| RestoreLineage::decode(&bytes));
     Ok(found.filter(|(named, _)| *named == disk).map(|(_, lineage)| lineage))
 }
 
 /// Why the node in `dir` was fenced, if it was.
 pub fn read_fence_reason(fs: &impl Fs, dir: &Path) -> io::Result<Option<String>> {
     let Some(disk) = disk_of(fs, dir) else { return Ok(None) };
-    Ok(read_state_file(fs, dir, FENCED)?.and_then(|bytes| files::decode_fenced(&bytes, disk)))
+    Ok(read_state_file(fs, dir, FENCED)?.and_then(|bytes| files::decode_fenced_file(&bytes, disk)))
 }
 
 /// The content of a file, if it exists. A file that is truncated at the size limit fails its checksum.
 fn read_state_file(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
-    read_up_to(fs, dir, name, FILE_BYTES_MAX)
+    read_up_to(fs, dir, name, STATE_FILE_BYTES_MAX)
 }
 
 fn read_up_to(fs: &impl Fs, dir: &Path, name: &str, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
@@ -229,7 +236,7 @@ mod tests {
     use raftmap_storage::types::{ClusterId, NodeId, Position};
 
     use super::*;
-    use crate::node::membership::files::PeerStart;
+    use crate::node::membership::files::PeerStartRecord;
 
     const DIR: &str = "/ours";
     const ID: ClusterUuid = ClusterUuid::from_bytes([7; 16]);
@@ -249,8 +256,9 @@ mod tests {
         CommitMark { position: Position::new(index, 2), checksum: 3 }
     }
 
-    fn peers() -> PeerStarts {
-        [(NodeId(3), PeerStart { disk: DiskId([3; 16]), boot: 5, memory: None, disk_space: None })].into()
+    fn peers() -> PeerStartRecords {
+        [(NodeId(3), PeerStartRecord { disk: DiskId([3; 16]), boot: 5, memory: None, disk_space: None })]
+            .into()
     }
 
     fn sample_files() -> [(&'static str, StateFile); 4] {
@@ -301,8 +309,8 @@ mod tests {
         let (fs, dir, other) = (ModelFs::new(1), Path::new(DIR), DiskId([8; 16]));
         let (files, _wal) = open(&fs);
         fs.put(&dir.join(CLUSTER), sample_record().encode(other));
-        fs.put(&dir.join(COMMIT), files::encode_commit(other, mark(9)));
-        fs.put(&dir.join(FENCED), files::encode_fenced(other, "why"));
+        fs.put(&dir.join(COMMIT), files::encode_commit_file(other, mark(9)));
+        fs.put(&dir.join(FENCED), files::encode_fenced_file(other, "why"));
         assert_eq!((files.read_cluster_record().unwrap(), read_cluster_id(&fs, dir)), (None, None));
         assert_eq!((files.read_commit_mark().unwrap(), read_fence_reason(&fs, dir).unwrap()), (None, None));
         fs.put(&dir.join(CLUSTER), b"torn".to_vec());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::config::TICK;
-use crate::node::replica::{Host, Input, Replica, SLEEP_TICKS_MAX};
+use crate::node::replica::{IDLE_SLEEP_TICKS_MAX, Replica, ReplicaHost, ReplicaInput};
 
 /// Maximum of late ticks that are made up for, so that a busy leader still sends heartbeats. Less than the shortest election
 /// timeout, because no message is received between them.
@@ -38,21 +38,21 @@ impl Ticker {
     pub fn deliver_inputs_and_ticks(
         &mut self,
         now: Duration,
-        inputs: impl IntoIterator<Item = Input>,
+        inputs: impl IntoIterator<Item = ReplicaInput>,
         replica: &mut Replica,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> u32 {
         let passed =
             now.checked_sub(self.next_tick_at).map_or(0, |late| late.as_nanos() / TICK.as_nanos() + 1);
         let deferred = self.deferred_ticks.min(u32::try_from(passed).unwrap_or(u32::MAX));
         // A replica that slept for longer had no timer that counts ticks.
-        let put_off = deferred.min(SLEEP_TICKS_MAX);
-        (0..put_off).for_each(|_| replica.step(now, Input::Tick, host));
+        let put_off = deferred.min(IDLE_SLEEP_TICKS_MAX);
+        (0..put_off).for_each(|_| replica.step(now, ReplicaInput::Tick, host));
         self.next_tick_at += TICK * deferred;
         // Inputs go before any tick that acts, so that after a pause the leader is heard before the election timeout fires.
         inputs.into_iter().for_each(|input| replica.step(now, input, host));
         let (ticks, next_tick_at) = ticks_due(self.next_tick_at, now);
-        (0..ticks).for_each(|_| replica.step(now, Input::Tick, host));
+        (0..ticks).for_each(|_| replica.step(now, ReplicaInput::Tick, host));
         *self = Self { next_tick_at, deferred_ticks: 0 };
         put_off + ticks
     }

@@ -10,11 +10,11 @@ use std::time::Duration;
 use crate::node::shared::lock;
 
 /// How long a thread that is started on demand waits for more work.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+const WORKER_THREAD_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// When a worker has a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ThreadPolicy {
+pub enum ThreadStartPolicy {
     /// From its start on, so that a process that runs out of threads later does not delay heartbeats.
     Permanent,
     /// While it has work. If no thread can be started then, the sender does the work.
@@ -46,12 +46,12 @@ struct WorkerState<T> {
 ///
 /// # Errors
 /// A permanent thread could not be started.
-pub fn start<T: Send + 'static>(
+pub fn start_worker<T: Send + 'static>(
     name: &'static str,
-    threading: ThreadPolicy,
+    threading: ThreadStartPolicy,
     run: impl FnMut(T) + Send + 'static,
 ) -> io::Result<(WorkSender<T>, WorkerJoinHandle)> {
-    let has_thread = threading == ThreadPolicy::Permanent;
+    let has_thread = threading == ThreadStartPolicy::Permanent;
     let state = WorkerState {
         queue: VecDeque::new(),
         run: Some(Box::new(run)),
@@ -70,7 +70,7 @@ impl<T: Send + 'static> WorkSender<T> {
     /// Starts the thread if there is none. `false`: the process cannot have another, so a sender would do the work itself.
     pub fn ensure_thread(&self) -> bool {
         let mut state = lock(&self.0.state);
-        state.has_thread = state.has_thread || self.0.spawn_thread(IDLE_TIMEOUT).is_ok();
+        state.has_thread = state.has_thread || self.0.spawn_thread(WORKER_THREAD_IDLE_TIMEOUT).is_ok();
         state.has_thread
     }
 
@@ -85,7 +85,7 @@ impl<T: Send + 'static> WorkSender<T> {
         drop(state);
         if had_thread {
             self.0.changed.notify_all();
-        } else if self.0.spawn_thread(IDLE_TIMEOUT).is_err() {
+        } else if self.0.spawn_thread(WORKER_THREAD_IDLE_TIMEOUT).is_err() {
             self.0.process_queue(Duration::ZERO);
         }
     }
@@ -159,7 +159,7 @@ mod tests {
     fn a_worker_keeps_its_queue_order_when_its_idle_thread_ends_and_restarts() {
         let (done, results) = channel();
         let run = move |item| done.send((item, std::thread::current().id())).unwrap();
-        let (sender, end) = start("test", ThreadPolicy::OnDemand, run).unwrap();
+        let (sender, end) = start_worker("test", ThreadStartPolicy::OnDemand, run).unwrap();
         assert!(!lock(&sender.0.state).has_thread);
         (0..100).for_each(|item| sender.send(item));
         drop(sender.0.changed.wait_while(lock(&sender.0.state), |state| state.has_thread).unwrap());
@@ -173,10 +173,10 @@ mod tests {
 
     #[test]
     fn a_panic_in_a_worker_drops_its_closure_and_is_reported_by_join() {
-        for threading in [ThreadPolicy::Permanent, ThreadPolicy::OnDemand] {
+        for threading in [ThreadStartPolicy::Permanent, ThreadStartPolicy::OnDemand] {
             let (done, results) = channel();
             let run = move |item| done.send(if item == 2 { panic!("planted") } else { item }).unwrap();
-            let (sender, end) = start("test", threading, run).unwrap();
+            let (sender, end) = start_worker("test", threading, run).unwrap();
             (1..=3).for_each(|item| sender.send(item));
             assert_eq!(results.iter().collect::<Vec<_>>(), [1]);
             drop(sender);

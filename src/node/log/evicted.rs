@@ -9,36 +9,36 @@ use std::sync::Arc;
 use raftmap_storage::SealedSegment;
 use raftmap_storage::types::{Entry, Index};
 
-use crate::node::host::Input;
+use crate::node::host::ReplicaInput;
 use crate::raft::{EvictedEntries, ReadError};
 
 /// Maximum of queued reads, enough for one per member and one for the map. A read that does not fit is retried after the next
 /// one.
-const QUEUED_READS_MAX: usize = 16;
+const QUEUED_LOG_READS_MAX: usize = 16;
 
 /// The sealed segments, each with the range of it that is still part of the log.
 #[derive(Debug)]
-pub struct EvictedLog {
+pub struct EvictedLogReader {
     /// Keyed by the segment's last valid entry.
     segments: BTreeMap<Index, Arc<SealedSegment>>,
     /// Pending reads, in request order.
-    queued_reads: VecDeque<QueuedRead>,
+    queued_reads: VecDeque<QueuedLogRead>,
     /// The latest result. It is dropped unless the next `Ready` takes it.
-    last_result: Option<(ReadRequest, Vec<Entry>)>,
+    last_result: Option<(LogReadRequest, Vec<Entry>)>,
     /// Obsolete segments, to be dropped in the background.
     obsolete_segments: Vec<Arc<SealedSegment>>,
 }
 
 /// Where a read begins, and how many payload bytes it may bring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ReadRequest {
+struct LogReadRequest {
     from: Index,
     bytes_max: usize,
 }
 
 #[derive(Debug)]
-struct QueuedRead {
-    request: ReadRequest,
+struct QueuedLogRead {
+    request: LogReadRequest,
     /// `None` while it is being read.
     unstarted: Option<SegmentRead>,
     /// The log was truncated since the request, so the result may hold removed entries.
@@ -57,7 +57,7 @@ pub struct UnreadableEntry {
 /// Work that may block on the disk.
 #[derive(Debug)]
 pub enum SegmentJob {
-    /// Read entries and report [`Input::EvictedRead`].
+    /// Read entries and report [`ReplicaInput::EvictedRead`].
     Read(SegmentRead),
     /// Drop the segments: the file system frees an unlinked file when its last handle closes.
     DropSegments(Vec<Arc<SealedSegment>>),
@@ -67,15 +67,15 @@ pub enum SegmentJob {
 #[derive(Debug)]
 pub struct SegmentRead {
     segments: BTreeMap<Index, Arc<SealedSegment>>,
-    request: ReadRequest,
+    request: LogReadRequest,
     through: Index,
 }
 
 impl SegmentJob {
     /// Runs the job, blocking on the disk. Returns the input for the replica, if any.
-    pub fn run(self) -> Option<Input> {
+    pub fn run(self) -> Option<ReplicaInput> {
         match self {
-            Self::Read(reading) => Some(Input::EvictedRead(reading.run())),
+            Self::Read(reading) => Some(ReplicaInput::EvictedRead(reading.run())),
             Self::DropSegments(segments) => {
                 drop(segments);
                 None
@@ -86,7 +86,7 @@ impl SegmentJob {
 
 impl SegmentRead {
     fn run(self) -> Result<Vec<Entry>, ReadError> {
-        let Self { segments, request: ReadRequest { from, bytes_max }, through } = self;
+        let Self { segments, request: LogReadRequest { from, bytes_max }, through } = self;
         let (mut entries, mut bytes, mut index) = (Vec::new(), 0, from);
         while index <= through {
             let (last, segment) = segments
@@ -111,7 +111,7 @@ impl SegmentRead {
     }
 }
 
-impl EvictedLog {
+impl EvictedLogReader {
     /// Starts with the segments found at opening, oldest first.
     pub fn new(segments: Vec<Arc<SealedSegment>>) -> Self {
         let mut evicted = Self {
@@ -165,7 +165,7 @@ impl EvictedLog {
         entries: Result<Vec<Entry>, ReadError>,
     ) -> Result<(), UnreadableEntry> {
         self.last_result = None;
-        if let Some(QueuedRead { request, .. }) =
+        if let Some(QueuedLogRead { request, .. }) =
             self.queued_reads.pop_front().filter(|wanted| !wanted.is_stale)
         {
             let entries = entries.map_err(|error| UnreadableEntry { from: request.from, error })?;
@@ -187,7 +187,7 @@ impl EvictedLog {
         self.queued_reads.front_mut().and_then(|wanted| wanted.unstarted.take()).map(SegmentJob::Read)
     }
 
-    fn prepare_read(&self, request: ReadRequest, through: Index) -> SegmentRead {
+    fn prepare_read(&self, request: LogReadRequest, through: Index) -> SegmentRead {
         let last = self.segments.range(through..).next().map_or(through, |(last, _)| *last);
         let segments =
             self.segments.range(request.from..=last).map(|(last, segment)| (*last, segment.clone()));
@@ -195,22 +195,22 @@ impl EvictedLog {
     }
 }
 
-impl EvictedEntries for EvictedLog {
+impl EvictedEntries for EvictedLogReader {
     fn read(
         &mut self,
         from: Index,
         through: Index,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, ReadError> {
-        let request = ReadRequest { from, bytes_max };
+        let request = LogReadRequest { from, bytes_max };
         if let Some((_, entries)) = self.last_result.as_ref().filter(|(here, _)| *here == request) {
             return Ok(Some(entries.clone()));
         }
-        if self.queued_reads.len() < QUEUED_READS_MAX
+        if self.queued_reads.len() < QUEUED_LOG_READS_MAX
             && self.queued_reads.iter().all(|wanted| wanted.request != request)
         {
             let unstarted = Some(self.prepare_read(request, through));
-            self.queued_reads.push_back(QueuedRead { request, unstarted, is_stale: false });
+            self.queued_reads.push_back(QueuedLogRead { request, unstarted, is_stale: false });
         }
         Ok(None)
     }
@@ -241,7 +241,7 @@ mod tests {
         indexes.map(|index| Entry::new(Position::new(index, term), Bytes::from(vec![7; PAYLOAD]))).collect()
     }
 
-    fn write(wal: &mut Wal<OsFs>, evicted: &mut EvictedLog, number: u64, batch: Batch) {
+    fn write(wal: &mut Wal<OsFs>, evicted: &mut EvictedLogReader, number: u64, batch: Batch) {
         wal.push(number, batch).expect("queued");
         while wal.queued() {
             let synced = wal.sync().expect("synced");
@@ -254,22 +254,22 @@ mod tests {
 
     /// Requests the entries, runs the read job, and requests them again.
     fn read(
-        evicted: &mut EvictedLog,
+        evicted: &mut EvictedLogReader,
         from: u64,
         through: u64,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, ReadError> {
-        let request = |evicted: &mut EvictedLog| evicted.read(Index(from), Index(through), bytes_max);
+        let request = |evicted: &mut EvictedLogReader| evicted.read(Index(from), Index(through), bytes_max);
         assert!(request(evicted)?.is_none(), "the read has not run yet");
         for read_job in evicted.take_jobs() {
-            if let Some(Input::EvictedRead(entries)) = read_job.run() {
+            if let Some(ReplicaInput::EvictedRead(entries)) = read_job.run() {
                 evicted.on_read_finished(entries).map_err(|unreadable| unreadable.error)?;
             }
         }
         Ok(request(evicted)?.expect("the read has finished"))
     }
 
-    fn read_terms(evicted: &mut EvictedLog, from: u64, through: u64) -> Vec<u64> {
+    fn read_terms(evicted: &mut EvictedLogReader, from: u64, through: u64) -> Vec<u64> {
         let entries = read(evicted, from, through, usize::MAX).expect("is there");
         let indexes: Vec<u64> = entries.iter().map(|entry| entry.position.index.0).collect();
         assert_eq!(indexes, (from..=through).collect::<Vec<_>>());
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn evicted_entries_are_read_across_segments_up_to_the_byte_limit() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
+        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLogReader::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
         assert!(evicted.segments.len() >= 3, "{}", evicted.segments.len());
         assert_eq!(read_terms(&mut evicted, 1, 300), vec![1; 300]);
@@ -291,7 +291,7 @@ mod tests {
     #[test]
     fn a_read_of_evicted_entries_skips_entries_that_a_truncation_replaced() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
+        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLogReader::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=130, 1), ..Batch::default() });
         let truncate = Some(Position::new(100, 1));
         write(
@@ -312,9 +312,9 @@ mod tests {
     #[test]
     fn queued_reads_of_evicted_entries_run_once_each_in_order_despite_compaction() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLog::new(vec![]));
+        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLogReader::new(vec![]));
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
-        let request = |evicted: &mut EvictedLog, from: u64| {
+        let request = |evicted: &mut EvictedLogReader, from: u64| {
             let found = evicted.read(Index(from), Index(300), PAYLOAD).expect("can be read");
             found.map(|entries| entries.iter().map(|entry| entry.position.index.0).collect::<Vec<_>>())
         };

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-const WINDOW_SYNCS: usize = 1024;
+const SYNC_LATENCY_SAMPLES: usize = 1024;
 
 /// A ring buffer of fsync latencies.
 #[derive(Debug, Default)]
-pub struct SyncTimes {
+pub struct LogSyncLatencies {
     micros: Vec<u32>,
     count: u64,
 }
 
-impl SyncTimes {
+impl LogSyncLatencies {
     /// Records one sync.
     pub fn record(&mut self, took: Duration) {
         let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        let at = usize::try_from(self.count % WINDOW_SYNCS as u64).unwrap_or(0);
+        let at = usize::try_from(self.count % SYNC_LATENCY_SAMPLES as u64).unwrap_or(0);
         match self.micros.get_mut(at) {
             Some(slot) => *slot = micros,
             None => self.micros.push(micros),
@@ -45,10 +45,10 @@ mod tests {
 
     #[test]
     fn sync_latency_percentiles_cover_only_the_latest_syncs() {
-        let mut times = SyncTimes::default();
+        let mut times = LogSyncLatencies::default();
         assert_eq!(times.p50_and_p99_us(), (0, 0));
-        (0..WINDOW_SYNCS as u64).for_each(|_| times.record(Duration::from_secs(1)));
-        (1..=WINDOW_SYNCS as u64).for_each(|micros| times.record(Duration::from_micros(micros)));
-        assert_eq!((times.count(), times.p50_and_p99_us()), (2 * WINDOW_SYNCS as u64, (512, 1013)));
+        (0..SYNC_LATENCY_SAMPLES as u64).for_each(|_| times.record(Duration::from_secs(1)));
+        (1..=SYNC_LATENCY_SAMPLES as u64).for_each(|micros| times.record(Duration::from_micros(micros)));
+        assert_eq!((times.count(), times.p50_and_p99_us()), (2 * SYNC_LATENCY_SAMPLES as u64, (512, 1013)));
     }
 }

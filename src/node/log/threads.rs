@@ -11,38 +11,38 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
 use raftmap_storage::{Chore, Reclaim, StoreError, Wal};
 
-use super::writer::{LogWriter, WriterAction, WriterCommand, WriterOutput};
-use crate::node::io::inbox::Lane;
-use crate::node::io::worker::{self, ThreadPolicy, WorkSender, WorkerJoinHandle};
-use crate::node::replica::Input;
-use crate::node::shared::{CloseOnDrop, SharedState, lock};
+use super::writer::{LogWriter, LogWriterAction, LogWriterCommand, LogWriterOutput};
+use crate::node::io::inbox::InboxLane;
+use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
+use crate::node::replica::ReplicaInput;
+use crate::node::shared::{CloseNodeOnDrop, SharedNodeState, lock};
 use crate::node::stop::StopReason;
 use crate::raft::BatchNumber;
 
 /// Hands batches to the writer, in order.
-pub struct WriterHandle<F: Fs> {
-    messages: Sender<WriterMessage<F>>,
-    writer: Weak<Mutex<WriterState<F>>>,
+pub struct LogWriterHandle<F: Fs> {
+    messages: Sender<LogWriterMessage<F>>,
+    writer: Weak<Mutex<LogWriterState<F>>>,
     last_submitted: Option<BatchNumber>,
 }
 
 /// What wakes the log's thread.
-enum WriterMessage<F: Fs> {
-    Command(WriterCommand<F>),
+enum LogWriterMessage<F: Fs> {
+    Command(LogWriterCommand<F>),
     /// The replica returns the borrowed writer with work left, or with an error.
     Resume(Result<(), StoreError>),
 }
 
-impl<F: Fs> WriterHandle<F> {
+impl<F: Fs> LogWriterHandle<F> {
     /// Queues a batch. A writer that has stopped takes none; the node is stopping then.
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
         self.last_submitted = Some(number);
-        let _stopped = self.messages.send(WriterMessage::Command(WriterCommand::Write(number, batch)));
+        let _stopped = self.messages.send(LogWriterMessage::Command(LogWriterCommand::Write(number, batch)));
     }
 
     /// Queues a step of giving disk space back.
     pub fn reclaim(&self, step: Reclaim) {
-        let _stopped = self.messages.send(WriterMessage::Command(WriterCommand::Reclaim(step)));
+        let _stopped = self.messages.send(LogWriterMessage::Command(LogWriterCommand::Reclaim(step)));
     }
 
     /// Writes and syncs a batch on this thread if the log is idle and its disk is fast; otherwise queues it.
@@ -56,66 +56,71 @@ impl<F: Fs> WriterHandle<F> {
         };
         self.last_submitted = Some(number);
         match writer.write_inline(number, batch) {
-            Ok(WriterAction::Wait(_)) => {}
-            left => _ = self.messages.send(WriterMessage::Resume(left.map(drop))),
+            Ok(LogWriterAction::Wait(_)) => {}
+            left => _ = self.messages.send(LogWriterMessage::Resume(left.map(drop))),
         }
     }
 }
 
 /// Stops the writer on drop, so that a node that fails to start releases its data directory. The writer first finishes the queued
 /// batches and syncs the last witness.
-pub struct StopWriterOnDrop<F: Fs>(Sender<WriterMessage<F>>);
+pub struct StopLogWriterOnDrop<F: Fs>(Sender<LogWriterMessage<F>>);
 
-impl<F: Fs> Drop for StopWriterOnDrop<F> {
+impl<F: Fs> Drop for StopLogWriterOnDrop<F> {
     fn drop(&mut self) {
-        let _stopped = self.0.send(WriterMessage::Command(WriterCommand::Stop));
+        let _stopped = self.0.send(LogWriterMessage::Command(LogWriterCommand::Stop));
     }
 }
 
 /// The two threads.
-pub struct WriterThreads<F: Fs> {
+pub struct LogWriterThreads<F: Fs> {
     /// Ends with the fault that stopped the log, if one did.
     pub writer: JoinHandle<Option<StopReason>>,
     /// Ends after the writer.
     pub chores: WorkerJoinHandle,
     /// Drop it before waiting for them.
-    pub stop: StopWriterOnDrop<F>,
+    pub stop: StopLogWriterOnDrop<F>,
 }
 
 /// Starts both threads. If the node crashes, they end at once, without a last sync.
-pub fn start<F: Fs>(
+pub fn start_log_writer<F: Fs>(
     wal: Wal<F>,
-    shared: Arc<SharedState>,
-    threading: ThreadPolicy,
-) -> std::io::Result<(WriterHandle<F>, WriterThreads<F>)> {
+    shared: Arc<SharedNodeState>,
+    threading: ThreadStartPolicy,
+) -> std::io::Result<(LogWriterHandle<F>, LogWriterThreads<F>)> {
     let (messages, received) = channel();
     let done = messages.clone();
     // A panic of either thread stops the node: a leader without a disk must not stay leader.
-    let close = CloseOnDrop(shared.clone());
-    let (chores, chores_end) = worker::start("raftmap-segment", threading, move |chore: Chore<F>| {
+    let close = CloseNodeOnDrop(shared.clone());
+    let (chores, chores_end) = worker::start_worker("raftmap-segment", threading, move |chore: Chore<F>| {
         let _owned = &close;
-        let _stopped = done.send(WriterMessage::Command(WriterCommand::ChoreDone(chore.run())));
+        let _stopped = done.send(LogWriterMessage::Command(LogWriterCommand::ChoreDone(chore.run())));
     })?;
     let log = LogWriter::new(wal);
-    let close = CloseOnDrop(shared.clone());
-    let writer =
-        Arc::new(Mutex::new(WriterState { log, shared, last_taken: None, chores, started: Instant::now() }));
+    let close = CloseNodeOnDrop(shared.clone());
+    let writer = Arc::new(Mutex::new(LogWriterState {
+        log,
+        shared,
+        last_taken: None,
+        chores,
+        started: Instant::now(),
+    }));
     let handle =
-        WriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
+        LogWriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
     let writer_thread = std::thread::Builder::new().name("raftmap-log".into()).spawn(move || {
         let _close = close;
         run_log_thread(&writer, &received)
             .err()
             .map(|error| StopReason::Storage(crate::node::stop::chain(&error)))
     })?;
-    let stop = StopWriterOnDrop(messages);
-    Ok((handle, WriterThreads { writer: writer_thread, chores: chores_end, stop }))
+    let stop = StopLogWriterOnDrop(messages);
+    Ok((handle, LogWriterThreads { writer: writer_thread, chores: chores_end, stop }))
 }
 
 /// The log's thread. It holds the writer's lock except while it sleeps.
 fn run_log_thread<F: Fs>(
-    shared: &Mutex<WriterState<F>>,
-    messages: &Receiver<WriterMessage<F>>,
+    shared: &Mutex<LogWriterState<F>>,
+    messages: &Receiver<LogWriterMessage<F>>,
 ) -> Result<(), StoreError> {
     let mut writer = lock(shared);
     loop {
@@ -126,15 +131,15 @@ fn run_log_thread<F: Fs>(
             return Ok(());
         }
         match writer.poll() {
-            WriterAction::Sync => writer.sync()?,
-            WriterAction::SyncWitness => writer.log.sync_witness()?,
-            WriterAction::End => return Ok(()),
-            WriterAction::Wait(until) => {
+            LogWriterAction::Sync => writer.sync()?,
+            LogWriterAction::SyncWitness => writer.log.sync_witness()?,
+            LogWriterAction::End => return Ok(()),
+            LogWriterAction::Wait(until) => {
                 let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
                 drop(writer);
                 let message = messages.recv_timeout(time).unwrap_or_else(|error| match error {
-                    RecvTimeoutError::Timeout => WriterMessage::Resume(Ok(())),
-                    RecvTimeoutError::Disconnected => WriterMessage::Command(WriterCommand::Stop),
+                    RecvTimeoutError::Timeout => LogWriterMessage::Resume(Ok(())),
+                    RecvTimeoutError::Disconnected => LogWriterMessage::Command(LogWriterCommand::Stop),
                 });
                 writer = lock(shared);
                 writer.handle_message(message)?;
@@ -143,37 +148,37 @@ fn run_log_thread<F: Fs>(
     }
 }
 
-struct WriterState<F: Fs> {
+struct LogWriterState<F: Fs> {
     log: LogWriter<F>,
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     /// The latest batch that the writer has taken.
     last_taken: Option<BatchNumber>,
     chores: WorkSender<Chore<F>>,
     started: Instant,
 }
 
-impl<F: Fs> WriterState<F> {
-    fn handle_message(&mut self, message: WriterMessage<F>) -> Result<(), StoreError> {
-        if let WriterMessage::Command(WriterCommand::Write(number, _)) = message {
+impl<F: Fs> LogWriterState<F> {
+    fn handle_message(&mut self, message: LogWriterMessage<F>) -> Result<(), StoreError> {
+        if let LogWriterMessage::Command(LogWriterCommand::Write(number, _)) = message {
             self.last_taken = Some(number);
         }
         match message {
-            WriterMessage::Command(command) => self.log.handle_command(command, self.now()),
-            WriterMessage::Resume(result) => result,
+            LogWriterMessage::Command(command) => self.log.handle_command(command, self.now()),
+            LogWriterMessage::Resume(result) => result,
         }
     }
 
-    fn poll(&mut self) -> WriterAction {
-        let WriterOutput { report, chore, step } = self.log.poll(self.now());
+    fn poll(&mut self) -> LogWriterAction {
+        let LogWriterOutput { report, chore, step } = self.log.poll(self.now());
         report.into_iter().for_each(|input| self.report_to_replica(input));
         chore.into_iter().for_each(|chore| self.chores.send(chore));
         step
     }
 
     /// One batch and one sync. Returns what is left for the log's thread.
-    fn write_inline(&mut self, number: BatchNumber, batch: Batch) -> Result<WriterAction, StoreError> {
-        self.handle_message(WriterMessage::Command(WriterCommand::Write(number, batch)))?;
-        if self.poll() == WriterAction::Sync {
+    fn write_inline(&mut self, number: BatchNumber, batch: Batch) -> Result<LogWriterAction, StoreError> {
+        self.handle_message(LogWriterMessage::Command(LogWriterCommand::Write(number, batch)))?;
+        if self.poll() == LogWriterAction::Sync {
             self.sync()?;
         }
         Ok(self.poll())
@@ -186,9 +191,9 @@ impl<F: Fs> WriterState<F> {
         Ok(())
     }
 
-    fn report_to_replica(&self, input: Input) {
+    fn report_to_replica(&self, input: ReplicaInput) {
         // Refused only when the node is stopping, and then nothing waits for the input.
-        let _stopping = self.shared.inbox.push(Lane::Internal, input);
+        let _stopping = self.shared.inbox.push(InboxLane::Internal, input);
     }
 
     fn now(&self) -> Duration {
@@ -215,7 +220,7 @@ mod tests {
             raftmap_storage::open(fs.clone(), Path::new("/log"), identity, options)
         };
         let (wal, _) = open().unwrap();
-        let started = start(wal, Arc::default(), ThreadPolicy::Permanent).unwrap();
+        let started = start_log_writer(wal, Arc::default(), ThreadStartPolicy::Permanent).unwrap();
         assert!(open().is_err(), "in use");
         drop(started);
         let end = Instant::now() + Duration::from_secs(60);

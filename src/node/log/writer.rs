@@ -3,7 +3,7 @@
 //! purging) is handed out, so that it never delays a batch.
 //!
 //! A host loops: it [takes](LogWriter::handle_command) every queued order, takes a [turn](LogWriter::poll), passes on the results and
-//! performs the [`WriterAction`]. The node's threads do so on a real disk, the simulator on a simulated one.
+//! performs the [`LogWriterAction`]. The node's threads do so on a real disk, the simulator on a simulated one.
 
 use std::time::Duration;
 
@@ -11,51 +11,51 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
 use raftmap_storage::{Chore, ChoreDone, Reclaim, StoreError, Synced, Wal};
 
-use crate::node::host::{Input, SyncReport};
+use crate::node::host::{LogSyncReport, ReplicaInput};
 use crate::raft::BatchNumber;
 
 /// Without a batch for this long, the witness of the last one is synced too.
-const IDLE_SYNC_DELAY: Duration = Duration::from_millis(50);
+const IDLE_LOG_SYNC_DELAY: Duration = Duration::from_millis(50);
 /// The pause before a chore is retried on a full disk.
 const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The pause after a shortage of another resource.
-const SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
+const RESOURCE_SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The polling interval while the log waits for a file or for space. The replica considers a disk stuck after an election timeout
 /// without a report, so progress must be reported meanwhile.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const LOG_WRITER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Segments that are kept for reuse are deleted if the log needs none for this long. A snapshot may need their space.
 const RECYCLED_SEGMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A disk is quick while its latest [`FAST_SYNCS_NEEDED`] syncs took no longer than this.
-const FAST_SYNC_MAX: Duration = Duration::from_millis(5);
-const FAST_SYNCS_NEEDED: u32 = 32;
+/// A disk is quick while its latest [`FAST_SYNCS_BEFORE_INLINE_SYNC`] syncs took no longer than this.
+const FAST_SYNC_DURATION_MAX: Duration = Duration::from_millis(5);
+const FAST_SYNCS_BEFORE_INLINE_SYNC: u32 = 32;
 
 /// A command for the writer. Orders are processed in sequence.
-pub enum WriterCommand<F: Fs> {
+pub enum LogWriterCommand<F: Fs> {
     /// A batch to be made durable.
     Write(BatchNumber, Batch),
     /// The result of the chore that was handed out.
     ChoreDone(Result<ChoreDone<F>, StoreError>),
-    /// A step of giving disk space back, answered by [`Input::Reclaimed`].
+    /// A step of giving disk space back, answered by [`ReplicaInput::Reclaimed`].
     Reclaim(Reclaim),
     /// No more orders follow: finish what is queued.
     Stop,
 }
 
 /// The result of a turn.
-pub struct WriterOutput<F: Fs> {
+pub struct LogWriterOutput<F: Fs> {
     /// An input for the replica.
-    pub report: Option<Input>,
-    /// A chore to run in the background. Its result comes back as an [`WriterCommand::ChoreDone`].
+    pub report: Option<ReplicaInput>,
+    /// A chore to run in the background. Its result comes back as an [`LogWriterCommand::ChoreDone`].
     pub chore: Option<Chore<F>>,
     /// The writer's own next step.
-    pub step: WriterAction,
+    pub step: LogWriterAction,
 }
 
 /// The writer's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriterAction {
+pub enum LogWriterAction {
     /// [`LogWriter::sync`], and [`LogWriter::on_synced`] when that has ended.
     Sync,
     /// [`LogWriter::sync_witness`].
@@ -106,20 +106,20 @@ impl<F: Fs> LogWriter<F> {
     ///
     /// # Errors
     /// A chore or the log itself has failed permanently.
-    pub fn handle_command(&mut self, command: WriterCommand<F>, now: Duration) -> Result<(), StoreError> {
+    pub fn handle_command(&mut self, command: LogWriterCommand<F>, now: Duration) -> Result<(), StoreError> {
         match command {
-            WriterCommand::Write(number, batch) => {
+            LogWriterCommand::Write(number, batch) => {
                 // The log must accept any entry that the Raft core accepts: a member may learn its cluster's limits late.
                 let largest = batch.entries.iter().map(|entry| entry.payload.len()).max().unwrap_or(0);
                 self.wal.allow(u32::try_from(largest).unwrap_or(u32::MAX));
                 self.wal.push(number.0, batch)
             }
-            WriterCommand::ChoreDone(done) => self.on_chore_done(done?, now),
-            WriterCommand::Reclaim(step) => {
+            LogWriterCommand::ChoreDone(done) => self.on_chore_done(done?, now),
+            LogWriterCommand::Reclaim(step) => {
                 self.wal.reclaim(step);
                 Ok(())
             }
-            WriterCommand::Stop => {
+            LogWriterCommand::Stop => {
                 self.stopping = true;
                 Ok(())
             }
@@ -130,7 +130,7 @@ impl<F: Fs> LogWriter<F> {
         if done.no_space() {
             self.retry_at = Some(now + NO_SPACE_RETRY_DELAY);
         } else if done.is_put_off() {
-            self.retry_at = Some(now + SHORTAGE_RETRY_DELAY);
+            self.retry_at = Some(now + RESOURCE_SHORTAGE_RETRY_DELAY);
         }
         self.poll_at = None;
         self.wal.chore_done(done)?;
@@ -141,7 +141,7 @@ impl<F: Fs> LogWriter<F> {
     /// Whether a batch would be durable almost at once: the queue is empty, and the disk is fast. The host is then waiting to
     /// sync the last witness, so it will take a turn by itself.
     pub fn can_sync_inline(&self) -> bool {
-        self.fast_syncs >= FAST_SYNCS_NEEDED
+        self.fast_syncs >= FAST_SYNCS_BEFORE_INLINE_SYNC
             && self.idle_sync_at.is_some()
             && !self.wal.queued()
             && !self.wal.no_space()
@@ -149,7 +149,7 @@ impl<F: Fs> LogWriter<F> {
     }
 
     /// Decides the next step. Call once all queued orders are taken.
-    pub fn poll(&mut self, now: Duration) -> WriterOutput<F> {
+    pub fn poll(&mut self, now: Duration) -> LogWriterOutput<F> {
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
             self.wal.retry_chores();
@@ -162,38 +162,38 @@ impl<F: Fs> LogWriter<F> {
             .report_reclaim()
             .or_else(|| self.report_space_change())
             .or_else(|| self.report_chore_progress(now));
-        WriterOutput { report, chore, step: self.next_step(now) }
+        LogWriterOutput { report, chore, step: self.next_step(now) }
     }
 
     /// Whether the requested step has ended. The report includes the state of the disk's space, since a poll has only one.
-    fn report_reclaim(&mut self) -> Option<Input> {
+    fn report_reclaim(&mut self) -> Option<ReplicaInput> {
         let outcome = self.wal.reclaimed()?;
         self.no_space = self.wal.no_space();
-        Some(Input::Reclaimed { outcome, no_space: self.no_space, disk: self.disk_usage().into() })
+        Some(ReplicaInput::Reclaimed { outcome, no_space: self.no_space, disk: self.disk_usage().into() })
     }
 
     /// Whether the disk has filled up, or has room again.
-    fn report_space_change(&mut self) -> Option<Input> {
+    fn report_space_change(&mut self) -> Option<ReplicaInput> {
         let before = std::mem::replace(&mut self.no_space, self.wal.no_space());
-        (before != self.no_space).then_some(Input::NoSpace(self.no_space))
+        (before != self.no_space).then_some(ReplicaInput::NoSpace(self.no_space))
     }
 
     /// Reports progress of the chore that the log waits for. A full disk makes none: there the next sync reports.
-    fn report_chore_progress(&mut self, now: Duration) -> Option<Input> {
+    fn report_chore_progress(&mut self, now: Duration) -> Option<ReplicaInput> {
         self.poll_at.filter(|at| *at <= now && !self.wal.no_space())?;
-        self.poll_at = Some(now + POLL_INTERVAL);
-        self.wal.chore_got_on().then(|| self.sync_report(Synced::default(), POLL_INTERVAL))
+        self.poll_at = Some(now + LOG_WRITER_POLL_INTERVAL);
+        self.wal.chore_got_on().then(|| self.sync_report(Synced::default(), LOG_WRITER_POLL_INTERVAL))
     }
 
-    fn next_step(&mut self, now: Duration) -> WriterAction {
+    fn next_step(&mut self, now: Duration) -> LogWriterAction {
         if self.wal.queued() && self.poll_at.is_none_or(|at| at <= now) {
             self.sync_started_at = now;
-            return WriterAction::Sync;
+            return LogWriterAction::Sync;
         }
         match self.idle_sync_at {
-            Some(at) if at <= now || self.stopping => WriterAction::SyncWitness,
-            _ if self.stopping => WriterAction::End,
-            quiet_at => WriterAction::Wait(
+            Some(at) if at <= now || self.stopping => LogWriterAction::SyncWitness,
+            _ if self.stopping => LogWriterAction::End,
+            quiet_at => LogWriterAction::Wait(
                 [quiet_at, self.retry_at, self.poll_at, self.release_at].into_iter().flatten().min(),
             ),
         }
@@ -209,16 +209,16 @@ impl<F: Fs> LogWriter<F> {
 
     /// The sync has ended. Returns the report for the replica.
     #[must_use]
-    pub fn on_synced(&mut self, synced: Synced, now: Duration) -> Option<Input> {
-        self.poll_at = synced.waiting_for_spare.then_some(now + POLL_INTERVAL);
-        self.idle_sync_at = Some(now + IDLE_SYNC_DELAY);
+    pub fn on_synced(&mut self, synced: Synced, now: Duration) -> Option<ReplicaInput> {
+        self.poll_at = synced.waiting_for_spare.then_some(now + LOG_WRITER_POLL_INTERVAL);
+        self.idle_sync_at = Some(now + IDLE_LOG_SYNC_DELAY);
         let took = now.saturating_sub(self.sync_started_at);
-        self.fast_syncs = if took <= FAST_SYNC_MAX { self.fast_syncs.saturating_add(1) } else { 0 };
+        self.fast_syncs = if took <= FAST_SYNC_DURATION_MAX { self.fast_syncs.saturating_add(1) } else { 0 };
         synced.answered.then(|| self.sync_report(synced, took))
     }
 
-    fn sync_report(&self, synced: Synced, sync_duration: Duration) -> Input {
-        Input::Durable(SyncReport {
+    fn sync_report(&self, synced: Synced, sync_duration: Duration) -> ReplicaInput {
+        ReplicaInput::Durable(LogSyncReport {
             through: synced.through.map(BatchNumber),
             sealed: synced.sealed,
             sync_duration,
@@ -227,15 +227,15 @@ impl<F: Fs> LogWriter<F> {
     }
 
     /// The state of the log's files.
-    fn disk_usage(&self) -> SyncReport {
-        SyncReport {
+    fn disk_usage(&self) -> LogSyncReport {
+        LogSyncReport {
             disk_bytes: self.wal.disk_bytes(),
             log_bytes: self.wal.log_bytes(),
             log_capacity_bytes: self.wal.places(),
             expects_spare: self.wal.expects_spare(),
             free_bytes: self.wal.free_bytes(),
             counters: self.wal.counters(),
-            ..SyncReport::default()
+            ..LogSyncReport::default()
         }
     }
 

@@ -27,17 +27,17 @@ use crate::raft::membership::request::{AdminError, Joiner};
 use crate::wire::addresses::{AddressFault, NodeAddresses, WrongAddress};
 
 /// Ticks between two checks of the addresses, and until an unanswered probe is repeated for the first time.
-const CHECK_INTERVAL_TICKS: u64 = 100;
+const ADDRESS_CHECK_INTERVAL_TICKS: u64 = 100;
 /// Ticks until any other probe is repeated. A node also waits so long after its start before it probes an absent member.
-const PROBE_INTERVAL_TICKS: u64 = 1_000;
+const ADDRESS_PROBE_INTERVAL_TICKS: u64 = 1_000;
 /// Probes in a row without an answer, after which the address of a running member is wrong.
-const FAILED_PROBES_MAX: u32 = 2;
+const FAILED_ADDRESS_PROBES_MAX: u32 = 2;
 /// Addresses whose probes are remembered. At the limit, the one that is due first is forgotten.
-const PROBES_MAX: usize = 8 * MEMBERS_MAX;
+const REMEMBERED_ADDRESS_PROBES_MAX: usize = 8 * MEMBERS_MAX;
 
 /// The node that has answered a probe, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProbeResult {
+pub enum AddressProbeResult {
     /// A node that accepts this node's certificate.
     Node {
         /// Its id and data directory. Any disk, if it is of version 0.2.0 or earlier.
@@ -54,16 +54,16 @@ pub enum ProbeResult {
 pub(super) struct AddressBook {
     /// `None`: this node has no network, and probes nothing.
     listen: Option<SocketAddr>,
-    probes: BTreeMap<Address, Probe>,
+    probes: BTreeMap<Address, AddressProbeState>,
     next_check_tick: u64,
     /// As of the latest check.
     wrong: Vec<WrongAddress>,
 }
 
 #[derive(Debug, Default)]
-struct Probe {
+struct AddressProbeState {
     /// `None` until the first probe has ended.
-    result: Option<ProbeResult>,
+    result: Option<AddressProbeResult>,
     failures: u32,
     /// The tick from which it may be repeated.
     due_tick: u64,
@@ -74,12 +74,12 @@ struct Probe {
 struct AddressClaim<'a> {
     id: NodeId,
     address: &'a Address,
-    liveness: Liveness<'a>,
+    liveness: MemberLivenessEvidence<'a>,
 }
 
 /// How this node knows that the node of a claim runs.
 #[derive(Clone, Copy, Debug)]
-enum Liveness<'a> {
+enum MemberLivenessEvidence<'a> {
     ThisNode,
     Connected(&'a PeerHandshake),
     /// It asks to join, from this data directory.
@@ -101,8 +101,8 @@ impl AddressBook {
         Self { listen, probes: BTreeMap::new(), next_check_tick: 0, wrong: Vec::new() }
     }
 
-    fn probe_entry(&mut self, address: Address) -> &mut Probe {
-        if self.probes.len() >= PROBES_MAX && !self.probes.contains_key(&address) {
+    fn probe_entry(&mut self, address: Address) -> &mut AddressProbeState {
+        if self.probes.len() >= REMEMBERED_ADDRESS_PROBES_MAX && !self.probes.contains_key(&address) {
             let first = self.probes.iter().min_by_key(|(_, probe)| probe.due_tick).map(|(at, _)| at.clone());
             first.into_iter().for_each(|first| _ = self.probes.remove(&first));
         }
@@ -128,12 +128,12 @@ impl Membership {
 
         let book = &mut self.addresses;
         wrong.iter().filter(|new| !book.wrong.contains(new)).for_each(|new| tracing::warn!("{new}"));
-        (book.wrong, book.next_check_tick) = (wrong, now + CHECK_INTERVAL_TICKS);
+        (book.wrong, book.next_check_tick) = (wrong, now + ADDRESS_CHECK_INTERVAL_TICKS);
         book.probes.retain(|address, probe| now < probe.due_tick || claimed.contains(address));
         for address in due {
             let probe = book.probe_entry(address.clone());
             if probe.due_tick <= now {
-                probe.due_tick = now + PROBE_INTERVAL_TICKS;
+                probe.due_tick = now + ADDRESS_PROBE_INTERVAL_TICKS;
                 host.probe_address(address);
             }
         }
@@ -143,18 +143,18 @@ impl Membership {
     pub fn on_probe_finished(
         &mut self,
         address: Address,
-        responder: ProbeResult,
+        responder: AddressProbeResult,
         host: &mut impl MembershipEffects,
     ) {
         self.on_same_id_probe_finished(&address, &responder);
         let probe = self.addresses.probe_entry(address);
-        probe.failures = if matches!(responder, ProbeResult::Unreachable(_)) {
+        probe.failures = if matches!(responder, AddressProbeResult::Unreachable(_)) {
             probe.failures.saturating_add(1)
         } else {
             0
         };
-        probe.due_tick =
-            self.now_tick + if probe.failures == 1 { CHECK_INTERVAL_TICKS } else { PROBE_INTERVAL_TICKS };
+        probe.due_tick = self.now_tick
+            + if probe.failures == 1 { ADDRESS_CHECK_INTERVAL_TICKS } else { ADDRESS_PROBE_INTERVAL_TICKS };
         probe.result = Some(responder);
         self.addresses.next_check_tick = 0;
         self.check_addresses(host);
@@ -166,18 +166,17 @@ impl Membership {
         for address in of_peer.map(|claim| claim.address.clone()).collect::<Vec<_>>() {
             self.addresses.probes.remove(&address);
         }
-        self.addresses
-            .probes
-            .values_mut()
-            .for_each(|probe| probe.due_tick = probe.due_tick.min(self.now_tick + CHECK_INTERVAL_TICKS));
+        self.addresses.probes.values_mut().for_each(|probe| {
+            probe.due_tick = probe.due_tick.min(self.now_tick + ADDRESS_CHECK_INTERVAL_TICKS)
+        });
         self.addresses.next_check_tick = 0;
         self.check_addresses(host);
     }
 
     fn needs_probe(&self, claim: AddressClaim<'_>) -> bool {
-        let is_absent = matches!(claim.liveness, Liveness::Unknown);
+        let is_absent = matches!(claim.liveness, MemberLivenessEvidence::Unknown);
         let is_open = if is_absent {
-            self.now_tick >= PROBE_INTERVAL_TICKS
+            self.now_tick >= ADDRESS_PROBE_INTERVAL_TICKS
         } else {
             self.judge_address(claim) != AddressVerdict::Confirmed
         };
@@ -190,7 +189,11 @@ impl Membership {
         let own = self.own_address_claim();
         let advertised = admission.peers.connected().filter_map(|contact| {
             let address = &contact.extension()?.process.address;
-            Some(AddressClaim { id: contact.id, address, liveness: Liveness::Connected(contact) })
+            Some(AddressClaim {
+                id: contact.id,
+                address,
+                liveness: MemberLivenessEvidence::Connected(contact),
+            })
         });
         let listed = configuration.named().filter_map(|(id, member)| {
             let incarnation = Incarnation { id: *id, disk: member.disk };
@@ -198,7 +201,7 @@ impl Membership {
             let claim = AddressClaim { id: *id, address, liveness: self.liveness_of(incarnation) };
             // A member that has moved replaces its entry by itself.
             let is_replaced = match claim.liveness {
-                Liveness::ThisNode => {
+                MemberLivenessEvidence::ThisNode => {
                     matches!(self.judge_address(own), AddressVerdict::Confirmed | AddressVerdict::Pending)
                 }
                 _ => member.address.is_some() && self.confirmed_address(incarnation).is_some(),
@@ -213,19 +216,23 @@ impl Membership {
 
     fn own_address_claim(&self) -> AddressClaim<'_> {
         let own = &self.admission.local;
-        AddressClaim { id: own.hello.node, address: &own.process.address, liveness: Liveness::ThisNode }
+        AddressClaim {
+            id: own.hello.node,
+            address: &own.process.address,
+            liveness: MemberLivenessEvidence::ThisNode,
+        }
     }
 
-    fn liveness_of(&self, member: Incarnation) -> Liveness<'_> {
+    fn liveness_of(&self, member: Incarnation) -> MemberLivenessEvidence<'_> {
         let is_member = |disk| [disk, ANY_DISK].contains(&member.disk);
         match self.admission.connected_peer(member.id) {
             _ if member.id == self.admission.local.hello.node
                 && is_member(self.admission.local.hello.disk) =>
             {
-                Liveness::ThisNode
+                MemberLivenessEvidence::ThisNode
             }
-            Some(contact) if is_member(contact.hello().disk) => Liveness::Connected(contact),
-            Some(_) | None => Liveness::Unknown,
+            Some(contact) if is_member(contact.hello().disk) => MemberLivenessEvidence::Connected(contact),
+            Some(_) | None => MemberLivenessEvidence::Unknown,
         }
     }
 }
@@ -243,29 +250,31 @@ impl Membership {
         let (found, cluster_id) =
             match (self.node_connected_at(claim), probe.and_then(|probe| probe.result.as_ref())) {
                 (Some(incarnation), _) => (incarnation, None),
-                (None, Some(ProbeResult::Node { incarnation, cluster_id })) => (*incarnation, *cluster_id),
+                (None, Some(AddressProbeResult::Node { incarnation, cluster_id })) => {
+                    (*incarnation, *cluster_id)
+                }
                 (None, None) => return AddressVerdict::Pending,
-                (None, Some(ProbeResult::Unreachable(_))) => {
+                (None, Some(AddressProbeResult::Unreachable(_))) => {
                     return match claim.liveness {
-                        Liveness::Joining(_) => AddressVerdict::Wrong(AddressFault::NoAnswer),
-                        Liveness::Connected(_)
-                            if probe.is_some_and(|probe| probe.failures >= FAILED_PROBES_MAX) =>
+                        MemberLivenessEvidence::Joining(_) => AddressVerdict::Wrong(AddressFault::NoAnswer),
+                        MemberLivenessEvidence::Connected(_)
+                            if probe.is_some_and(|probe| probe.failures >= FAILED_ADDRESS_PROBES_MAX) =>
                         {
                             AddressVerdict::Wrong(AddressFault::NoAnswer)
                         }
-                        Liveness::ThisNode | Liveness::Connected(_) | Liveness::Unknown => {
-                            AddressVerdict::Inconclusive
-                        }
+                        MemberLivenessEvidence::ThisNode
+                        | MemberLivenessEvidence::Connected(_)
+                        | MemberLivenessEvidence::Unknown => AddressVerdict::Inconclusive,
                     };
                 }
             };
         let has_disk = |running: Incarnation| [running.disk, ANY_DISK].contains(&found.disk);
         let is_same = match claim.liveness {
-            Liveness::ThisNode => has_disk(self.admission.incarnation()),
-            Liveness::Connected(contact) => has_disk(contact.incarnation()),
-            Liveness::Joining(joiner) => has_disk(joiner),
+            MemberLivenessEvidence::ThisNode => has_disk(self.admission.incarnation()),
+            MemberLivenessEvidence::Connected(contact) => has_disk(contact.incarnation()),
+            MemberLivenessEvidence::Joining(joiner) => has_disk(joiner),
             // An absent member may be about to return with a new data directory.
-            Liveness::Unknown => {
+            MemberLivenessEvidence::Unknown => {
                 cluster_id.zip(self.cluster_id()).is_none_or(|(theirs, ours)| theirs == ours)
             }
         };
@@ -291,24 +300,24 @@ impl Membership {
     fn is_on_another_machine(&self, claim: AddressClaim<'_>) -> bool {
         let is_remote = |contact: &PeerHandshake| !contact.socket.ip().to_canonical().is_loopback();
         match claim.liveness {
-            Liveness::ThisNode => {
+            MemberLivenessEvidence::ThisNode => {
                 let members = self.admission.peers.connected();
                 members.filter(|peer| self.admission.log.newest.names(peer.incarnation())).any(is_remote)
             }
-            Liveness::Connected(contact) => is_remote(contact),
-            Liveness::Joining(_) | Liveness::Unknown => false,
+            MemberLivenessEvidence::Connected(contact) => is_remote(contact),
+            MemberLivenessEvidence::Joining(_) | MemberLivenessEvidence::Unknown => false,
         }
     }
 
     fn as_wrong_address(&self, claim: AddressClaim<'_>) -> Option<WrongAddress> {
         let AddressVerdict::Wrong(fault) = self.judge_address(claim) else { return None };
         let is_advertised = match claim.liveness {
-            Liveness::ThisNode => *claim.address == self.admission.local.process.address,
-            Liveness::Connected(contact) => {
+            MemberLivenessEvidence::ThisNode => *claim.address == self.admission.local.process.address,
+            MemberLivenessEvidence::Connected(contact) => {
                 contact.extension().is_some_and(|extension| extension.process.address == *claim.address)
             }
-            Liveness::Joining(_) => true,
-            Liveness::Unknown => false,
+            MemberLivenessEvidence::Joining(_) => true,
+            MemberLivenessEvidence::Unknown => false,
         };
         Some(WrongAddress { node: claim.id.0, address: claim.address.clone(), is_advertised, fault })
     }
@@ -341,14 +350,16 @@ impl Membership {
         // A node that has moved may be a copy, whose clients must not find the originals.
         let has_moved = admission.has_changed_address();
         match liveness {
-            Liveness::ThisNode if has_moved && is_found_here() => {
+            MemberLivenessEvidence::ThisNode if has_moved && is_found_here() => {
                 Some(admission.local.process.address.clone())
             }
-            Liveness::ThisNode if has_moved => {
+            MemberLivenessEvidence::ThisNode if has_moved => {
                 listed.filter(|at| verdict(at) == AddressVerdict::Confirmed).cloned().or_else(listen)
             }
-            Liveness::ThisNode => listed.or(configured).filter(is_usable).cloned().or_else(listen),
-            Liveness::Connected(contact) => {
+            MemberLivenessEvidence::ThisNode => {
+                listed.or(configured).filter(is_usable).cloned().or_else(listen)
+            }
+            MemberLivenessEvidence::Connected(contact) => {
                 // At cluster version 1 the addresses are those of the command line.
                 let advertised = listed.and(self.confirmed_address(member));
                 let listed = listed
@@ -357,7 +368,7 @@ impl Membership {
                     listed.into_iter().chain(configured).filter(|address| can_be_dialled(address));
                 Some(advertised.or_else(|| others.find(is_usable)).cloned().unwrap_or(contact.socket.into()))
             }
-            Liveness::Joining(_) | Liveness::Unknown => {
+            MemberLivenessEvidence::Joining(_) | MemberLivenessEvidence::Unknown => {
                 listed.filter(|_| !has_moved).into_iter().chain(configured).find(is_usable).cloned()
             }
         }
@@ -409,11 +420,15 @@ impl Membership {
             return self.check_own_address();
         }
         let probed = self.addresses.probes.get(address).and_then(|probe| probe.result.as_ref());
-        let claim = AddressClaim { id: incarnation.id, address, liveness: Liveness::Joining(*incarnation) };
+        let claim = AddressClaim {
+            id: incarnation.id,
+            address,
+            liveness: MemberLivenessEvidence::Joining(*incarnation),
+        };
         let why = match (self.judge_address(claim), probed) {
             (AddressVerdict::Confirmed, _) => return Ok(()),
             (AddressVerdict::Pending, _) => return Err(probe_pending_error(address)),
-            (AddressVerdict::Wrong(AddressFault::NoAnswer), Some(ProbeResult::Unreachable(why))) => {
+            (AddressVerdict::Wrong(AddressFault::NoAnswer), Some(AddressProbeResult::Unreachable(why))) => {
                 why.clone()
             }
             (AddressVerdict::Wrong(fault), _) => fault.to_string(),

@@ -26,7 +26,7 @@ impl Membership {
             return Err(AdminError::UnderWay { waits_for });
         }
         if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
-            self.check_first_quota(raft)?;
+            self.check_members_support_quota(raft)?;
         }
         if let AdminRequest::Join(joiner) = admin_request {
             let advertised = self

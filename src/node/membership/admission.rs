@@ -1,6 +1,6 @@
 //! The handshake that this node sends, and which handshakes it admits.
 //!
-//! An [`Admission`] is a value. The replica keeps it up to date and gives the network a copy, which answers handshakes from it
+//! An [`PeerAdmission`] is a value. The replica keeps it up to date and gives the network a copy, which answers handshakes from it
 //! without waiting; the replica then checks each handshake again against its current state.
 
 mod callers;
@@ -15,21 +15,23 @@ use std::sync::Arc;
 use raftmap_storage::types::{NodeId, Position};
 
 use self::callers::DialledClusters;
-use super::lineage::Lineage;
+use super::lineage::RestoreLineage;
 use super::peers::{Peer, PeerHandshake, PeerTable};
-use super::siblings::RestoreWait;
+use super::siblings::RestoredNodeWaitReason;
 use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, Configuration};
 use crate::raft::{Incarnation, Version};
-use crate::wire::handshake::{ClusterIdSource, Handshake, HandshakeExtension, ProcessInfo, ReceiverInfo};
-use crate::wire::hello::{DiskIdPrefix, Hello};
+use crate::wire::handshake::{
+    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcessInfo,
+};
+use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 /// The facts that are constant for one run of a node.
 #[derive(Clone, Debug)]
-pub struct LocalNode {
+pub struct LocalNodeFacts {
     /// Its hello, without what depends on its log or on the receiver.
-    pub hello: Hello,
+    pub hello: MemberHello,
     /// The id and address of this process.
-    pub process: ProcessInfo,
+    pub process: NodeProcessInfo,
     /// The members on its command line, including itself.
     pub peers: BTreeMap<NodeId, Address>,
     /// The addresses after `--join`.
@@ -38,7 +40,7 @@ pub struct LocalNode {
 
 /// What admission needs to know of the log and of Raft.
 #[derive(Clone, Debug)]
-pub(super) struct LogView {
+pub(super) struct AdmissionLogSummary {
     /// The newest configuration, committed or not.
     pub(super) newest: Arc<Configuration>,
     /// The newest configuration that is known to be committed.
@@ -56,7 +58,7 @@ pub(super) struct LogView {
     pub(super) is_in_startup_check: bool,
 }
 
-impl LogView {
+impl AdmissionLogSummary {
     pub(super) fn has_log(&self) -> bool {
         !self.newest.members.is_empty()
     }
@@ -96,14 +98,14 @@ impl LogView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandshakeRefusal {
     /// The consequence for this node.
-    pub cause: RefusalCause,
+    pub cause: HandshakeRefusalCause,
     /// The reason, for the logs of both sides.
     pub message: String,
 }
 
 /// The consequence of a refusal for the node that refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RefusalCause {
+pub enum HandshakeRefusalCause {
     /// Nothing: the peer differs in version, certificate authority or settings.
     Incompatible,
     /// An error is logged: the peer is of another cluster.
@@ -122,7 +124,7 @@ pub enum RefusalCause {
     Uninvited,
 }
 
-impl RefusalCause {
+impl HandshakeRefusalCause {
     pub(super) fn with_message(self, message: impl Into<String>) -> HandshakeRefusal {
         HandshakeRefusal { cause: self, message: message.into() }
     }
@@ -130,9 +132,9 @@ impl RefusalCause {
 
 /// The state from which handshakes are built and checked.
 #[derive(Clone, Debug)]
-pub struct Admission {
-    pub(super) local: Arc<LocalNode>,
-    pub(super) log: LogView,
+pub struct PeerAdmission {
+    pub(super) local: Arc<LocalNodeFacts>,
+    pub(super) log: AdmissionLogSummary,
     pub(super) peers: PeerTable,
     /// Bytes of memory that this node may use, if it knows of a limit.
     pub(super) memory: Option<u64>,
@@ -140,21 +142,26 @@ pub struct Admission {
     pub(super) seed_addresses: Arc<[Address]>,
     pub(super) dialled_clusters: DialledClusters,
     /// The content of `LINEAGE`, brought up to date with the applied entries.
-    pub(super) lineage: Option<Lineage>,
-    pub(super) restore_wait: RestoreWait,
+    pub(super) lineage: Option<RestoreLineage>,
+    pub(super) restore_wait: RestoredNodeWaitReason,
     /// This cluster was restored, and another restored one has dialled this node lately.
     pub(super) has_restored_caller: bool,
 }
 
-impl Admission {
-    pub(super) fn new(local: LocalNode, log: LogView, peers: PeerTable, lineage: Option<Lineage>) -> Self {
+impl PeerAdmission {
+    pub(super) fn new(
+        local: LocalNodeFacts,
+        log: AdmissionLogSummary,
+        peers: PeerTable,
+        lineage: Option<RestoreLineage>,
+    ) -> Self {
         let is_sought = |(id, address): &(&NodeId, &Address)| {
             log.newest.era > 0 && **id != local.hello.node && !local.join.contains(address)
         };
         let others = local.peers.iter().filter(is_sought).map(|(_, address)| address);
         let seed_addresses = local.join.iter().chain(others).cloned().collect();
         let (local, dialled_clusters, restore_wait) =
-            (Arc::new(local), DialledClusters::new(), RestoreWait::Nothing);
+            (Arc::new(local), DialledClusters::new(), RestoredNodeWaitReason::Nothing);
         Self {
             local,
             log,
@@ -170,20 +177,20 @@ impl Admission {
 }
 
 /// Outgoing handshakes.
-impl Admission {
+impl PeerAdmission {
     /// Whether an operator has removed this node, and has not allowed it since.
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.log.newest.closed.contains(&id)
     }
 
     /// The hello for `peer`.
-    pub fn hello_for(&self, peer: NodeId) -> Hello {
+    pub fn hello_for(&self, peer: NodeId) -> MemberHello {
         let mut hello = self.local.hello.clone().with_log_state(&self.log.newest, &self.log.committed);
         if self.log.awaits_leader {
             // No peer may count this node among those that bootstrap with it.
             hello.protocol_min = hello.protocol_min.max(Version::V2);
         }
-        let hello = self.restored_info().into_iter().fold(hello, Hello::with_restored_info);
+        let hello = self.restored_info().into_iter().fold(hello, MemberHello::with_restored_info);
         let named = self.log.newest.disk_of(peer).filter(|disk| *disk != ANY_DISK);
         hello.with_receiver_disk(named.or_else(|| Some(self.peers.get(peer)?.last_start?.disk)))
     }
@@ -201,7 +208,7 @@ impl Admission {
             awaits_leader: log.awaits_leader,
             multi_voter_configuration: (log.committed.voters().count() > 1)
                 .then_some(log.configuration_positions[1]),
-            receiver: ReceiverInfo {
+            receiver: HandshakeReceiverInfo {
                 is_in_command_line: self.local.peers.contains_key(&peer),
                 disk: member.map(|member| member.disk),
                 address: member.and_then(|member| member.address.clone()),
@@ -249,7 +256,7 @@ impl Admission {
 }
 
 /// Incoming handshakes.
-impl Admission {
+impl PeerAdmission {
     /// Whether a peer may be connected.
     ///
     /// # Errors
@@ -266,9 +273,9 @@ impl Admission {
             self.check_fencing(contact)?;
         }
         ours.check_compatible(theirs, contact.id)
-            .map_err(|message| RefusalCause::Incompatible.with_message(message))?;
+            .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
         if self.log.newest.quota.is_some() && contact.extension().is_none() {
-            return Err(RefusalCause::Incompatible.with_message(format!(
+            return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
                 "this cluster has a quota, which node {} is too old to read: upgrade it",
                 contact.id
             )));
@@ -276,23 +283,23 @@ impl Admission {
         // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs.
         let version = self.log.committed.cluster_version;
         if version.has_spans() && contact.extension().is_none()
-            || version.has_transactions_in_spans() && !theirs.reads_version_4()
+            || version.has_transactions_in_spans() && !theirs.can_read_cluster_version_4()
         {
-            return Err(RefusalCause::Incompatible.with_message(format!(
+            return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
                 "this cluster has cluster version {version}, for which node {} is too old: upgrade it",
                 contact.id
             )));
         }
         match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {
             (Some(false), Some((our_id, their_id))) if self.is_sibling(contact) => {
-                return Err(RefusalCause::OtherCluster.with_message(format!(
+                return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
                     "node {} (cluster {their_id}) and node {} (cluster {our_id}) were restored separately, and have different logs: \
                      unless one is a trial, only one of the two clusters may go on",
                     contact.id, ours.node
                 )));
             }
             (Some(false), Some((our_id, their_id))) => {
-                return Err(RefusalCause::OtherCluster.with_message(format!(
+                return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
                     "node {} (cluster {their_id}) has the log of another cluster than node {} (cluster {our_id}), and nothing was \
                      touched: one of the two was started on the wrong data directory, or with the wrong addresses",
                     contact.id, ours.node
@@ -330,14 +337,14 @@ impl Admission {
     fn check_second_process(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let (id, log) = (self.local.hello.node, &self.log);
         if let Some(first) = self.original_process_address(contact) {
-            return Err(RefusalCause::SecondProcess.with_message(format!(
+            return Err(HandshakeRefusalCause::SecondProcess.with_message(format!(
                 "node {id} runs twice, from one data directory and its copy: node {} is connected to the process at {first}, which \
                  keeps its place; stop one of the two",
                 contact.id
             )));
         }
         let refuses = |(other, peer): (NodeId, &Peer)| {
-            other != contact.id && peer.is_refused_for(RefusalCause::SecondProcess)
+            other != contact.id && peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
         };
         // A peer that has also moved is a copy too, or will be once the first process is gone.
         let listed = log.newest.member(contact.id).and_then(|member| member.address.as_ref());
@@ -345,7 +352,7 @@ impl Admission {
             .zip(contact.extension())
             .is_some_and(|(listed, extension)| *listed != extension.process.address);
         if !has_moved && self.peers.iter().any(refuses) {
-            return Err(RefusalCause::Suspended
+            return Err(HandshakeRefusalCause::Suspended
                 .with_message(format!("another process of node {id} is connected to a voter")));
         }
         Ok(())
@@ -415,19 +422,19 @@ impl Admission {
 
     /// Whether a voter refuses this node as the second process of its data directory.
     pub fn is_suspended_as_duplicate(&self) -> bool {
-        self.peers.iter().any(|(_, peer)| peer.is_refused_for(RefusalCause::SecondProcess))
+        self.peers.iter().any(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess))
     }
 }
 
 /// Connected peers.
-impl Admission {
+impl PeerAdmission {
     pub(super) fn connected_peer(&self, peer: NodeId) -> Option<&PeerHandshake> {
         self.peers.get(peer)?.handshake_if_connected()
     }
 }
 
 /// Facts from this node's log.
-impl Admission {
+impl PeerAdmission {
     /// The cluster id, once this node knows that it is committed.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.log.cluster_id

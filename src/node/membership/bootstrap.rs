@@ -9,9 +9,9 @@
 //! | one knows it by another directory, or has a configuration that names some   | joins, and records that |
 //! | one is empty, and has heard of a cluster                                    | waits                  |
 //! | all have said hello                                                         | bootstraps             |
-//! | a majority with this node has, for [`MAJORITY_WAIT_ELECTION_TIMEOUTS`]                     | bootstraps             |
+//! | a majority with this node has, for [`BOOTSTRAP_WAIT_ELECTION_TIMEOUTS`]                     | bootstraps             |
 //! | either, but only with those of 0.1.0, which remembers no directories        | joins                  |
-//! | none is listed, and none has called within [`SOLE_MEMBER_WAIT`]                | bootstraps             |
+//! | none is listed, and none has called within [`SOLE_MEMBER_BOOTSTRAP_WAIT`]                | bootstraps             |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::Membership;
-use super::admission::Admission;
+use super::admission::PeerAdmission;
 use super::peers::PeerHandshake;
 use crate::config::ticks;
 use crate::node::host::MembershipEffects;
@@ -31,10 +31,10 @@ use crate::wire::hello::DiskIdPrefix;
 
 /// How long the initial members wait for a missing one, in longest election timeouts: 5 s by default. Programs that start a
 /// majority wait 10 s for a leader.
-const MAJORITY_WAIT_ELECTION_TIMEOUTS: u32 = 10;
+const BOOTSTRAP_WAIT_ELECTION_TIMEOUTS: u32 = 10;
 /// How long a node without peers listens for members that joined an earlier data directory of its id. Two of them dial every
 /// second; a client's first call times out after 5 s by default.
-const SOLE_MEMBER_WAIT: Duration = Duration::from_secs(3);
+const SOLE_MEMBER_BOOTSTRAP_WAIT: Duration = Duration::from_secs(3);
 
 /// What becomes of an empty log whose node was started without `--join`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,14 +52,14 @@ pub(super) enum BootstrapDecision {
 /// The tick from which a majority of the initial members is enough.
 pub(super) fn majority_deadline_tick(bootstrap: &Bootstrap, wait_unit_ticks: u32) -> u64 {
     match bootstrap.voters.len() {
-        1 => ticks(SOLE_MEMBER_WAIT).into(),
-        _ => u64::from(wait_unit_ticks) * u64::from(MAJORITY_WAIT_ELECTION_TIMEOUTS),
+        1 => ticks(SOLE_MEMBER_BOOTSTRAP_WAIT).into(),
+        _ => u64::from(wait_unit_ticks) * u64::from(BOOTSTRAP_WAIT_ELECTION_TIMEOUTS),
     }
 }
 
 /// Implements the table in the module documentation.
 pub(super) fn decide_bootstrap(
-    admission: &Admission,
+    admission: &PeerAdmission,
     bootstrap: &Bootstrap,
     is_late: bool,
 ) -> BootstrapDecision {
@@ -100,7 +100,7 @@ pub(super) fn decide_bootstrap(
 }
 
 /// The peers that support only protocol 1: they cannot send a snapshot to an empty log.
-fn protocol_1_peers(admission: &Admission) -> Vec<NodeId> {
+fn protocol_1_peers(admission: &PeerAdmission) -> Vec<NodeId> {
     let contacts = admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
     contacts
         .filter(|contact| contact.hello().protocol_max.has_static_membership())

@@ -31,7 +31,7 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) {
         if self.admission.has_no_writes_since_restore() {
-            self.record_if_write(entry, map);
+            self.record_if_first_client_write(entry, map);
         }
         if self.has_writes && self.proposed_cluster_id.is_none() && !id_entry::has_applied_no_command(map) {
             return;

@@ -16,11 +16,11 @@ use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::PeerNote;
 
 /// Ticks between two writes of `COMMIT`. None is synced, and no client waits for one.
-const WRITE_INTERVAL_TICKS: u64 = 10;
+const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
 
 /// The marks of one run.
 #[derive(Debug, Default)]
-pub(super) struct CommitMarks {
+pub(super) struct CommitMarkTracker {
     /// The mark that this run started with, until this node knows again that the entry is committed.
     unconfirmed: Option<CommitMark>,
     /// The latest append from a leader that has not confirmed the mark yet.
@@ -33,7 +33,7 @@ pub(super) struct CommitMarks {
     written: Option<CommitMark>,
 }
 
-impl CommitMarks {
+impl CommitMarkTracker {
     /// The marks of a run that starts with this one, whose entry is in the log.
     pub(super) fn new(mark: Option<CommitMark>) -> Self {
         Self { unconfirmed: mark, ..Self::default() }
@@ -62,7 +62,7 @@ impl Membership {
     }
 
     pub(super) fn maybe_store_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
-        if self.now_tick.is_multiple_of(WRITE_INTERVAL_TICKS) {
+        if self.now_tick.is_multiple_of(COMMIT_FILE_WRITE_INTERVAL_TICKS) {
             self.store_commit_mark(false, raft, host);
         }
     }
@@ -91,21 +91,21 @@ impl Membership {
     }
 
     /// The mark, if `peer` can confirm it and has not yet.
-    fn mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommitMark> {
+    fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommitMark> {
         let mark = self.commit_marks.unconfirmed?;
         let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_confirmed_mark)?;
         peer.contact.as_ref()?.extension().map(|_| mark)
     }
 
     /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
-    pub fn request_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
-        let mark = self.mark_unconfirmed_by(peer);
+    pub fn request_commit_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
+        let mark = self.commit_mark_unconfirmed_by(peer);
         mark.into_iter().for_each(|mark| host.send_note(peer, PeerNote::CompareMark(mark)));
         mark.is_some()
     }
 
     /// The message, unless it is from a leader that has yet to confirm the mark.
-    pub(super) fn hold_until_mark_confirmed(
+    pub(super) fn hold_until_commit_mark_confirmed(
         &mut self,
         from: Incarnation,
         message: Message,
@@ -114,7 +114,7 @@ impl Membership {
         let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
         let leads = matches!(message.body, Body::Append(_) | Body::Heartbeat { .. })
             && message.term >= mark.position.term;
-        if !leads || !self.request_mark_confirmation(from.id, host) {
+        if !leads || !self.request_commit_mark_confirmation(from.id, host) {
             return Some(message);
         }
         if matches!(message.body, Body::Append(_)) {
@@ -124,7 +124,7 @@ impl Membership {
     }
 
     /// Responds to peers that asked to confirm a mark, unless the entry is still being read from disk.
-    pub fn answer_mark_comparisons(
+    pub fn answer_commit_mark_comparisons(
         &mut self,
         raft: &Raft,
         evicted: &mut dyn EvictedEntries,
@@ -147,8 +147,8 @@ impl Membership {
     }
 
     /// A peer's log has the entry of `mark`.
-    pub(super) fn on_mark_confirmed(&mut self, peer: NodeId, mark: CommitMark, raft: &mut Raft) {
-        if self.mark_unconfirmed_by(peer) != Some(mark) {
+    pub(super) fn on_commit_mark_confirmed(&mut self, peer: NodeId, mark: CommitMark, raft: &mut Raft) {
+        if self.commit_mark_unconfirmed_by(peer) != Some(mark) {
             return;
         }
         self.peer_mut(peer).has_confirmed_mark = true;
@@ -158,14 +158,14 @@ impl Membership {
     }
 
     /// The leader of `term` lacks the entry of `mark`.
-    pub(super) fn on_mark_contradicted(
+    pub(super) fn on_commit_mark_contradicted(
         &mut self,
         leader: NodeId,
         term: Term,
         mark: CommitMark,
         host: &mut impl MembershipEffects,
     ) {
-        if self.mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
+        if self.commit_mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
             return;
         }
         // A cluster that is still bootstrapping is refused once it has its own id. Until then its leader is not followed.

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use raftmap_storage::types::NodeId;
 
 use super::Membership;
-use super::admission::{HandshakeRefusal, RefusalCause, legacy};
-use super::files::{PeerStart, StateFile};
+use super::admission::{HandshakeRefusal, HandshakeRefusalCause, legacy};
+use super::files::{PeerStartRecord, StateFile};
 use super::peers::{ConnectionState, Peer, PeerHandshake};
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::Address;
 use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::wire::handshake::PeerNote;
-use crate::wire::table_report::TableReport;
+use crate::wire::table_report::MemberTableReport;
 
 /// Ticks after which a refusal expires, unless another handshake renews it. The longest pause between two dials is 16 s.
-const REFUSAL_TTL_TICKS: u64 = 2_000;
+const HANDSHAKE_REFUSAL_TTL_TICKS: u64 = 2_000;
 /// Ticks before the same error about one peer is logged again.
-const LOG_INTERVAL_TICKS: u64 = 6_000;
+const PEER_ERROR_LOG_INTERVAL_TICKS: u64 = 6_000;
 
 /// What the network reports of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) -> Option<Message> {
         if self.accepts_messages_from(from.id) {
-            self.hold_until_mark_confirmed(from, message, host)
+            self.hold_until_commit_mark_confirmed(from, message, host)
         } else {
             None
         }
@@ -114,7 +114,7 @@ impl Membership {
         if contact.extension().is_some() {
             // The handshake that the network sent may be from before this node's latest change.
             self.resend_handshake(&contact, host);
-            self.request_mark_confirmation(id, host);
+            self.request_commit_mark_confirmation(id, host);
         }
     }
 
@@ -147,11 +147,13 @@ impl Membership {
             PeerNote::Handshake(_) => {}
             PeerNote::CompareMark(mark) => {
                 self.peer_mut(id).mark_to_compare = Some(mark);
-                self.answer_mark_comparisons(raft, evicted, host);
+                self.answer_commit_mark_comparisons(raft, evicted, host);
             }
-            PeerNote::MarkCompared { mark, is_absent: false, .. } => self.on_mark_confirmed(id, mark, raft),
+            PeerNote::MarkCompared { mark, is_absent: false, .. } => {
+                self.on_commit_mark_confirmed(id, mark, raft)
+            }
             PeerNote::MarkCompared { mark, leader_term: Some(term), .. } => {
-                self.on_mark_contradicted(id, term, mark, host)
+                self.on_commit_mark_contradicted(id, term, mark, host)
             }
             PeerNote::MarkCompared { leader_term: None, .. } => {}
             PeerNote::Tables(report) => self.record_peer_disk_space(&contact.clone(), report, host),
@@ -192,15 +194,16 @@ impl Membership {
         let memory = contact.extension().and_then(|extension| extension.memory);
         let peer = self.peer_mut(contact.id);
         // Until the peer reports it anew, or each of its restarts would lower the quota for a moment.
-        let is_same = |before: &PeerStart| before.disk == theirs.disk && theirs.protocol_max.has_tables();
+        let is_same =
+            |before: &PeerStartRecord| before.disk == theirs.disk && theirs.protocol_max.has_tables();
         let disk_space = peer.last_start.filter(is_same).and_then(|before| before.disk_space);
-        let last_start = PeerStart { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
+        let last_start = PeerStartRecord { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
         let before = peer.last_start.replace(last_start);
         peer.is_unconfirmed = !is_confirmed && (before.is_none() || peer.is_unconfirmed);
         if before == Some(last_start) {
             return;
         }
-        let before = before.filter(|before| PeerStart { memory, disk_space, ..*before } != last_start);
+        let before = before.filter(|before| PeerStartRecord { memory, disk_space, ..*before } != last_start);
         if let Some(message) = before.and_then(|before| {
             legacy::directory_change_warning(before, &self.admission.hello_for(contact.id), theirs)
         }) {
@@ -213,14 +216,14 @@ impl Membership {
     fn record_peer_disk_space(
         &mut self,
         contact: &PeerHandshake,
-        report: TableReport,
+        report: MemberTableReport,
         host: &mut impl MembershipEffects,
     ) {
         let last_start = self.admission.peers.get(contact.id).and_then(|peer| peer.last_start);
         let Some(before) = last_start.filter(|before| before.disk == contact.hello().disk) else { return };
         let disk_space = report.map_bytes.and(report.disk_space.or(before.disk_space));
         if disk_space != before.disk_space {
-            self.peer_mut(contact.id).last_start = Some(PeerStart { disk_space, ..before });
+            self.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..before });
             self.store_peers(host);
         }
     }
@@ -239,24 +242,28 @@ impl Membership {
         // Several processes may run under one node id. Refusing a foreign one must not erase the refusal recorded for another.
         let is_stranger = matches!(
             cause,
-            RefusalCause::Incompatible | RefusalCause::OtherCluster | RefusalCause::Uninvited
+            HandshakeRefusalCause::Incompatible
+                | HandshakeRefusalCause::OtherCluster
+                | HandshakeRefusalCause::Uninvited
         );
         // A caller of another cluster does not show that the member with its id is gone.
-        let is_caller = matches!(cause, RefusalCause::OtherCluster | RefusalCause::Uninvited)
-            && contact.dialled_address.is_none();
+        let is_caller =
+            matches!(cause, HandshakeRefusalCause::OtherCluster | HandshakeRefusalCause::Uninvited)
+                && contact.dialled_address.is_none();
         let stays = self.admission.peers.get(contact.id).is_some_and(|peer| {
             peer.handshake_if_connected().is_some()
-                || is_caller && peer.last_refusal.is_some_and(|(before, _)| before != RefusalCause::Uninvited)
+                || is_caller
+                    && peer.last_refusal.is_some_and(|(before, _)| before != HandshakeRefusalCause::Uninvited)
                 || is_stranger
-                    && (peer.is_refused_for(RefusalCause::SecondProcess)
-                        || peer.is_refused_for(RefusalCause::Successor))
+                    && (peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
+                        || peer.is_refused_for(HandshakeRefusalCause::Successor))
         });
         if !stays {
             self.peer_mut(contact.id).last_refusal =
-                Some((if is_caller { RefusalCause::Uninvited } else { cause }, self.now_tick));
+                Some((if is_caller { HandshakeRefusalCause::Uninvited } else { cause }, self.now_tick));
         }
         match cause {
-            RefusalCause::Incompatible
+            HandshakeRefusalCause::Incompatible
                 if self.admission.log.awaits_leader
                     && contact.hello().protocol_max.has_static_membership() =>
             {
@@ -266,7 +273,7 @@ impl Membership {
                 );
                 self.log_peer_error(contact, message);
             }
-            RefusalCause::Uninvited => {
+            HandshakeRefusalCause::Uninvited => {
                 if self.bootstrap_deadline_tick.take().is_some() {
                     self.update_cluster_record(host, |_| {});
                 }
@@ -274,20 +281,20 @@ impl Membership {
                     self.log_peer_error(contact, message);
                 }
             }
-            RefusalCause::Incompatible | RefusalCause::Suspended => {}
-            RefusalCause::Fenced => self.fence(&message, host),
-            RefusalCause::Successor if !self.admission.log.has_leader => self.fence(&message, host),
-            RefusalCause::Indistinguishable => self.fault = Some(StopReason::WrongCluster(message)),
-            RefusalCause::OtherCluster | RefusalCause::Successor | RefusalCause::SecondProcess => {
-                self.log_peer_error(contact, message)
-            }
+            HandshakeRefusalCause::Incompatible | HandshakeRefusalCause::Suspended => {}
+            HandshakeRefusalCause::Fenced => self.fence(&message, host),
+            HandshakeRefusalCause::Successor if !self.admission.log.has_leader => self.fence(&message, host),
+            HandshakeRefusalCause::Indistinguishable => self.fault = Some(StopReason::WrongCluster(message)),
+            HandshakeRefusalCause::OtherCluster
+            | HandshakeRefusalCause::Successor
+            | HandshakeRefusalCause::SecondProcess => self.log_peer_error(contact, message),
         }
     }
 
     /// Forgets refusals that no handshake has renewed: the peer may be gone.
     pub(super) fn expire_refusals(&mut self) {
-        let is_over = |refused: Option<(RefusalCause, u64)>| {
-            refused.is_some_and(|(_, at)| self.now_tick >= at + REFUSAL_TTL_TICKS)
+        let is_over = |refused: Option<(HandshakeRefusalCause, u64)>| {
+            refused.is_some_and(|(_, at)| self.now_tick >= at + HANDSHAKE_REFUSAL_TTL_TICKS)
         };
         let over: Vec<NodeId> = self
             .admission
@@ -306,7 +313,9 @@ impl Membership {
         if last_error.as_ref().is_some_and(|(latest, _)| *latest != message) {
             std::mem::swap(last_error, previous_error);
         }
-        if last_error.as_ref().is_none_or(|(before, at)| *before != message || now >= at + LOG_INTERVAL_TICKS)
+        if last_error
+            .as_ref()
+            .is_none_or(|(before, at)| *before != message || now >= at + PEER_ERROR_LOG_INTERVAL_TICKS)
         {
             tracing::error!(peer = %contact.id, disk = %contact.hello().disk, "{message}");
             *last_error = Some((message, now));

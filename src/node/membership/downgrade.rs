@@ -17,7 +17,7 @@ impl Membership {
     }
 
     /// The one member without which the cluster version would rise. `None`: there are several, or none.
-    pub fn sole_version_holder(&self, raft: &Raft) -> Option<NodeId> {
+    pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
         let configuration = raft.configuration();
         let version = Some(configuration.cluster_version).filter(|version| *version < Version::NEWEST)?;
         let members = configuration.named().map(|(id, _)| *id);
@@ -27,8 +27,8 @@ impl Membership {
     }
 
     /// Warns when the member that held the cluster version down has been removed or replaced.
-    pub(super) fn warn_if_version_holder_left(&mut self, raft: &Raft) {
-        let holder = self.sole_version_holder(raft);
+    pub(super) fn warn_if_upgrade_blocker_left(&mut self, raft: &Raft) {
+        let holder = self.sole_member_blocking_upgrade(raft);
         let is_gone = |id: &NodeId| raft.configuration().member(*id).is_none();
         if let Some(id) = std::mem::replace(&mut self.version_holder, holder).filter(is_gone) {
             tracing::warn!(
@@ -39,7 +39,7 @@ impl Membership {
     }
 
     /// Whether the configuration may get its first quota, which release 0.2.0 cannot read.
-    pub(super) fn check_first_quota(&self, raft: &Raft) -> Result<(), AdminError> {
+    pub(super) fn check_members_support_quota(&self, raft: &Raft) -> Result<(), AdminError> {
         let members = || raft.configuration().named().map(|(id, _)| *id);
         let is_older = |id: &NodeId| {
             *id != self.admission.incarnation().id

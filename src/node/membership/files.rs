@@ -10,28 +10,28 @@ use raftmap_storage::types::{DiskId, Entry, NodeId, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::lineage::Lineage;
+use super::lineage::RestoreLineage;
 use crate::codec;
-use crate::node::tables::damage::{ScrubMark, TableOffset};
+use crate::node::tables::damage::{ScrubResumeMark, TableFileOffset};
 use crate::raft::membership::configuration::ClusterUuid;
-use crate::wire::cluster::{CommitMark, InitRequest};
+use crate::wire::cluster::{ClusterInitRequest, CommitMark};
 
 /// Maximum size of any of these files.
-pub const FILE_BYTES_MAX: usize = 32 * 1024;
+pub const STATE_FILE_BYTES_MAX: usize = 32 * 1024;
 
 /// Magic and format version.
-const CLUSTER_MAGIC: &[u8] = b"RAFTCLUS\x01\0\0\0";
-const COMMIT_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
-const PEERS_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
-const SCRUB_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
+const CLUSTER_FILE_MAGIC: &[u8] = b"RAFTCLUS\x01\0\0\0";
+const COMMIT_FILE_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
+const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
+const SCRUB_FILE_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
 /// Only once a peer has reported its disk, at a cluster version that no earlier release runs.
-const PEERS_WITH_DISKS_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
+const PEERS_FILE_WITH_DISKS_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
 /// `FENCED` is text, for the operator who decides whether to delete it.
-const FENCED_PREFIX: &str = "raftmap fenced 1, data directory ";
+const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
 /// Bytes of `COMMIT`: it is overwritten in place, within one sector.
-const COMMIT_BYTES: usize = 80;
+const COMMIT_FILE_BYTES: usize = 80;
 /// Bytes of one peer in `PEERS`, and in its second version.
-const PEER_BYTES: [usize; 2] = [40, 48];
+const PEER_RECORD_BYTES_BY_VERSION: [usize; 2] = [40, 48];
 
 /// New content for one of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub enum StateFile {
     /// `FENCED`, with the reason: durable before the node exits.
     Fenced(String),
     /// `LINEAGE`: durable before the node goes on.
-    Lineage(Lineage),
+    Lineage(RestoreLineage),
     /// `COMMIT`: written in the background.
     Commit {
         /// The entry.
@@ -50,9 +50,9 @@ pub enum StateFile {
         sync: bool,
     },
     /// `PEERS`: written in the background.
-    Peers(PeerStarts),
+    Peers(PeerStartRecords),
     /// `SCRUB`: written in the background, and synced if it has a suspect.
-    Scrub(ScrubMark),
+    Scrub(ScrubResumeMark),
 }
 
 /// Why a file was not written.
@@ -72,12 +72,12 @@ pub struct ClusterRecord {
     /// The entry that carried the id, at cluster version 1: the fallback commit mark.
     pub id_entry: Option<CommitMark>,
     /// The initial members, from the request of `init` until they all vote.
-    pub init: Option<InitRequest>,
+    pub init: Option<ClusterInitRequest>,
 }
 
 /// A peer's data directory at one of its starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerStart {
+pub struct PeerStartRecord {
     /// The data directory.
     pub disk: DiskId,
     /// The boot counter: how often the peer had been started from that directory.
@@ -89,7 +89,7 @@ pub struct PeerStart {
 }
 
 /// The content of `PEERS`: the latest incarnation of each peer that had a log.
-pub type PeerStarts = BTreeMap<NodeId, PeerStart>;
+pub type PeerStartRecords = BTreeMap<NodeId, PeerStartRecord>;
 
 impl CommitMark {
     /// The mark of an entry.
@@ -102,31 +102,32 @@ impl ClusterRecord {
     /// The bytes of the file in the data directory `disk`.
     pub fn encode(&self, disk: DiskId) -> Vec<u8> {
         // A list of members is far below the limit. An empty body would be refused at the next start.
-        let body = codec::encode(self, FILE_BYTES_MAX).unwrap_or_default();
-        append_hash([CLUSTER_MAGIC, &disk.0, &body].concat())
+        let body = codec::encode(self, STATE_FILE_BYTES_MAX).unwrap_or_default();
+        append_hash([CLUSTER_FILE_MAGIC, &disk.0, &body].concat())
     }
 
     /// The data directory that the file names, and the record. `None`: the file is corrupt.
     pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
-        let (disk, body) = strip_magic_and_hash(bytes, CLUSTER_MAGIC)?.split_first_chunk()?;
+        let (disk, body) = strip_magic_and_hash(bytes, CLUSTER_FILE_MAGIC)?.split_first_chunk()?;
         Some((DiskId(*disk), decode_body(body)?))
     }
 }
 
 fn decode_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
-    codec::decode(body, FILE_BYTES_MAX).ok()
+    codec::decode(body, STATE_FILE_BYTES_MAX).ok()
 }
 
 /// The bytes of `COMMIT` in the data directory `disk`.
-pub fn encode_commit(disk: DiskId, mark: CommitMark) -> Vec<u8> {
+pub fn encode_commit_file(disk: DiskId, mark: CommitMark) -> Vec<u8> {
     let CommitMark { position: Position { index, term }, checksum } = mark;
     let (index, term) = (index.0.to_le_bytes(), term.0.to_le_bytes());
-    append_hash([COMMIT_MAGIC, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
+    append_hash([COMMIT_FILE_MAGIC, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
 }
 
 /// The data directory that `COMMIT` names, and the mark. `None`: the file is torn or corrupt.
-pub fn decode_commit(bytes: &[u8]) -> Option<(DiskId, CommitMark)> {
-    let (disk, rest) = strip_magic_and_hash(bytes.get(..COMMIT_BYTES)?, COMMIT_MAGIC)?.split_first_chunk()?;
+pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommitMark)> {
+    let (disk, rest) =
+        strip_magic_and_hash(bytes.get(..COMMIT_FILE_BYTES)?, COMMIT_FILE_MAGIC)?.split_first_chunk()?;
     let (index, rest) = rest.split_first_chunk()?;
     let (term, checksum) = rest.split_first_chunk()?;
     let position = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(*term));
@@ -134,37 +135,37 @@ pub fn decode_commit(bytes: &[u8]) -> Option<(DiskId, CommitMark)> {
 }
 
 /// The bytes of `SCRUB` in the data directory `disk`.
-pub fn encode_scrub(disk: DiskId, mark: &ScrubMark) -> Vec<u8> {
-    let numbers = |TableOffset { table, offset }| [table.after, table.through, offset];
+pub fn encode_scrub_file(disk: DiskId, mark: &ScrubResumeMark) -> Vec<u8> {
+    let numbers = |TableFileOffset { table, offset }| [table.after, table.through, offset];
     let all = [mark.through_index]
         .into_iter()
         .chain(numbers(mark.next))
         .chain(mark.suspect.map_or([0; 3], numbers));
-    append_hash([SCRUB_MAGIC, &disk.0, &all.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
+    append_hash([SCRUB_FILE_MAGIC, &disk.0, &all.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
 }
 
 /// The data directory that `SCRUB` names, and the mark. `None`: the file is torn or corrupt.
-pub fn decode_scrub(bytes: &[u8]) -> Option<(DiskId, ScrubMark)> {
-    let (disk, rest) = strip_magic_and_hash(bytes, SCRUB_MAGIC)?.split_first_chunk()?;
+pub fn decode_scrub_file(bytes: &[u8]) -> Option<(DiskId, ScrubResumeMark)> {
+    let (disk, rest) = strip_magic_and_hash(bytes, SCRUB_FILE_MAGIC)?.split_first_chunk()?;
     let (numbers, []) = rest.as_chunks() else { return None };
     let numbers = <[[u8; 8]; 7]>::try_from(numbers).ok()?.map(u64::from_le_bytes);
-    let location = |at: usize| TableOffset {
+    let location = |at: usize| TableFileOffset {
         table: TableName { after: numbers[at], through: numbers[at + 1] },
         offset: numbers[at + 2],
     };
     let suspect = Some(location(4)).filter(|location| location.table.through > 0);
-    Some((DiskId(*disk), ScrubMark { through_index: numbers[0], next: location(1), suspect }))
+    Some((DiskId(*disk), ScrubResumeMark { through_index: numbers[0], next: location(1), suspect }))
 }
 
 /// The bytes of `FENCED` in the data directory `disk`.
-pub fn encode_fenced(disk: DiskId, reason: &str) -> Vec<u8> {
-    format!("{FENCED_PREFIX}{disk}\n{reason}\n").into_bytes()
+pub fn encode_fenced_file(disk: DiskId, reason: &str) -> Vec<u8> {
+    format!("{FENCED_FILE_PREFIX}{disk}\n{reason}\n").into_bytes()
 }
 
 /// The reason in `FENCED`, unless the file names another data directory than `disk`. A corrupt file counts.
-pub fn decode_fenced(bytes: &[u8], disk: DiskId) -> Option<String> {
+pub fn decode_fenced_file(bytes: &[u8], disk: DiskId) -> Option<String> {
     let text = String::from_utf8_lossy(bytes);
-    let named = text.strip_prefix(FENCED_PREFIX).and_then(|text| text.split_once('\n'));
+    let named = text.strip_prefix(FENCED_FILE_PREFIX).and_then(|text| text.split_once('\n'));
     match named {
         Some((named, reason)) => (named == disk.to_string()).then(|| reason.trim_end().to_owned()),
         None => Some("the reason cannot be read".into()),
@@ -172,10 +173,10 @@ pub fn decode_fenced(bytes: &[u8], disk: DiskId) -> Option<String> {
 }
 
 /// The bytes of `PEERS`.
-pub fn encode_peers(peers: &PeerStarts) -> Vec<u8> {
+pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
     let has_disks = peers.values().any(|peer| peer.disk_space.is_some());
-    let mut bytes = if has_disks { PEERS_WITH_DISKS_MAGIC } else { PEERS_MAGIC }.to_vec();
-    for (node, PeerStart { disk, boot, memory, disk_space }) in peers {
+    let mut bytes = if has_disks { PEERS_FILE_WITH_DISKS_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
+    for (node, PeerStartRecord { disk, boot, memory, disk_space }) in peers {
         bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
         bytes.extend(memory.unwrap_or(0).to_le_bytes());
         bytes.extend(has_disks.then(|| disk_space.unwrap_or(0).to_le_bytes()).into_iter().flatten());
@@ -184,8 +185,9 @@ pub fn encode_peers(peers: &PeerStarts) -> Vec<u8> {
 }
 
 /// The content of `PEERS`. `None`: the file is corrupt.
-pub fn decode_peers(bytes: &[u8]) -> Option<PeerStarts> {
-    let mut versions = [PEERS_MAGIC, PEERS_WITH_DISKS_MAGIC].into_iter().zip(PEER_BYTES);
+pub fn decode_peers_file(bytes: &[u8]) -> Option<PeerStartRecords> {
+    let mut versions =
+        [PEERS_FILE_MAGIC, PEERS_FILE_WITH_DISKS_MAGIC].into_iter().zip(PEER_RECORD_BYTES_BY_VERSION);
     let peers = versions
         .find_map(|(magic, length)| Some(strip_magic_and_hash(bytes, magic)?.chunks_exact(length)))?;
     let known = |number: &[u8; 8]| Some(u64::from_le_bytes(*number)).filter(|number| *number > 0);
@@ -195,7 +197,10 @@ pub fn decode_peers(bytes: &[u8]) -> Option<PeerStarts> {
         let [boot, memory, disk_space @ ..] = rest.as_chunks().0 else { return None };
         let (boot, memory, disk_space) =
             (u64::from_le_bytes(*boot), known(memory), disk_space.first().and_then(known));
-        Some((NodeId(u64::from_le_bytes(*node)), PeerStart { disk: DiskId(*disk), boot, memory, disk_space }))
+        Some((
+            NodeId(u64::from_le_bytes(*node)),
+            PeerStartRecord { disk: DiskId(*disk), boot, memory, disk_space },
+        ))
     };
     peers.remainder().is_empty().then(|| peers.map(peer).collect())?
 }
@@ -253,7 +258,7 @@ pub(in crate::node) mod tests {
         let record = ClusterRecord {
             id: Some(ClusterUuid::from_bytes([7; 16])),
             id_entry: Some(MARK),
-            init: Some(InitRequest { members: vec![member] }),
+            init: Some(ClusterInitRequest { members: vec![member] }),
         };
         let (disk, id) = ("d1".repeat(16), "07".repeat(16));
         let golden = format!("52414654434c555301000000{disk}01{id}010903fc0d0c0b0a010102{disk}03613a31");
@@ -264,22 +269,24 @@ pub(in crate::node) mod tests {
     fn the_commit_file_has_its_golden_bytes() {
         let golden =
             format!("52414654434f4d4d01000000{}090000000000000003000000000000000d0c0b0a", "d1".repeat(16));
-        check_golden_file(&encode_commit(DISK, MARK), &golden, decode_commit, (DISK, MARK));
+        check_golden_file(&encode_commit_file(DISK, MARK), &golden, decode_commit_file, (DISK, MARK));
     }
 
     #[test]
     fn the_scrub_file_has_its_golden_bytes() {
-        let location =
-            |first| TableOffset { table: TableName { after: first, through: first + 1 }, offset: first + 2 };
+        let location = |first| TableFileOffset {
+            table: TableName { after: first, through: first + 1 },
+            offset: first + 2,
+        };
         let (head, disk) = ("524146545343524201000000", "d1".repeat(16));
         for (suspect, numbers) in [(Some(location(5)), [1, 2, 3, 4, 5, 6, 7]), (None, [1, 2, 3, 4, 0, 0, 0])]
         {
-            let mark = ScrubMark { through_index: 1, next: location(2), suspect };
+            let mark = ScrubResumeMark { through_index: 1, next: location(2), suspect };
             let golden = numbers.map(|number| format!("0{number}00000000000000")).concat();
             check_golden_file(
-                &encode_scrub(DISK, &mark),
+                &encode_scrub_file(DISK, &mark),
                 &format!("{head}{disk}{golden}"),
-                decode_scrub,
+                decode_scrub_file,
                 (DISK, mark),
             );
         }
@@ -287,28 +294,33 @@ pub(in crate::node) mod tests {
 
     #[test]
     fn the_peers_file_has_its_golden_bytes() {
-        let peers = PeerStarts::from([
-            (NodeId(1), PeerStart { disk: DISK, boot: 7, memory: Some(1 << 32), disk_space: None }),
-            (NodeId(3), PeerStart { disk: DiskId([0xD3; 16]), boot: 1, memory: None, disk_space: None }),
+        let peers = PeerStartRecords::from([
+            (NodeId(1), PeerStartRecord { disk: DISK, boot: 7, memory: Some(1 << 32), disk_space: None }),
+            (
+                NodeId(3),
+                PeerStartRecord { disk: DiskId([0xD3; 16]), boot: 1, memory: None, disk_space: None },
+            ),
         ]);
         let golden = "524146545045455201000000\
                       0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d107000000000000000000000001000000\
                       0300000000000000d3d3d3d3d3d3d3d3d3d3d3d3d3d3d3d301000000000000000000000000000000";
-        check_golden_file(&encode_peers(&peers), golden, decode_peers, peers.clone());
-        let peers =
-            PeerStarts::from([(NodeId(1), PeerStart { disk_space: Some(5 << 32), ..peers[&NodeId(1)] })]);
+        check_golden_file(&encode_peers_file(&peers), golden, decode_peers_file, peers.clone());
+        let peers = PeerStartRecords::from([(
+            NodeId(1),
+            PeerStartRecord { disk_space: Some(5 << 32), ..peers[&NodeId(1)] },
+        )]);
         let golden = "524146545045455202000000\
                       0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1070000000000000000000000010000000000000005000000";
-        check_golden_file(&encode_peers(&peers), golden, decode_peers, peers.clone());
+        check_golden_file(&encode_peers_file(&peers), golden, decode_peers_file, peers.clone());
     }
 
     #[test]
     fn the_fenced_file_is_text_and_is_ignored_only_if_it_names_another_data_directory() {
-        let bytes = encode_fenced(DISK, "why");
+        let bytes = encode_fenced_file(DISK, "why");
         let golden = format!("raftmap fenced 1, data directory {}\nwhy\n", "d1".repeat(16));
         assert_eq!(bytes, golden.as_bytes());
-        assert_eq!(decode_fenced(&bytes, DISK).as_deref(), Some("why"));
-        assert_eq!(decode_fenced(&bytes, DiskId([2; 16])), None);
-        assert!(decode_fenced(b"", DISK).is_some());
+        assert_eq!(decode_fenced_file(&bytes, DISK).as_deref(), Some("why"));
+        assert_eq!(decode_fenced_file(&bytes, DiskId([2; 16])), None);
+        assert!(decode_fenced_file(b"", DISK).is_some());
     }
 }

@@ -3,17 +3,17 @@
 //! The entry closes session 0, which never exists, with the id as the session's owner: released versions apply it without
 //! effect. It counts only as the first command of a log, so that all members agree on one of several.
 
-use crate::kv::{LogTime, Owner, Proposal, Request, SessionId, StateMachine};
+use crate::kv::{LogTime, Proposal, Request, SessionId, SessionOwner, StateMachine};
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// The log time of the entry. It is not 0, so that a map shows that the entry was applied, also in a snapshot.
-const ID_ENTRY_LOG_TIME: LogTime = LogTime(1);
+const CLUSTER_ID_ENTRY_LOG_TIME: LogTime = LogTime(1);
 
 /// The entry's content.
 pub fn cluster_id_proposal(id: ClusterUuid) -> Proposal {
     Proposal {
-        at: ID_ENTRY_LOG_TIME,
-        request: Request::Close { owner: Owner(id.to_bytes()), session: SessionId(0) },
+        at: CLUSTER_ID_ENTRY_LOG_TIME,
+        request: Request::Close { owner: SessionOwner(id.to_bytes()), session: SessionId(0) },
     }
 }
 
@@ -22,8 +22,10 @@ pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterU
     if !has_applied_no_command(map) {
         return None;
     }
-    let Ok(Proposal { at: ID_ENTRY_LOG_TIME, request: Request::Close { owner, session: SessionId(0) } }) =
-        Proposal::decode(body, map.limits())
+    let Ok(Proposal {
+        at: CLUSTER_ID_ENTRY_LOG_TIME,
+        request: Request::Close { owner, session: SessionId(0) },
+    }) = Proposal::decode(body, map.limits())
     else {
         return None;
     };
@@ -32,12 +34,12 @@ pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterU
 
 /// Whether no command was applied to the map, not even this entry.
 pub fn has_applied_no_command(map: &StateMachine) -> bool {
-    map.log_time() < ID_ENTRY_LOG_TIME && !has_writes(map)
+    map.log_time() < CLUSTER_ID_ENTRY_LOG_TIME && !has_writes(map)
 }
 
 /// Whether a client's command was applied to the map.
 pub fn has_writes(map: &StateMachine) -> bool {
-    map.log_time() > ID_ENTRY_LOG_TIME || map.sessions_len() > 0 || !map.is_empty()
+    map.log_time() > CLUSTER_ID_ENTRY_LOG_TIME || map.sessions_len() > 0 || !map.is_empty()
 }
 
 #[cfg(test)]
@@ -57,7 +59,7 @@ mod tests {
         let mut used = StateMachine::new(Limits::default());
         map.apply(Position::new(1, 1), cluster_id_proposal(id)).unwrap();
         assert_eq!((cluster_id_in_command(&map, &body), has_writes(&map)), (None, false));
-        let open = Proposal { at: LogTime(0), request: Request::Open { owner: Owner::default() } };
+        let open = Proposal { at: LogTime(0), request: Request::Open { owner: SessionOwner::default() } };
         used.apply(Position::new(1, 1), open).unwrap();
         assert_eq!((cluster_id_in_command(&used, &body), has_writes(&used)), (None, true));
     }

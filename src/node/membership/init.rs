@@ -7,7 +7,7 @@ use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
 use crate::raft::membership::request::{AdminRequest, Joiner, WantedRole};
 use crate::raft::{Raft, Version};
-use crate::wire::cluster::{BootstrapState, InitRequest};
+use crate::wire::cluster::{BootstrapState, ClusterInitRequest};
 
 impl Membership {
     /// Bootstraps a cluster for `raftmap init`. The list of members is durable when this returns.
@@ -16,7 +16,7 @@ impl Membership {
     /// Why nothing was done.
     pub fn handle_init_request(
         &mut self,
-        init: InitRequest,
+        init: ClusterInitRequest,
         raft: &mut Raft,
         host: &mut impl MembershipEffects,
     ) -> Result<(), String> {
@@ -50,7 +50,7 @@ impl Membership {
     }
 
     /// The request of `init`, until all initial members vote.
-    pub(super) fn pending_init(&self) -> Option<&InitRequest> {
+    pub(super) fn pending_init(&self) -> Option<&ClusterInitRequest> {
         self.cluster_record.as_ref()?.init.as_ref()
     }
 

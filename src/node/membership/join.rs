@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use raftmap_storage::types::NodeId;
 
 use super::Membership;
-use super::admission::RefusalCause;
-use crate::node::host::{MembershipEffects, Observation};
+use super::admission::HandshakeRefusalCause;
+use crate::node::host::{HostMeasurements, MembershipEffects};
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::LOST_DISK;
 use crate::raft::{Raft, RoleKind};
@@ -19,29 +19,29 @@ use crate::wire::hello::DiskIdPrefix;
 use crate::wire::members::{AdminError, Joiner, MemberRole, Members, WantedRole};
 
 /// Ticks between two checks of this node's membership.
-const CHECK_INTERVAL_TICKS: u64 = 100;
+const MEMBERSHIP_CHECK_INTERVAL_TICKS: u64 = 100;
 /// Ticks until the first check, for a node that was started empty and with `--join`.
-const FIRST_CHECK_TICKS: u64 = 10;
+const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
 /// Checks without a leader after which a node asks whether it is still a member.
-const LEADERLESS_CHECKS_MAX: u32 = 5;
+const LEADERLESS_MEMBERSHIP_CHECKS_MAX: u32 = 5;
 /// Checks between two requests of a node that has no other reason to ask: at cluster version 1 others may know a configuration
 /// with disk ids, and a learner may have been restarted with other flags.
-const CHECKS_PER_ROUTINE_REQUEST: u32 = 10;
+const CHECKS_PER_MEMBER_LIST_REQUEST: u32 = 10;
 /// Ticks for which a refusal counts as evidence of which node is at a peer's address.
-const RECENT_REFUSAL_TICKS: u64 = 300;
+const RECENT_HANDSHAKE_REFUSAL_TICKS: u64 = 300;
 /// Ticks between two log lines on the same topic.
-const LOG_INTERVAL_TICKS: u64 = 1_000;
+const JOIN_PROGRESS_LOG_INTERVAL_TICKS: u64 = 1_000;
 
-/// A request to the current leader. The response, if any, arrives as [`Input::LeaderResponded`](crate::node::host::Input::LeaderResponded).
+/// A request to the current leader. The response, if any, arrives as [`ReplicaInput::LeaderResponded`](crate::node::host::ReplicaInput::LeaderResponded).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaderRequest {
+pub struct RequestToLeader {
     /// The request to add this node, or to update its entry. `None` asks for the members.
     pub joiner: Option<Joiner>,
     /// More addresses at which to look for the leader: the command line may list no members, or only removed ones.
     pub peer_sockets: Vec<SocketAddr>,
 }
 
-/// The leader's response to a [`LeaderRequest`].
+/// The leader's response to a [`RequestToLeader`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaderResponse {
     /// The members.
@@ -66,13 +66,13 @@ pub(super) struct JoinState {
     /// This node has had the role that it asked for.
     has_reached_role: bool,
     /// The latest log line: its topic, text and tick.
-    last_logged: Option<(LogTopic, String, u64)>,
+    last_logged: Option<(JoinLogTopic, String, u64)>,
     /// What currently blocks the join, for `status`.
     pub(super) waits_for: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LogTopic {
+enum JoinLogTopic {
     Started,
     Waiting,
     Failure,
@@ -82,7 +82,7 @@ enum LogTopic {
 
 /// A node's role in its newest configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum OwnRole {
+enum OwnMemberRole {
     NonMember,
     Learner,
     Voter,
@@ -93,7 +93,11 @@ impl JoinState {
         Self {
             configured_role: wanted_role,
             wanted_role,
-            next_check_tick: if is_in_a_hurry { FIRST_CHECK_TICKS } else { CHECK_INTERVAL_TICKS },
+            next_check_tick: if is_in_a_hurry {
+                FIRST_MEMBERSHIP_CHECK_TICKS
+            } else {
+                MEMBERSHIP_CHECK_INTERVAL_TICKS
+            },
             checks: 0,
             leaderless_checks: 0,
             is_joining: false,
@@ -104,17 +108,21 @@ impl JoinState {
     }
 
     /// Logs a line, with a rate limit.
-    fn log_progress(&mut self, now: u64, topic: LogTopic, message: String) {
-        self.waits_for = matches!(topic, LogTopic::Waiting | LogTopic::Failure).then(|| message.clone());
-        let is_known = |(logged_topic, before, at): &(LogTopic, String, u64)| {
-            *logged_topic == topic && (*before == message || now < at + LOG_INTERVAL_TICKS)
+    fn log_progress(&mut self, now: u64, topic: JoinLogTopic, message: String) {
+        self.waits_for =
+            matches!(topic, JoinLogTopic::Waiting | JoinLogTopic::Failure).then(|| message.clone());
+        let is_known = |(logged_topic, before, at): &(JoinLogTopic, String, u64)| {
+            *logged_topic == topic && (*before == message || now < at + JOIN_PROGRESS_LOG_INTERVAL_TICKS)
         };
         if self.last_logged.as_ref().is_some_and(is_known) {
             return;
         }
         match topic {
-            LogTopic::Failure => tracing::warn!("{message}"),
-            LogTopic::Started | LogTopic::Waiting | LogTopic::Snapshot | LogTopic::Finished => {
+            JoinLogTopic::Failure => tracing::warn!("{message}"),
+            JoinLogTopic::Started
+            | JoinLogTopic::Waiting
+            | JoinLogTopic::Snapshot
+            | JoinLogTopic::Finished => {
                 tracing::info!("{message}")
             }
         }
@@ -127,7 +135,7 @@ impl Membership {
     pub(super) fn check_own_membership(
         &mut self,
         raft: &Raft,
-        host: &mut (impl MembershipEffects + Observation),
+        host: &mut (impl MembershipEffects + HostMeasurements),
     ) {
         if self.now_tick < self.join.next_check_tick || !self.admission.supports_extension() {
             return;
@@ -139,48 +147,51 @@ impl Membership {
         }
         let (id, own_role, join) = (self.admission.incarnation().id, self.own_role(raft), &mut self.join);
         (join.next_check_tick, join.checks) =
-            (self.now_tick + CHECK_INTERVAL_TICKS, join.checks.wrapping_add(1));
+            (self.now_tick + MEMBERSHIP_CHECK_INTERVAL_TICKS, join.checks.wrapping_add(1));
         join.leaderless_checks =
             if raft.soft_state().leader.is_some() { 0 } else { join.leaderless_checks.saturating_add(1) };
-        if own_role != OwnRole::NonMember {
+        if own_role != OwnMemberRole::NonMember {
             join.waits_for = None;
         }
         if self.admission.is_suspended_as_duplicate() {
             return;
         }
-        let is_leaderless = self.join.leaderless_checks >= LEADERLESS_CHECKS_MAX;
+        let is_leaderless = self.join.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX;
         if is_leaderless && self.is_among_foreign_peers(raft) {
             return self.stop_for_wrong_cluster();
         }
-        if own_role == OwnRole::NonMember && !self.join.is_joining {
-            if self.join.leaderless_checks >= CHECKS_PER_ROUTINE_REQUEST {
+        if own_role == OwnMemberRole::NonMember && !self.join.is_joining {
+            if self.join.leaderless_checks >= CHECKS_PER_MEMBER_LIST_REQUEST {
                 let message = format!(
                     "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
                      with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"
                 );
-                self.join.log_progress(self.now_tick, LogTopic::Failure, message);
+                self.join.log_progress(self.now_tick, JoinLogTopic::Failure, message);
             }
             return self.send_to_leader(None, host);
         }
         let is_due = (raft.configuration().cluster_version.has_static_membership()
-            || own_role == OwnRole::Learner)
-            && self.join.checks.is_multiple_of(CHECKS_PER_ROUTINE_REQUEST);
+            || own_role == OwnMemberRole::Learner)
+            && self.join.checks.is_multiple_of(CHECKS_PER_MEMBER_LIST_REQUEST);
         // A node in its startup check may yet turn out to be a copy.
         let has_moved = self.admission.has_changed_address()
             && !raft.is_in_startup_check()
             && self.may_record_own_address(raft.soft_state().role == RoleKind::Leader);
-        if own_role == OwnRole::NonMember || is_leaderless || has_moved || is_due {
+        if own_role == OwnMemberRole::NonMember || is_leaderless || has_moved || is_due {
             self.send_to_leader(Some(self.own_join_request(raft)), host);
-        } else if own_role == OwnRole::Voter && self.join.is_joining {
+        } else if own_role == OwnMemberRole::Voter && self.join.is_joining {
             self.send_to_leader(None, host);
         }
-        if let Some((here, of)) = host.snapshot_progress().filter(|_| own_role != OwnRole::Voter) {
+        if let Some((here, of)) = host.snapshot_progress().filter(|_| own_role != OwnMemberRole::Voter) {
             let message =
                 format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
-            self.join.log_progress(self.now_tick, LogTopic::Snapshot, message);
+            self.join.log_progress(self.now_tick, JoinLogTopic::Snapshot, message);
         }
-        let wanted =
-            if self.join.wanted_role == WantedRole::Copy { OwnRole::Learner } else { OwnRole::Voter };
+        let wanted = if self.join.wanted_role == WantedRole::Copy {
+            OwnMemberRole::Learner
+        } else {
+            OwnMemberRole::Voter
+        };
         if own_role >= wanted
             && self.cluster_id().is_some()
             && !std::mem::replace(&mut self.join.has_reached_role, true)
@@ -189,11 +200,11 @@ impl Membership {
         }
     }
 
-    fn own_role(&self, raft: &Raft) -> OwnRole {
+    fn own_role(&self, raft: &Raft) -> OwnMemberRole {
         match (raft.configuration().has_vote(self.admission.incarnation()), raft.is_in_configuration()) {
-            (true, _) => OwnRole::Voter,
-            (false, true) => OwnRole::Learner,
-            (false, false) => OwnRole::NonMember,
+            (true, _) => OwnMemberRole::Voter,
+            (false, true) => OwnMemberRole::Learner,
+            (false, false) => OwnMemberRole::NonMember,
         }
     }
 
@@ -210,13 +221,13 @@ impl Membership {
     fn send_to_leader(&self, joiner: Option<Joiner>, host: &mut impl MembershipEffects) {
         let connected = self.admission.peers.connected().map(|contact| contact.socket);
         let is_outside = !self.admission.log.newest.names(self.admission.incarnation());
-        host.send_to_leader(LeaderRequest {
+        host.send_to_leader(RequestToLeader {
             joiner,
             peer_sockets: connected.filter(|_| is_outside).collect(),
         });
     }
 
-    /// The leader has answered a [`LeaderRequest`].
+    /// The leader has answered a [`RequestToLeader`].
     pub fn on_leader_response(
         &mut self,
         response: LeaderResponse,
@@ -231,7 +242,7 @@ impl Membership {
 
     fn on_member_list(&mut self, members: &Members, raft: &Raft, host: &mut impl MembershipEffects) {
         let (id, own_role, join) = (self.admission.incarnation().id.0, self.own_role(raft), &mut self.join);
-        if own_role == OwnRole::NonMember && !join.is_joining {
+        if own_role == OwnMemberRole::NonMember && !join.is_joining {
             join.is_joining = true;
             // This id is already a voter, so the replacement is complete: a node that has the other id now joined later.
             if has_vote(members, id) && join.wanted_role != WantedRole::Copy {
@@ -239,16 +250,16 @@ impl Membership {
             }
             join.log_progress(
                 self.now_tick,
-                LogTopic::Started,
+                JoinLogTopic::Started,
                 format!("node {id} {}", describe_replacement(members, id)),
             );
             self.send_to_leader(Some(self.own_join_request(raft)), host);
-        } else if own_role == OwnRole::Voter && std::mem::take(&mut join.is_joining) {
+        } else if own_role == OwnMemberRole::Voter && std::mem::take(&mut join.is_joining) {
             let tolerates =
                 members.tolerates.map(|count| format!("; of {} voters {count} may fail", members.voters()));
             join.log_progress(
                 self.now_tick,
-                LogTopic::Finished,
+                JoinLogTopic::Finished,
                 format!("node {id} votes{}", tolerates.unwrap_or_default()),
             );
             if let WantedRole::Vote { replacing: Some(NodeId(other)) } = join.configured_role
@@ -269,7 +280,7 @@ impl Membership {
             AdminError::Older { ids } if ids.is_empty() => return,
             AdminError::UnderWay { waits_for } => {
                 let message = format!("node {id} is not let in yet: waiting for {waits_for}");
-                return self.join.log_progress(now, LogTopic::Waiting, message);
+                return self.join.log_progress(now, JoinLogTopic::Waiting, message);
             }
             // A log at cluster version 1 does not identify its cluster.
             AdminError::Retired { .. } if raft.configuration().cluster_version.has_static_membership() => {
@@ -303,7 +314,7 @@ impl Membership {
                     "node {id} can join once the node with its previous data directory has been silent for 20 of the longest election timeouts: \
                      10 s by default"
                 );
-                return self.join.log_progress(now, LogTopic::Waiting, message);
+                return self.join.log_progress(now, JoinLogTopic::Waiting, message);
             }
             AdminError::Foreign
             | AdminError::NoMajority { .. }
@@ -313,7 +324,7 @@ impl Membership {
             | AdminError::Refused(_) => {
                 return self.join.log_progress(
                     now,
-                    LogTopic::Failure,
+                    JoinLogTopic::Failure,
                     format!("node {id} is not let in yet: {error}"),
                 );
             }
@@ -324,7 +335,9 @@ impl Membership {
     /// Whether nodes of another cluster respond in place of so many voters that the rest are not a quorum.
     fn is_among_foreign_peers(&self, raft: &Raft) -> bool {
         let is_stranger = |id| match self.admission.peers.get(id).and_then(|peer| peer.last_refusal) {
-            Some((RefusalCause::OtherCluster, at)) => self.now_tick < at + RECENT_REFUSAL_TICKS,
+            Some((HandshakeRefusalCause::OtherCluster, at)) => {
+                self.now_tick < at + RECENT_HANDSHAKE_REFUSAL_TICKS
+            }
             Some(_) | None => false,
         };
         raft.has_begun() && !raft.configuration().is_quorum(|voter| !is_stranger(voter.id))
@@ -400,9 +413,12 @@ mod tests {
             join.log_progress(now, topic, message.into());
             join.last_logged.as_ref().map(|(_, message, _)| message.clone()).unwrap()
         };
-        log(0, LogTopic::Snapshot, "1 MiB");
-        assert_eq!(log(100, LogTopic::Snapshot, "2 MiB"), "1 MiB");
-        assert_eq!(log(LOG_INTERVAL_TICKS, LogTopic::Snapshot, "3 MiB"), "3 MiB");
-        assert_eq!(log(LOG_INTERVAL_TICKS, LogTopic::Failure, "no majority"), "no majority");
+        log(0, JoinLogTopic::Snapshot, "1 MiB");
+        assert_eq!(log(100, JoinLogTopic::Snapshot, "2 MiB"), "1 MiB");
+        assert_eq!(log(JOIN_PROGRESS_LOG_INTERVAL_TICKS, JoinLogTopic::Snapshot, "3 MiB"), "3 MiB");
+        assert_eq!(
+            log(JOIN_PROGRESS_LOG_INTERVAL_TICKS, JoinLogTopic::Failure, "no majority"),
+            "no majority"
+        );
     }
 }

@@ -1,23 +1,23 @@
 //! The file `LINEAGE`: what a restored data directory was made from, and whether it holds anything else yet.
 //!
-//! The file never vouches for the log after [`Lineage::no_writes_through`]. So no write waits for it, and a release that does not
+//! The file never vouches for the log after [`RestoreLineage::no_writes_through`]. So no write waits for it, and a release that does not
 //! know the file may write to the log.
 
 use raftmap_storage::types::{DiskId, Entry, Index, Position};
 use serde::{Deserialize, Serialize};
 
-use super::files::{FILE_BYTES_MAX, append_hash, strip_magic_and_hash};
+use super::files::{STATE_FILE_BYTES_MAX, append_hash, strip_magic_and_hash};
 use crate::codec;
 use crate::kv::{Limits, Proposal, Request};
 use crate::raft::entry::{self, Kind};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// Magic and format version.
-const MAGIC: &[u8] = b"RAFTLINE\x01\0\0\0";
+const LINEAGE_FILE_MAGIC: &[u8] = b"RAFTLINE\x01\0\0\0";
 
 /// The content of `LINEAGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lineage {
+pub struct RestoreLineage {
     /// The cluster of the sources, if they showed one.
     pub parent: Option<ClusterUuid>,
     /// See [`RestoredClusterInfo::base`](crate::wire::restored::RestoredClusterInfo::base).
@@ -32,7 +32,7 @@ pub struct Lineage {
     pub has_yielded: bool,
 }
 
-impl Lineage {
+impl RestoreLineage {
     /// Of a directory that a restore has just made, with this first configuration.
     pub fn for_restore(configuration: &Configuration, base: Position) -> Self {
         Self {
@@ -67,14 +67,14 @@ impl Lineage {
     /// The bytes of the file in the data directory `disk`.
     pub fn encode(&self, disk: DiskId) -> Vec<u8> {
         // Far below the limit. An empty body would be ignored at the next start.
-        let body = codec::encode(self, FILE_BYTES_MAX).unwrap_or_default();
-        append_hash([MAGIC, &disk.0, &body].concat())
+        let body = codec::encode(self, STATE_FILE_BYTES_MAX).unwrap_or_default();
+        append_hash([LINEAGE_FILE_MAGIC, &disk.0, &body].concat())
     }
 
     /// The data directory that the file names, and its content. `None`: the file is corrupt.
     pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
-        let (disk, body) = strip_magic_and_hash(bytes, MAGIC)?.split_first_chunk()?;
-        Some((DiskId(*disk), codec::decode(body, FILE_BYTES_MAX).ok()?))
+        let (disk, body) = strip_magic_and_hash(bytes, LINEAGE_FILE_MAGIC)?.split_first_chunk()?;
+        Some((DiskId(*disk), codec::decode(body, STATE_FILE_BYTES_MAX).ok()?))
     }
 }
 

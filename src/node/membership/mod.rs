@@ -33,22 +33,22 @@ use std::sync::Arc;
 use raftmap_storage::types::NodeId;
 
 use self::addresses::AddressBook;
-pub use self::addresses::ProbeResult;
-pub use self::admission::{Admission, HandshakeRefusal, LocalNode, RefusalCause};
-use self::admission::{LogView, legacy};
-use self::commit_mark::CommitMarks;
+pub use self::addresses::AddressProbeResult;
+use self::admission::{AdmissionLogSummary, legacy};
+pub use self::admission::{HandshakeRefusal, HandshakeRefusalCause, LocalNodeFacts, PeerAdmission};
+use self::commit_mark::CommitMarkTracker;
 pub use self::connections::PeerEvent;
-use self::files::{ClusterRecord, PeerStarts, StateFile};
+use self::files::{ClusterRecord, PeerStartRecords, StateFile};
 use self::join::JoinState;
-pub use self::join::{LeaderRequest, LeaderResponse};
-use self::lineage::Lineage;
+pub use self::join::{LeaderResponse, RequestToLeader};
+use self::lineage::RestoreLineage;
 pub use self::peers::PeerHandshake;
 use self::peers::{Peer, PeerTable};
 pub use self::repair::{MemberLocation, check_may_quarantine};
-pub use self::siblings::RestoreWait;
-use self::siblings::Siblings;
+pub use self::siblings::RestoredNodeWaitReason;
+use self::siblings::SiblingClusters;
 use crate::kv::StateMachine;
-use crate::node::host::{MembershipEffects, Observation};
+use crate::node::host::{HostMeasurements, MembershipEffects};
 use crate::node::stop::StopReason;
 use crate::raft::entry::Bootstrap;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
@@ -57,7 +57,7 @@ use crate::raft::{Raft, Version};
 use crate::wire::cluster::{ClusterInfo, CommitMark};
 
 /// Ticks between two tries to write `CLUSTER` on a full disk.
-const RETRY_INTERVAL_TICKS: u64 = 100;
+const CLUSTER_FILE_RETRY_TICKS: u64 = 100;
 
 /// Ticks between two checks of this node's memory limit, which may change while it runs.
 const MEMORY_CHECK_INTERVAL_TICKS: u64 = 300;
@@ -66,7 +66,7 @@ const MEMORY_CHECK_INTERVAL_TICKS: u64 = 300;
 #[derive(Clone, Debug)]
 pub struct MembershipSettings {
     /// The node's own hello, process and addresses.
-    pub local: LocalNode,
+    pub local: LocalNodeFacts,
     /// The address of its socket. `None`: it has no network.
     pub listen: Option<SocketAddr>,
     /// The data directory's path, for messages.
@@ -91,29 +91,29 @@ pub struct RecoveredMembership {
     /// The committed entry that the file `COMMIT` names, if the log has that entry.
     pub commit_mark: Option<CommitMark>,
     /// The content of `PEERS`.
-    pub last_starts: PeerStarts,
+    pub last_starts: PeerStartRecords,
     /// The files that a repair has quarantined.
-    pub quarantine: Option<Quarantine>,
+    pub quarantine: Option<QuarantinedFiles>,
     /// The entries that are not applied yet hold a client's command.
     pub has_writes: bool,
     /// This start has bootstrapped the log, with no other voter.
     pub bootstrapped_alone: bool,
     /// The content of `LINEAGE`, brought up to date with the log.
-    pub lineage: Option<Lineage>,
+    pub lineage: Option<RestoreLineage>,
 }
 
 /// The files in `damaged/`.
 #[derive(Clone, Copy, Debug)]
-pub struct Quarantine {
+pub struct QuarantinedFiles {
     /// The cluster id in the quarantined files, if it can still be read.
     pub cluster_id: Option<ClusterUuid>,
     /// Their `LINEAGE`, if they are of a restored cluster.
-    pub lineage: Option<Lineage>,
+    pub lineage: Option<RestoreLineage>,
 }
 
 /// Why a leader serves no client yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotServing {
+pub enum NotServingReason {
     /// The cluster id is about to be committed.
     NoClusterId,
     /// `init` has bootstrapped the cluster, and this node is its only voter so far.
@@ -125,12 +125,12 @@ pub enum NotServing {
 /// One node's state for admission, bootstrap and join.
 #[derive(Debug)]
 pub struct Membership {
-    admission: Arc<Admission>,
+    admission: Arc<PeerAdmission>,
     /// The host's copy of the admission is out of date.
     admission_needs_publishing: bool,
-    /// [`Admission::is_suspended_as_duplicate`], cached because every message needs it.
+    /// [`PeerAdmission::is_suspended_as_duplicate`], cached because every message needs it.
     is_suspended_as_duplicate: bool,
-    /// [`Admission::replaced_peers`], cached because every message of a leader needs it.
+    /// [`PeerAdmission::replaced_peers`], cached because every message of a leader needs it.
     replaced_peers: Vec<NodeId>,
     dir: String,
     /// Ticks since the start.
@@ -139,7 +139,7 @@ pub struct Membership {
     cluster_record: Option<ClusterRecord>,
     /// The file lacks the latest change: the disk is full.
     record_needs_storing: bool,
-    quarantine: Option<Quarantine>,
+    quarantine: Option<QuarantinedFiles>,
     bootstrap: Bootstrap,
     /// While this node may bootstrap by its command line: the tick from which a majority is enough.
     bootstrap_deadline_tick: Option<u64>,
@@ -152,8 +152,8 @@ pub struct Membership {
     version_holder: Option<NodeId>,
     join: JoinState,
     addresses: AddressBook,
-    commit_marks: CommitMarks,
-    siblings: Siblings,
+    commit_marks: CommitMarkTracker,
+    siblings: SiblingClusters,
     fault: Option<StopReason>,
 }
 
@@ -188,7 +188,7 @@ impl Membership {
         let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
         let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
         let peers = PeerTable::new(legacy::initial_peer_starts(last_starts, has_id, raft));
-        let log = LogView {
+        let log = AdmissionLogSummary {
             newest: raft.configuration().clone(),
             committed: raft.settled_configuration().clone(),
             configuration_positions: raft.configuration_positions(),
@@ -199,7 +199,7 @@ impl Membership {
             has_leader: false,
             is_in_startup_check: false,
         };
-        let admission = Admission::new(local, log, peers, lineage);
+        let admission = PeerAdmission::new(local, log, peers, lineage);
         let mut membership = Self {
             admission_needs_publishing: true,
             is_suspended_as_duplicate: false,
@@ -220,8 +220,8 @@ impl Membership {
             version_holder: None,
             join: JoinState::new(wanted_role, is_empty && joins),
             addresses: AddressBook::new(listen),
-            commit_marks: CommitMarks::new(commit_mark),
-            siblings: Siblings::new(&admission, startup_wait_ticks.into()),
+            commit_marks: CommitMarkTracker::new(commit_mark),
+            siblings: SiblingClusters::new(&admission, startup_wait_ticks.into()),
             fault: None,
             admission: Arc::new(admission),
         };
@@ -238,7 +238,7 @@ impl Membership {
     }
 
     /// The admission from which the network answers handshakes.
-    pub fn admission(&self) -> &Arc<Admission> {
+    pub fn admission(&self) -> &Arc<PeerAdmission> {
         &self.admission
     }
 
@@ -273,8 +273,11 @@ impl Membership {
 
     /// What keeps this node out of its cluster, as it was logged.
     pub fn wait_reason(&self, raft: &Raft) -> Option<String> {
-        let refusing =
-            self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(RefusalCause::SecondProcess));
+        let refusing = self
+            .admission
+            .peers
+            .iter()
+            .find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess));
         let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
         let init = || self.pending_init().filter(|_| self.awaits_initial_members(raft)).and(raft.waits_for());
         let second = second.or_else(|| self.siblings.waits_for.clone());
@@ -282,14 +285,14 @@ impl Membership {
     }
 
     /// Why this node, if it leads, answers no write and no confirmed read yet.
-    pub fn not_serving_reason(&self, raft: &Raft) -> Option<NotServing> {
+    pub fn not_serving_reason(&self, raft: &Raft) -> Option<NotServingReason> {
         if self.awaits_initial_members(raft) {
-            return Some(NotServing::Initializing);
+            return Some(NotServingReason::Initializing);
         }
         if self.siblings.waits_for.is_some() {
-            return Some(NotServing::Restored);
+            return Some(NotServingReason::Restored);
         }
-        self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
+        self.cluster_id_to_propose().map(|_| NotServingReason::NoClusterId)
     }
 
     /// This node's id.
@@ -320,12 +323,12 @@ impl Membership {
     }
 
     /// One tick has passed.
-    pub fn tick(&mut self, raft: &mut Raft, host: &mut (impl MembershipEffects + Observation)) {
+    pub fn tick(&mut self, raft: &mut Raft, host: &mut (impl MembershipEffects + HostMeasurements)) {
         if self.now_tick.is_multiple_of(MEMORY_CHECK_INTERVAL_TICKS) {
             self.set_own_memory_limit(host.usable_memory(), host);
         }
         self.now_tick += 1;
-        if self.now_tick.is_multiple_of(RETRY_INTERVAL_TICKS) {
+        if self.now_tick.is_multiple_of(CLUSTER_FILE_RETRY_TICKS) {
             self.expire_refusals();
             self.expire_dialled_clusters();
             self.store_cluster_record(host);
@@ -337,7 +340,7 @@ impl Membership {
                 );
             }
         }
-        self.warn_if_version_holder_left(raft);
+        self.warn_if_upgrade_blocker_left(raft);
         self.bootstrap_or_join(raft, host);
         self.refresh_from_raft(raft, host);
         self.check_addresses(host);
@@ -392,13 +395,13 @@ impl Membership {
         )));
     }
 
-    fn log_view(&self, raft: &Raft) -> LogView {
+    fn log_view(&self, raft: &Raft) -> AdmissionLogSummary {
         let (newest, settled, has_begun) =
             (raft.configuration(), raft.settled_configuration(), raft.has_begun());
         let before = &self.admission.log;
         let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, settled);
         let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
-        LogView {
+        AdmissionLogSummary {
             newest: newest.clone(),
             committed: settled.clone(),
             configuration_positions: if is_same {
@@ -428,13 +431,13 @@ impl Membership {
         could_join && others().any(|(_, addresses)| addresses.iter().any(is_elsewhere))
     }
 
-    fn admission_mut(&mut self) -> &mut Admission {
+    fn admission_mut(&mut self) -> &mut PeerAdmission {
         self.admission_needs_publishing = true;
         Arc::make_mut(&mut self.admission)
     }
 
     fn peer_mut(&mut self, id: NodeId) -> &mut Peer {
-        let Admission { peers, log, .. } = self.admission_mut();
+        let PeerAdmission { peers, log, .. } = self.admission_mut();
         peers.get_or_insert(id, &log.newest)
     }
 }

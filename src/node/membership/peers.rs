@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::admission::RefusalCause;
-use super::files::{PeerStart, PeerStarts};
+use super::admission::HandshakeRefusalCause;
+use super::files::{PeerStartRecord, PeerStartRecords};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, Configuration, MEMBERS_MAX};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::{Handshake, HandshakeExtension};
-use crate::wire::hello::Hello;
+use crate::wire::hello::MemberHello;
 
 /// Maximum size of the table. At the limit, peers that are neither members nor connected are dropped.
-const PEERS_MAX: usize = 4 * MEMBERS_MAX;
+const TRACKED_PEERS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// One handshake of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct PeerHandshake {
 
 impl PeerHandshake {
     /// The part of the handshake that every version sends.
-    pub fn hello(&self) -> &Hello {
+    pub fn hello(&self) -> &MemberHello {
         &self.handshake.hello
     }
 
@@ -51,14 +51,14 @@ impl PeerHandshake {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     /// Its latest incarnation that had a log. `PEERS` keeps this across restarts.
-    pub(super) last_start: Option<PeerStart>,
+    pub(super) last_start: Option<PeerStartRecord>,
     /// `last_start` was met before both sides had a cluster id, and may yet turn out to be of another cluster.
     pub(super) is_unconfirmed: bool,
     /// The latest handshake that was admitted in this run.
     pub(super) contact: Option<PeerHandshake>,
     pub(super) connection: ConnectionState,
     /// Why its latest handshake was refused, and at which tick. Cleared when it connects.
-    pub(super) last_refusal: Option<(RefusalCause, u64)>,
+    pub(super) last_refusal: Option<(HandshakeRefusalCause, u64)>,
     /// The latest error that was logged about it, and at which tick.
     pub(super) last_error: Option<(String, u64)>,
     /// The error before that: two processes that take turns under one id cause two.
@@ -100,7 +100,7 @@ impl Peer {
             .map_or_else(|| self.memory_limit().is_some(), |contact| contact.extension().is_some())
     }
 
-    pub(super) fn is_refused_for(&self, cause: RefusalCause) -> bool {
+    pub(super) fn is_refused_for(&self, cause: HandshakeRefusalCause) -> bool {
         self.last_refusal.is_some_and(|(found, _)| found == cause)
     }
 }
@@ -109,7 +109,7 @@ impl Peer {
 pub(super) struct PeerTable(BTreeMap<NodeId, Peer>);
 
 impl PeerTable {
-    pub(super) fn new(last_starts: PeerStarts) -> Self {
+    pub(super) fn new(last_starts: PeerStartRecords) -> Self {
         let peer = |(id, last_start)| (id, Peer { last_start: Some(last_start), ..Peer::default() });
         Self(last_starts.into_iter().map(peer).collect())
     }
@@ -129,7 +129,7 @@ impl PeerTable {
 
     /// The row of a peer, which is added if there is none. The transport bounds how many are connected.
     pub(super) fn get_or_insert(&mut self, id: NodeId, configuration: &Configuration) -> &mut Peer {
-        if self.0.len() >= PEERS_MAX && !self.0.contains_key(&id) {
+        if self.0.len() >= TRACKED_PEERS_MAX && !self.0.contains_key(&id) {
             self.0.retain(|id, peer| {
                 configuration.member(*id).is_some() || peer.handshake_if_connected().is_some()
             });
@@ -138,7 +138,7 @@ impl PeerTable {
     }
 
     /// The content of `PEERS`: the incarnations of the members, or of all peers while the log is empty.
-    pub(super) fn last_starts(&self, configuration: &Configuration) -> PeerStarts {
+    pub(super) fn last_starts(&self, configuration: &Configuration) -> PeerStartRecords {
         let members = self
             .iter()
             .filter(|(id, _)| configuration.members.is_empty() || configuration.member(*id).is_some());

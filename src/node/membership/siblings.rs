@@ -25,12 +25,12 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Entry, NodeId};
 
-use super::addresses::ProbeResult;
-use super::admission::Admission;
+use super::addresses::AddressProbeResult;
+use super::admission::PeerAdmission;
 use super::files::{StateFile, StateFileError};
-use super::lineage::{self, Lineage, recency_key};
+use super::lineage::{self, RestoreLineage, recency_key};
 use super::peers::PeerHandshake;
-use super::{Membership, RETRY_INTERVAL_TICKS};
+use super::{CLUSTER_FILE_RETRY_TICKS, Membership};
 use crate::kv::StateMachine;
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
@@ -39,15 +39,15 @@ use crate::raft::membership::configuration::{Address, ClusterUuid, MEMBERS_MAX};
 use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
 
 /// Ticks for which a sibling that no longer answers still counts, unless the startup wait is longer: it may be restarting.
-const SIBLING_TTL_TICKS: u64 = 500;
+const SIBLING_CLUSTER_TTL_TICKS: u64 = 500;
 /// Ticks within which this node has dialled a new caller, if that is at one of its addresses.
-const DIAL_BACK_TICKS: u64 = 200;
+const DIAL_BACK_TIMEOUT_TICKS: u64 = 200;
 /// Maximum of the siblings that are remembered, and of the callers.
-const TRACKED_CLUSTERS_MAX: usize = 4 * MEMBERS_MAX;
+const TRACKED_SIBLING_CLUSTERS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// What a restored node waits for before it serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RestoreWait {
+pub enum RestoredNodeWaitReason {
     /// Nothing: it serves.
     #[default]
     Nothing,
@@ -59,7 +59,7 @@ pub enum RestoreWait {
 
 /// What this node knows of other restored clusters.
 #[derive(Debug)]
-pub(super) struct Siblings {
+pub(super) struct SiblingClusters {
     /// The startup wait, in ticks.
     startup_wait_ticks: u64,
     /// The addresses that have not answered in this run.
@@ -69,7 +69,7 @@ pub(super) struct Siblings {
     /// The addresses at which this node's id has answered, while they are probed.
     probing: BTreeSet<Address>,
     /// The restored nodes that this node has dialled lately.
-    dialled: BTreeMap<(Address, NodeId), SiblingSighting>,
+    dialled: BTreeMap<(Address, NodeId), SiblingClusterSighting>,
     /// The restored clusters that have dialled this node lately: at which tick first, and at which last.
     callers: BTreeMap<ClusterUuid, (u64, u64)>,
     /// Why this node does not serve.
@@ -80,7 +80,7 @@ pub(super) struct Siblings {
 
 /// A member of another restored cluster, as it answered a dial.
 #[derive(Clone, Copy, Debug)]
-struct SiblingSighting {
+struct SiblingClusterSighting {
     cluster: ClusterUuid,
     is_sibling: bool,
     restored_info: Option<RestoredClusterInfo>,
@@ -90,7 +90,7 @@ struct SiblingSighting {
     has_dialled_us: bool,
 }
 
-impl SiblingSighting {
+impl SiblingClusterSighting {
     /// Whether it is of a sibling that may have acknowledged writes.
     fn has_served(&self) -> bool {
         self.is_sibling
@@ -100,7 +100,7 @@ impl SiblingSighting {
 
 /// The consequence of a sighting for this node, the mildest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum SiblingVerdict {
+enum SiblingClusterVerdict {
     /// The other one is expected to give way.
     AwaitOtherYielding,
     /// An operator must decide.
@@ -112,8 +112,8 @@ enum SiblingVerdict {
     Yield,
 }
 
-impl Siblings {
-    pub(super) fn new(admission: &Admission, startup_wait_ticks: u64) -> Self {
+impl SiblingClusters {
+    pub(super) fn new(admission: &PeerAdmission, startup_wait_ticks: u64) -> Self {
         let unanswered =
             admission.seed_addresses.iter().filter(|_| admission.is_restored_sole_voter()).cloned().collect();
         Self {
@@ -133,47 +133,47 @@ impl Siblings {
 fn judge_sibling(
     own: (RestoredClusterInfo, NodeId),
     peer: NodeId,
-    sighting: &SiblingSighting,
+    sighting: &SiblingClusterSighting,
     is_mutual: bool,
-) -> Option<SiblingVerdict> {
+) -> Option<SiblingClusterVerdict> {
     let (ours, has_writes) = (own.0, own.0.stage >= RestoredClusterStage::Written);
     if !sighting.is_sibling {
-        return (is_mutual && !has_writes).then_some(SiblingVerdict::AwaitOperator);
+        return (is_mutual && !has_writes).then_some(SiblingClusterVerdict::AwaitOperator);
     }
-    let Some(theirs) = sighting.restored_info else { return Some(SiblingVerdict::AwaitOperator) };
+    let Some(theirs) = sighting.restored_info else { return Some(SiblingClusterVerdict::AwaitOperator) };
     let rank = |(it, id): (RestoredClusterInfo, NodeId)| {
         (it.stage, it.base.map(recency_key), it.has_served, Reverse(id))
     };
     if rank((theirs, peer)) < rank(own) {
         // It takes this node for a trial, and will not give way.
         if sighting.has_served() && !sighting.has_dialled_us {
-            return Some(SiblingVerdict::AwaitOperator);
+            return Some(SiblingClusterVerdict::AwaitOperator);
         }
-        return (!has_writes).then_some(SiblingVerdict::AwaitOtherYielding);
+        return (!has_writes).then_some(SiblingClusterVerdict::AwaitOtherYielding);
     }
     // What is left of an earlier restore may have lost its quorum too.
     if !theirs.represents_cluster {
-        return (!has_writes).then_some(SiblingVerdict::AwaitOperator);
+        return (!has_writes).then_some(SiblingClusterVerdict::AwaitOperator);
     }
     Some(match ours.base.zip(theirs.base) {
-        _ if !is_mutual => SiblingVerdict::AwaitOperator,
-        _ if has_writes => SiblingVerdict::FenceWithWrites,
+        _ if !is_mutual => SiblingClusterVerdict::AwaitOperator,
+        _ if has_writes => SiblingClusterVerdict::FenceWithWrites,
         Some((ours, theirs)) if recency_key(ours) > recency_key(theirs) => {
-            SiblingVerdict::FenceWithNewerSource
+            SiblingClusterVerdict::FenceWithNewerSource
         }
-        Some(_) => SiblingVerdict::Yield,
-        None => SiblingVerdict::AwaitOperator,
+        Some(_) => SiblingClusterVerdict::Yield,
+        None => SiblingClusterVerdict::AwaitOperator,
     })
 }
 
-impl Admission {
+impl PeerAdmission {
     /// Whether this node is the only voter of a restored cluster.
     pub(super) fn is_restored_sole_voter(&self) -> bool {
         self.log.newest.era > 0 && self.is_only_voter()
     }
 
     /// What this node waits for before it serves, if it was restored.
-    pub fn restore_wait(&self) -> RestoreWait {
+    pub fn restore_wait(&self) -> RestoredNodeWaitReason {
         self.restore_wait
     }
 
@@ -236,11 +236,11 @@ impl Membership {
         });
         let Some(cluster) = self.admission.other_restored_cluster(contact) else { return };
         match contact.dialled_address.clone() {
-            Some(address) if siblings.dialled.len() < TRACKED_CLUSTERS_MAX => {
+            Some(address) if siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
                 let (is_sibling, restored_info) =
                     (self.admission.is_sibling(contact), contact.hello().restored_info());
                 let has_dialled_us = siblings.callers.contains_key(&cluster);
-                let sighting = SiblingSighting {
+                let sighting = SiblingClusterSighting {
                     cluster,
                     is_sibling,
                     restored_info,
@@ -250,7 +250,7 @@ impl Membership {
                 };
                 siblings.dialled.insert((address, contact.id), sighting);
             }
-            None if siblings.callers.len() < TRACKED_CLUSTERS_MAX => {
+            None if siblings.callers.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
                 siblings.callers.entry(cluster).or_insert((seen_tick, seen_tick)).1 = seen_tick;
                 siblings
                     .dialled
@@ -282,14 +282,14 @@ impl Membership {
     }
 
     /// A probe has ended.
-    pub(super) fn on_same_id_probe_finished(&mut self, address: &Address, responder: &ProbeResult) {
+    pub(super) fn on_same_id_probe_finished(&mut self, address: &Address, responder: &AddressProbeResult) {
         let was_asked = self.siblings.probing.remove(address);
-        let (ProbeResult::Node { cluster_id, .. }, true) = (responder, was_asked) else { return };
+        let (AddressProbeResult::Node { cluster_id, .. }, true) = (responder, was_asked) else { return };
         // A trial finds the cluster that it was restored from.
         let ours = &self.admission.log.newest;
         let is_twin = cluster_id.is_some() && ![ours.cluster_id(), ours.parent_id()].contains(cluster_id);
         self.on_seed_answered(address);
-        if is_twin && self.admission.restore_wait != RestoreWait::Nothing {
+        if is_twin && self.admission.restore_wait != RestoredNodeWaitReason::Nothing {
             self.siblings.same_id_addresses.insert(address.clone());
         }
     }
@@ -301,14 +301,14 @@ impl Membership {
         if let Some(base) =
             contact.hello().restored_info().and_then(|account| account.base).filter(|_| is_wanted)
         {
-            let lineage = Lineage::for_joined_cluster(&self.admission.log.newest, base);
+            let lineage = RestoreLineage::for_joined_cluster(&self.admission.log.newest, base);
             self.admission_mut().lineage = Some(lineage);
             self.store_lineage(lineage, host);
         }
     }
 
     /// This command is applied next, to a log that has no write so far.
-    pub(super) fn record_if_write(&mut self, entry: &Entry, map: &StateMachine) {
+    pub(super) fn record_if_first_client_write(&mut self, entry: &Entry, map: &StateMachine) {
         if lineage::is_client_write(entry, map.limits()) {
             self.mark_lineage_written();
         }
@@ -324,20 +324,20 @@ impl Membership {
             return;
         }
         self.refresh_from_raft(raft, host);
-        let is_changed = |lineage: Lineage| !lineage.matches_configuration(raft.configuration());
+        let is_changed = |lineage: RestoreLineage| !lineage.matches_configuration(raft.configuration());
         if self.admission.has_no_writes_since_restore() && self.admission.lineage.is_some_and(is_changed) {
             self.mark_lineage_written();
         }
         let own = self.admission.restored_info().map(|account| (account, self.admission.incarnation().id));
-        let (now, Siblings { startup_wait_ticks, dialled, callers, .. }) =
+        let (now, SiblingClusters { startup_wait_ticks, dialled, callers, .. }) =
             (self.now_tick, &mut self.siblings);
         dialled.retain(|(_, id), sighting| {
             let defers =
-                |own| judge_sibling(own, *id, sighting, false) == Some(SiblingVerdict::AwaitOperator);
-            now < sighting.seen_tick + SIBLING_TTL_TICKS.max(*startup_wait_ticks)
+                |own| judge_sibling(own, *id, sighting, false) == Some(SiblingClusterVerdict::AwaitOperator);
+            now < sighting.seen_tick + SIBLING_CLUSTER_TTL_TICKS.max(*startup_wait_ticks)
                 || sighting.has_served() && own.is_some_and(defers)
         });
-        callers.retain(|_, (_, last)| now < *last + SIBLING_TTL_TICKS);
+        callers.retain(|_, (_, last)| now < *last + SIBLING_CLUSTER_TTL_TICKS);
         // A grown cluster dials only so that a late sibling learns that it is listed.
         let is_called = !callers.is_empty();
         if self.admission.has_restored_caller != is_called {
@@ -346,14 +346,15 @@ impl Membership {
         self.update_restore_wait();
         // An entry that is not applied yet may be a write.
         let applied = self.commit_marks.applied_index().filter(|applied| *applied == raft.last_index());
-        match self.most_severe_verdict().filter(|_| applied.is_some()) {
+        match self.most_severe_sibling_verdict().filter(|_| applied.is_some()) {
             Some((
-                verdict @ (SiblingVerdict::FenceWithNewerSource
-                | SiblingVerdict::FenceWithWrites
-                | SiblingVerdict::Yield),
+                verdict @ (SiblingClusterVerdict::FenceWithNewerSource
+                | SiblingClusterVerdict::FenceWithWrites
+                | SiblingClusterVerdict::Yield),
                 sibling,
             )) => self.stop_for_sibling(verdict, &sibling, host),
-            Some((SiblingVerdict::AwaitOtherYielding | SiblingVerdict::AwaitOperator, _)) | None => {}
+            Some((SiblingClusterVerdict::AwaitOtherYielding | SiblingClusterVerdict::AwaitOperator, _))
+            | None => {}
         }
         if let Some(before) = self
             .admission
@@ -361,11 +362,12 @@ impl Membership {
             .filter(|_| self.admission.has_no_writes_since_restore() && self.fault.is_none())
         {
             // A snapshot may replace the entries that show that there is no write.
-            let through =
-                applied.filter(|_| now.is_multiple_of(RETRY_INTERVAL_TICKS)).max(before.no_writes_through);
+            let through = applied
+                .filter(|_| now.is_multiple_of(CLUSTER_FILE_RETRY_TICKS))
+                .max(before.no_writes_through);
             let mut lineage = before;
             lineage.no_writes_through = through;
-            lineage.has_served |= self.admission.restore_wait == RestoreWait::Nothing;
+            lineage.has_served |= self.admission.restore_wait == RestoredNodeWaitReason::Nothing;
             if lineage != before {
                 self.store_lineage(lineage, host);
             }
@@ -374,7 +376,7 @@ impl Membership {
     }
 
     /// The gravest consequence of all sightings, and the node that causes it, in words.
-    fn most_severe_verdict(&self) -> Option<(SiblingVerdict, String)> {
+    fn most_severe_sibling_verdict(&self) -> Option<(SiblingClusterVerdict, String)> {
         let account = self.admission.restored_info().filter(|_| self.admission.is_restored_sole_voter())?;
         let (own, siblings) = ((account, self.admission.incarnation().id), &self.siblings);
         let verdicts = siblings.dialled.iter().filter_map(|((address, id), sighting)| {
@@ -386,10 +388,10 @@ impl Membership {
     }
 
     /// Whether a restored node has begun to call, and may be a sibling with a newer source that this node is about to dial.
-    fn has_new_restored_caller(&self) -> bool {
-        let Siblings { callers, dialled, .. } = &self.siblings;
+    fn has_new_inbound_restored_peer(&self) -> bool {
+        let SiblingClusters { callers, dialled, .. } = &self.siblings;
         let is_new = |(cluster, (first, _)): (&ClusterUuid, &(u64, u64))| {
-            self.now_tick < first + DIAL_BACK_TICKS
+            self.now_tick < first + DIAL_BACK_TIMEOUT_TICKS
                 && dialled.values().all(|sighting| sighting.cluster != *cluster)
         };
         self.admission.has_no_writes_since_restore() && callers.iter().any(is_new)
@@ -397,27 +399,27 @@ impl Membership {
 
     /// Whether a change of members must wait: it would make this node outrank a sibling that should go on.
     pub(super) fn awaits_siblings(&self) -> bool {
-        self.siblings.waits_for.is_some() || self.has_new_restored_caller()
+        self.siblings.waits_for.is_some() || self.has_new_inbound_restored_peer()
     }
 
     /// Decides whether this node serves, and logs each new reason why not.
     pub(super) fn update_restore_wait(&mut self) {
         let wait = self.siblings.startup_wait_ticks
-            + if self.has_new_restored_caller() { DIAL_BACK_TICKS } else { 0 };
+            + if self.has_new_inbound_restored_peer() { DIAL_BACK_TIMEOUT_TICKS } else { 0 };
         if self.now_tick >= wait || !self.admission.is_restored_sole_voter() {
             self.siblings.unanswered.clear();
         }
         let own = self.admission.incarnation().id;
-        let (awaits, waits_for) = match self.most_severe_verdict() {
-            Some((SiblingVerdict::AwaitOperator, sibling)) => (
-                RestoreWait::Sibling,
+        let (awaits, waits_for) = match self.most_severe_sibling_verdict() {
+            Some((SiblingClusterVerdict::AwaitOperator, sibling)) => (
+                RestoredNodeWaitReason::Sibling,
                 Some(format!(
                     "node {own} was restored, and does not serve: {sibling}; if this lasts, stop the one that is not wanted, restart \
                      the other, and start the first with a new data directory and `NodeOptions::join`; start a trial without the members' addresses"
                 )),
             ),
             Some((_, sibling)) => (
-                RestoreWait::Sibling,
+                RestoredNodeWaitReason::Sibling,
                 Some(format!(
                     "node {own} was restored, and does not serve yet: {sibling}; one of the two joins the other, if each has the \
                      other's address in `NodeOptions::join`"
@@ -430,9 +432,9 @@ impl Membership {
                      and start the others with their own ids, new data directories and `NodeOptions::join`",
                     twins.join(", ")
                 );
-                (RestoreWait::Sibling, Some(message))
+                (RestoredNodeWaitReason::Sibling, Some(message))
             }
-            None if self.siblings.unanswered.is_empty() => (RestoreWait::Nothing, None),
+            None if self.siblings.unanswered.is_empty() => (RestoredNodeWaitReason::Nothing, None),
             None => {
                 let silent: Vec<&str> = self.siblings.unanswered.iter().map(Address::as_str).collect();
                 let message = format!(
@@ -440,12 +442,12 @@ impl Membership {
                      its startup wait is over",
                     silent.join(", ")
                 );
-                (RestoreWait::Answers, Some(message))
+                (RestoredNodeWaitReason::Answers, Some(message))
             }
         };
         let (before, is_new) = (self.admission.restore_wait, waits_for != self.siblings.waits_for);
         match (&waits_for, awaits) {
-            (Some(message), RestoreWait::Sibling) if is_new => tracing::warn!("{message}"),
+            (Some(message), RestoredNodeWaitReason::Sibling) if is_new => tracing::warn!("{message}"),
             (Some(message), _) if awaits != before => tracing::info!("{message}"),
             (None, _) if awaits != before => tracing::info!("node {own} was restored, and serves now"),
             _ => {}
@@ -458,13 +460,13 @@ impl Membership {
 
     fn stop_for_sibling(
         &mut self,
-        verdict: SiblingVerdict,
+        verdict: SiblingClusterVerdict,
         sibling: &str,
         host: &mut impl MembershipEffects,
     ) {
         let own = self.admission.incarnation().id;
         let why = match (verdict, self.admission.lineage) {
-            (SiblingVerdict::Yield, Some(mut lineage)) if self.quarantine.is_none() => {
+            (SiblingClusterVerdict::Yield, Some(mut lineage)) if self.quarantine.is_none() => {
                 lineage.has_yielded = true;
                 if self.store_lineage(lineage, host) {
                     self.fault = Some(StopReason::GaveWay(format!(
@@ -474,18 +476,18 @@ impl Membership {
                 }
                 return;
             }
-            (SiblingVerdict::Yield, _) => {
+            (SiblingClusterVerdict::Yield, _) => {
                 format!("the files in `damaged` of node {own} leave no room to set its copy aside")
             }
-            (SiblingVerdict::FenceWithNewerSource, _) => {
+            (SiblingClusterVerdict::FenceWithNewerSource, _) => {
                 format!(
                     "node {own} was restored from a newer source, and may have writes that the other cluster lacks"
                 )
             }
             (
-                SiblingVerdict::FenceWithWrites
-                | SiblingVerdict::AwaitOtherYielding
-                | SiblingVerdict::AwaitOperator,
+                SiblingClusterVerdict::FenceWithWrites
+                | SiblingClusterVerdict::AwaitOtherYielding
+                | SiblingClusterVerdict::AwaitOperator,
                 _,
             ) => {
                 format!("node {own} has writes of its own, which the other cluster lacks")
@@ -501,7 +503,7 @@ impl Membership {
     }
 
     /// Writes `LINEAGE`, and only then tells others what it says. Returns whether it did.
-    fn store_lineage(&mut self, lineage: Lineage, host: &mut impl MembershipEffects) -> bool {
+    fn store_lineage(&mut self, lineage: RestoreLineage, host: &mut impl MembershipEffects) -> bool {
         if self.now_tick < self.siblings.next_store_tick {
             return false;
         }
@@ -509,7 +511,7 @@ impl Membership {
         match &stored {
             Ok(()) => self.admission_mut().lineage = Some(lineage),
             Err(StateFileError::NoSpace) => {
-                self.siblings.next_store_tick = self.now_tick + RETRY_INTERVAL_TICKS
+                self.siblings.next_store_tick = self.now_tick + CLUSTER_FILE_RETRY_TICKS
             }
             Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why.clone())),
         }

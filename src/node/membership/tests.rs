@@ -8,17 +8,17 @@ use raftmap_storage::types::{
     ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Position, SnapshotId, Term,
 };
 
-use super::files::PeerStart;
+use super::files::PeerStartRecord;
 use super::files::StateFileError;
 use super::*;
 use crate::kv::Limits;
-use crate::node::log::evicted::EvictedLog;
+use crate::node::log::evicted::EvictedLogReader;
 use crate::raft::Version;
 use crate::raft::entry::no_op;
 use crate::raft::membership::configuration::{Configuration, LOST_DISK, Member, Role};
 use crate::raft::{Body, Config, Greeting, Incarnation, Message, Restored, Start};
-use crate::wire::handshake::{Handshake, PeerNote, ProcessInfo};
-use crate::wire::hello::{DiskIdPrefix, Hello};
+use crate::wire::handshake::{Handshake, NodeProcessInfo, PeerNote};
+use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 mod addresses;
 mod admission;
@@ -151,9 +151,10 @@ impl NodeSetup {
 
     /// `PEERS` has this peer on this data directory, at its fourth start.
     fn with_known_peer(mut self, peer: u64, on: u8) -> Self {
-        self.recovered
-            .last_starts
-            .insert(NodeId(peer), PeerStart { disk: disk(on), boot: 4, memory: None, disk_space: None });
+        self.recovered.last_starts.insert(
+            NodeId(peer),
+            PeerStartRecord { disk: disk(on), boot: 4, memory: None, disk_space: None },
+        );
         self
     }
 
@@ -175,7 +176,7 @@ impl NodeSetup {
 
     /// The membership of this node over a core and a map of the caller's.
     pub(in crate::node) fn new_membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
-        let hello = Hello {
+        let hello = MemberHello {
             protocol_min: if self.joins { Version::V2 } else { Version::V1 },
             protocol_max: self.max_protocol,
             features: 0,
@@ -187,10 +188,10 @@ impl NodeSetup {
             bootstrap: [self.bootstrap_hash_byte; 32],
             settings_text: format!("terms {}", self.bootstrap_hash_byte),
         };
-        let process = ProcessInfo { id: self.process, address: self.address.clone() };
+        let process = NodeProcessInfo { id: self.process, address: self.address.clone() };
         let join = (1..=3).filter(|_| self.joins).map(address).collect();
         let settings = MembershipSettings {
-            local: LocalNode { hello, process, peers: self.peers.clone(), join },
+            local: LocalNodeFacts { hello, process, peers: self.peers.clone(), join },
             listen: self.listen,
             dir: "/data".into(),
             wanted_role: WantedRole::Vote { replacing: None },
@@ -252,7 +253,7 @@ impl NodeSetup {
     }
 
     /// The admission with which this node starts.
-    pub(in crate::node) fn admission(&self) -> Arc<Admission> {
+    pub(in crate::node) fn admission(&self) -> Arc<PeerAdmission> {
         self.start().membership.admission
     }
 
@@ -297,12 +298,12 @@ impl MembershipEffects for RecordingHost {
         self.has_deleted_quarantine = true;
     }
 
-    fn publish_admission(&mut self, _admission: &Arc<Admission>) {}
+    fn publish_admission(&mut self, _admission: &Arc<PeerAdmission>) {}
     fn reconnect_peers(&mut self) {}
-    fn send_to_leader(&mut self, _question: LeaderRequest) {}
+    fn send_to_leader(&mut self, _question: RequestToLeader) {}
 }
 
-impl Observation for RecordingHost {}
+impl HostMeasurements for RecordingHost {}
 
 struct TestNode {
     membership: Membership,
@@ -311,7 +312,7 @@ struct TestNode {
 }
 
 impl TestNode {
-    fn admission(&self) -> &Admission {
+    fn admission(&self) -> &PeerAdmission {
         &self.membership.admission
     }
 
@@ -327,7 +328,7 @@ impl TestNode {
         self.membership.on_peer_event(
             event,
             &mut self.raft,
-            &mut EvictedLog::new(Vec::new()),
+            &mut EvictedLogReader::new(Vec::new()),
             &mut self.host,
         );
     }
@@ -344,12 +345,12 @@ impl TestNode {
     }
 
     /// A peer connects to this node. Returns why the peer is refused.
-    fn accept(&mut self, peer: &TestNode) -> Option<RefusalCause> {
+    fn accept(&mut self, peer: &TestNode) -> Option<HandshakeRefusalCause> {
         self.accept_seen_at(self.admission().local.process.address.clone(), peer)
     }
 
     /// A peer that sees this node at `seen_at` calls. Returns why the peer is refused.
-    fn accept_seen_at(&mut self, seen_at: Address, peer: &TestNode) -> Option<RefusalCause> {
+    fn accept_seen_at(&mut self, seen_at: Address, peer: &TestNode) -> Option<HandshakeRefusalCause> {
         let extension = peer
             .admission()
             .outbound_handshake_for(self.admission().incarnation().id, seen_at.socket().unwrap());
@@ -358,7 +359,7 @@ impl TestNode {
     }
 
     /// This node dials a peer at the address of its id. Returns why the peer is refused.
-    fn dial(&mut self, peer: &TestNode) -> Option<RefusalCause> {
+    fn dial(&mut self, peer: &TestNode) -> Option<HandshakeRefusalCause> {
         let own = &self.admission().local;
         let extension = peer.admission().handshake_for(own.hello.node, own.process.address.socket().unwrap());
         let contact = PeerHandshake {

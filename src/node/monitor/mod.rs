@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 pub use self::changes::{ClusterChanges, ClusterView};
 use super::io::local::LocalClients;
-use super::shared::SharedState;
+use super::shared::SharedNodeState;
 use super::stop::StopReason;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
@@ -23,7 +23,7 @@ use crate::wire::report::{NodeReport, Readiness};
 /// The time for a quorum to confirm the leader and for this node to catch up, in one readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long this node may take to say why it is not ready, once a deadline has passed.
-const NOT_READY_REASON_TIMEOUT: Duration = Duration::from_millis(200);
+const NOT_READY_REASON_QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 /// Between two tries at a full queue.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -42,7 +42,7 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 pub struct Monitor {
     pub(super) clerk: Clerk,
     pub(super) clients: LocalClients,
-    pub(crate) shared: Arc<SharedState>,
+    pub(crate) shared: Arc<SharedNodeState>,
     pub(super) stopped: watch::Receiver<bool>,
     pub(super) views: watch::Receiver<ClusterView>,
     /// For asking other members under this node's identity. `None` for a private map.
@@ -86,7 +86,8 @@ impl Monitor {
     /// As [`report`](Self::report).
     #[cfg(feature = "metrics")]
     pub async fn metrics_text(&self) -> Result<String> {
-        let text = prometheus_text::encode(&self.report().await?, &self.shared, self.expects_peers);
+        let text =
+            prometheus_text::encode_prometheus_text(&self.report().await?, &self.shared, self.expects_peers);
         text.map_err(|error| Error::Protocol(format!("the metrics cannot be encoded: {error}")))
     }
 
@@ -124,7 +125,7 @@ impl Monitor {
 
     /// Why this node serves no read, if it can tell.
     pub(super) async fn not_ready_error(&self) -> Option<Error> {
-        let report = tokio::time::timeout(NOT_READY_REASON_TIMEOUT, self.report()).await.ok()?.ok()?;
+        let report = tokio::time::timeout(NOT_READY_REASON_QUERY_TIMEOUT, self.report()).await.ok()?.ok()?;
         match report.readiness(None) {
             verdict @ Readiness::NotAMember { .. } => Some(Error::NotReady { why: verdict.to_string() }),
             _ => report.status.leader.is_none().then_some(Error::NoLeader),

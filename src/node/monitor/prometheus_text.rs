@@ -7,14 +7,14 @@ use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, Me
 
 use super::timings;
 use crate::node::host::LatencyKind;
-use crate::node::shared::SharedState;
+use crate::node::shared::SharedNodeState;
 use crate::wire::footprint::TableStatus;
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
 
-pub(super) fn encode(
+pub(super) fn encode_prometheus_text(
     report: &NodeReport,
-    shared: &SharedState,
+    shared: &SharedNodeState,
     expects_peers: bool,
 ) -> prometheus::Result<String> {
     let (mut all, status) = (MetricFamilies::default(), &report.status);
@@ -151,8 +151,10 @@ pub(super) fn encode(
     all.add_labelled("connections_refused_total", "QUIC connections that were refused.", "reason", refused);
 
     let timed = |timed, labels| histogram_metric(labels, &shared.latencies(timed));
-    let requests =
-        vec![timed(LatencyKind::Write, label("op", "write")), timed(LatencyKind::Read, label("op", "read"))];
+    let requests = vec![
+        timed(LatencyKind::Write, prometheus_label("op", "write")),
+        timed(LatencyKind::Read, prometheus_label("op", "read")),
+    ];
     let help = "From a request's arrival at the replica to its result; without watches, refusals and readiness checks.";
     all.add_family("request_duration_seconds", help, MetricType::HISTOGRAM, requests);
     let syncs = vec![timed(LatencyKind::Sync, Vec::new())];
@@ -210,7 +212,7 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
     all.add_unlabelled("table_repairs_total", "How often damaged tables were replaced.", tables.repairs);
 }
 
-fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, shared: &SharedState) {
+fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, shared: &SharedNodeState) {
     let peers = || members.members.iter().filter(|member| member.id != members.node);
     let is_connected = |id| u64::from(shared.connected_peer(raftmap_storage::types::NodeId(id)).is_some());
     let connected = peers().map(|peer| (peer.id, is_connected(peer.id)));
@@ -241,7 +243,11 @@ impl MetricFamilies {
         by: &str,
         values: impl IntoIterator<Item = (impl ToString, u64)>,
     ) {
-        self.add_samples(name, help, values.into_iter().map(|(text, value)| (label(by, text), value as f64)));
+        self.add_samples(
+            name,
+            help,
+            values.into_iter().map(|(text, value)| (prometheus_label(by, text), value as f64)),
+        );
     }
 
     fn add_samples(
@@ -276,7 +282,7 @@ impl MetricFamilies {
     }
 }
 
-fn label(name: &str, value: impl ToString) -> Vec<LabelPair> {
+fn prometheus_label(name: &str, value: impl ToString) -> Vec<LabelPair> {
     let mut pair = LabelPair::default();
     pair.set_name(name.into());
     pair.set_value(value.to_string());

@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::node::host::LatencyKind;
 
 /// The upper bound of the first bucket. Each further bound is twice the one before, up to 8.4 s.
-const FIRST_BUCKET_MICROS: u64 = 64;
-const BUCKET_BOUNDS: usize = 18;
+const FIRST_HISTOGRAM_BUCKET_MICROS: u64 = 64;
+const HISTOGRAM_BOUND_COUNT: usize = 18;
 
 /// One histogram for each kind of [`LatencyKind`]. Only the thread that runs the replica records.
 #[derive(Debug, Default)]
@@ -22,18 +22,19 @@ impl LatencyHistograms {
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     /// The last one counts what exceeds every bound.
-    buckets: [AtomicU64; BUCKET_BOUNDS + 1],
+    buckets: [AtomicU64; HISTOGRAM_BOUND_COUNT + 1],
     sum_micros: AtomicU64,
 }
 
 impl Histogram {
     pub(crate) fn record(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let doublings = u64::BITS - (micros.saturating_sub(1) / FIRST_BUCKET_MICROS).leading_zeros();
+        let doublings =
+            u64::BITS - (micros.saturating_sub(1) / FIRST_HISTOGRAM_BUCKET_MICROS).leading_zeros();
         // With one writer no read-modify-write instruction is needed.
         let add =
             |to: &AtomicU64, more| to.store(to.load(Ordering::Relaxed).wrapping_add(more), Ordering::Relaxed);
-        add(&self.buckets[BUCKET_BOUNDS.min(doublings as usize)], 1);
+        add(&self.buckets[HISTOGRAM_BOUND_COUNT.min(doublings as usize)], 1);
         add(&self.sum_micros, micros);
     }
 }
@@ -50,8 +51,9 @@ impl Histogram {
 
     /// Each bound in seconds, with the number of latencies up to it. The last bound is infinite.
     pub(crate) fn cumulative_buckets(&self) -> impl Iterator<Item = (f64, u64)> {
-        let bounds =
-            (0..BUCKET_BOUNDS).map(|at| (FIRST_BUCKET_MICROS << at) as f64 / 1e6).chain([f64::INFINITY]);
+        let bounds = (0..HISTOGRAM_BOUND_COUNT)
+            .map(|at| (FIRST_HISTOGRAM_BUCKET_MICROS << at) as f64 / 1e6)
+            .chain([f64::INFINITY]);
         bounds.zip(self.buckets.iter().scan(0, |sum, bucket| {
             *sum += bucket.load(Ordering::Relaxed);
             Some(*sum)
@@ -77,7 +79,7 @@ mod tests {
             .for_each(|took| histogram.record(took));
         let all: Vec<_> = histogram.cumulative_buckets().collect();
         assert_eq!(all[..3], [(0.000_064, 2), (0.000_128, 4), (0.000_256, 5)]);
-        assert_eq!(all[BUCKET_BOUNDS - 1..], [(8.388_608, 5), (f64::INFINITY, 6)]);
+        assert_eq!(all[HISTOGRAM_BOUND_COUNT - 1..], [(8.388_608, 5), (f64::INFINITY, 6)]);
         assert_eq!(histogram.sum_seconds(), 9.000_386);
         assert_eq!(histogram.with_zero_latencies(10).cumulative_buckets().nth(1), Some((0.000_128, 14)));
     }

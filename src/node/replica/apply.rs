@@ -20,8 +20,8 @@ use self::responses::ResponseBatcher;
 use super::pending::PendingRequests;
 use super::reads::watches::Watches;
 use super::writes::stages::WriteLatencies;
-use super::{Host, Job, Replica};
-use crate::kv::{Effect, Outcome};
+use super::{BackgroundJob, Replica, ReplicaHost};
+use crate::kv::{ApplyOutcome, KeyEffect};
 use crate::node::stop::{StopReason, chain};
 use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::{TableJob, storage_stop_reason};
@@ -30,9 +30,9 @@ use crate::raft::entry::{self, Kind};
 use crate::wire::client::response_for_outcome;
 
 /// Responses leave after this many indexes, so that in-process callers run while the next ones are applied.
-const INDEXES_PER_REPLY: u64 = 64;
+const APPLIED_INDEXES_PER_RESPONSE_FLUSH: u64 = 64;
 /// Ticks between a failed read and the next try of its batch.
-const READ_RETRY_TICKS: u32 = 10;
+const APPLY_READ_RETRY_TICKS: u32 = 10;
 
 /// The committed entries that the map has yet to take.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ struct UnsentResponses {
 }
 
 /// Passes the results of writes on to watches and clients.
-struct ResultDispatcher<'a, H> {
+struct WriteResultDispatcher<'a, H> {
     now: Duration,
     watches: &'a mut Watches,
     pending: &'a mut PendingRequests,
@@ -92,7 +92,7 @@ impl Replica {
         &mut self,
         now: Duration,
         committed: Vec<Entry>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
         self.write_latencies.on_committed(last, now);
@@ -104,7 +104,11 @@ impl Replica {
     }
 
     /// Applies as much of the backlog as it can without waiting. Returns whether that was anything.
-    pub(super) fn apply_backlog(&mut self, now: Duration, host: &mut impl Host) -> Result<bool, StopReason> {
+    pub(super) fn apply_backlog(
+        &mut self,
+        now: Duration,
+        host: &mut impl ReplicaHost,
+    ) -> Result<bool, StopReason> {
         if self.backlog.is_empty() {
             self.raft.hold_committed(self.awaits_repair(), false);
             return Ok(false);
@@ -150,7 +154,7 @@ impl Replica {
     }
 
     /// Applies the first entries of the backlog, or gives them to a job. Raft's own entries end a batch, and read no table.
-    fn apply_next_batch(&mut self, now: Duration, host: &mut impl Host) -> Result<(), StopReason> {
+    fn apply_next_batch(&mut self, now: Duration, host: &mut impl ReplicaHost) -> Result<(), StopReason> {
         let holds_commands =
             |entry: &&Entry| matches!(entry::kind(&entry.payload), Ok(Kind::Command | Kind::Span));
         let commands = self.backlog.entries.iter().take_while(holds_commands);
@@ -166,7 +170,7 @@ impl Replica {
                 sometimes!("a batch of entries went to a job");
                 let (map, entries, keys_max) =
                     (self.map.blocking_clone(), commands.cloned().collect(), self.tables.sizes.batch_keys);
-                host.start_job(Job::Tables(TableJob::Apply(
+                host.start_job(BackgroundJob::Tables(TableJob::Apply(
                     ApplyBatch { map, entries, tree_bytes_max, keys_max }.into(),
                 )));
                 self.backlog.has_running_job = true;
@@ -179,7 +183,7 @@ impl Replica {
         &mut self,
         now: Duration,
         result: Result<AppliedBatch, ApplyBatchError>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         match result {
             Ok(applied) if applied.base == self.map.applied() && !self.awaits_repair() => {
@@ -187,11 +191,11 @@ impl Replica {
             }
             Ok(late) => {
                 sometimes!("a snapshot overtook a batch of entries");
-                host.start_job(Job::DropMap { map: late.map });
+                host.start_job(BackgroundJob::DropMap { map: late.map });
             }
             Err(ApplyBatchError::Entry(fault)) => return Err(fault),
             Err(ApplyBatchError::Table(error)) => {
-                self.backlog.retry_ticks = READ_RETRY_TICKS;
+                self.backlog.retry_ticks = APPLY_READ_RETRY_TICKS;
                 if let Some(damage) = TableDamage::from_read_error(&error) {
                     sometimes!("a batch of entries met damage");
                     self.on_needed_block_damaged(damage, host);
@@ -205,7 +209,7 @@ impl Replica {
     }
 
     /// Makes the state after a batch the map's, in one step.
-    fn adopt_applied_batch(&mut self, now: Duration, applied: AppliedBatch, host: &mut impl Host) {
+    fn adopt_applied_batch(&mut self, now: Duration, applied: AppliedBatch, host: &mut impl ReplicaHost) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
         entries.iter().for_each(|entry| {
             self.membership.before_applying_command(entry, &self.map, &mut self.raft, host)
@@ -221,7 +225,7 @@ impl Replica {
         let (mut unsent, Self { watches, pending, write_latencies, .. }) =
             (UnsentResponses::new(host), self as &mut Self);
         let mut answering =
-            ResultDispatcher { now, watches, pending, write_latencies, unsent: &mut unsent, host };
+            WriteResultDispatcher { now, watches, pending, write_latencies, unsent: &mut unsent, host };
         applied.outcomes.into_iter().for_each(|(position, outcome)| answering.on_outcome(position, outcome));
         unsent.send(&mut self.write_latencies, host);
         drop(before);
@@ -232,7 +236,7 @@ impl Replica {
         &mut self,
         now: Duration,
         entries: &[Entry],
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         self.withdraw_lent_map(host);
         let mut unsent = UnsentResponses::new(host);
@@ -245,12 +249,12 @@ impl Replica {
         applied.map(|()| self.after_apply(entries, host))
     }
 
-    fn after_apply(&mut self, entries: &[Entry], host: &mut impl Host) {
+    fn after_apply(&mut self, entries: &[Entry], host: &mut impl ReplicaHost) {
         let Some(last) = entries.last() else { return };
         self.raft.applied(last.position.index);
         self.quota_accounting.release_through(last.position.index);
-        self.pace_snapshot(host);
-        self.pace_merges(entries, host);
+        self.throttle_snapshot_writing(host);
+        self.throttle_merges(entries, host);
         self.membership.on_entry_applied(last, self.soft_state.term);
     }
 
@@ -258,7 +262,7 @@ impl Replica {
         &mut self,
         now: Duration,
         entry: &Entry,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
         unsent: &mut UnsentResponses,
     ) -> Result<(), StopReason> {
         let position = entry.position;
@@ -277,7 +281,7 @@ impl Replica {
                 match apply_commands(
                     map,
                     entry,
-                    &mut ResultDispatcher { now, watches, pending, write_latencies, unsent, host },
+                    &mut WriteResultDispatcher { now, watches, pending, write_latencies, unsent, host },
                 ) {
                     Ok(transactions) => self.count_span_transactions(transactions),
                     Err(ApplyBatchError::Entry(fault)) => return Err(fault),
@@ -296,29 +300,29 @@ impl Replica {
     }
 }
 
-impl<H: Host> WriteObserver for ResultDispatcher<'_, H> {
-    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
+impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
+    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
         self.watches.on_key_changed(index, key, effect);
     }
 
     /// Answers the requests that wait for the command at `position`.
-    fn on_outcome(&mut self, position: Position, outcome: Outcome) {
+    fn on_outcome(&mut self, position: Position, outcome: ApplyOutcome) {
         let (body, is_batched) = (response_for_outcome(outcome), self.pending.next_write_is_batched());
         let requesters = self.pending.take_requesters_at(self.now, position, self.host);
         requesters.for_each(|requester| self.unsent.responses.push(requester, &body, is_batched));
         self.unsent.indexes += 1;
-        if self.unsent.indexes == INDEXES_PER_REPLY {
+        if self.unsent.indexes == APPLIED_INDEXES_PER_RESPONSE_FLUSH {
             self.unsent.send(self.write_latencies, self.host);
         }
     }
 }
 
 impl UnsentResponses {
-    fn new(host: &impl Host) -> Self {
+    fn new(host: &impl ReplicaHost) -> Self {
         Self { responses: ResponseBatcher::default(), indexes: 0, since: host.monotonic_time() }
     }
 
-    fn send(&mut self, stages: &mut WriteLatencies, host: &mut impl Host) {
+    fn send(&mut self, stages: &mut WriteLatencies, host: &mut impl ReplicaHost) {
         let (ResponseBatcher { list, request_count }, done) =
             (std::mem::take(&mut self.responses), host.monotonic_time());
         host.reply_all(list);

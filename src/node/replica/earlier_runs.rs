@@ -6,18 +6,18 @@
 
 use std::time::Duration;
 
-use super::private_time::{PrivateTime, WallClock};
-use super::{Host, Replica};
-use crate::kv::{Command, LogTime, Owner, Proposal, Request, RequestId, SessionId, Write};
+use super::private_time::{PrivateMapClocks, WallClockMapping};
+use super::{Replica, ReplicaHost};
+use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::raft::{RoleKind, Version};
 use crate::wire::client::Refusal;
 
 /// The most sessions, and the most leased keys, that one round removes.
-const REMOVED_PER_ROUND: usize = 16_384;
+const REMOVALS_PER_CLEANUP_ROUND_MAX: usize = 16_384;
 /// The most ticks of one round. Each removes a thousand expired keys.
-const TICKS_PER_ROUND: usize = 64;
+const EXPIRY_ENTRIES_PER_CLEANUP_ROUND_MAX: usize = 64;
 /// How long reads wait for a snapshot that makes room in a full log.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+const CLEANUP_SNAPSHOT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The removal of what earlier runs have left.
 #[derive(Debug, Default)]
@@ -31,15 +31,15 @@ pub(super) struct StartupCleanup {
 
 impl Replica {
     /// Makes this the replica of a private map. Call it before the first input. With `wall_clock`, log time follows that clock.
-    pub fn begin_private_run(&mut self, wall_clock: Option<WallClock>) {
+    pub fn start_as_private_map(&mut self, wall_clock: Option<WallClockMapping>) {
         // A private map has no option with which to keep version 1, and most of its calls need version 2.
         self.raft.skip_upgrade_wait(Version::V2);
-        self.private_time = Some(PrivateTime::new(wall_clock, &mut self.expiry));
+        self.private_time = Some(PrivateMapClocks::new(wall_clock, &mut self.expiry));
         self.cleanup = Some(StartupCleanup::default());
     }
 
     /// Whether the map may still hold what earlier runs have left, and reads wait for its removal. They do not on a full disk.
-    pub fn awaits_cleanup(&self) -> bool {
+    pub fn awaits_startup_cleanup(&self) -> bool {
         self.cleanup.as_ref().is_some_and(|cleanup| !cleanup.is_stalled) && !self.is_disk_full()
     }
 
@@ -53,7 +53,7 @@ impl Replica {
     }
 
     /// Proposes the next round once the previous one is applied. Returns whether that has made more work ready.
-    pub(super) fn advance_cleanup(&mut self, now: Duration, host: &mut impl Host) -> bool {
+    pub(super) fn advance_startup_cleanup(&mut self, now: Duration, host: &mut impl ReplicaHost) -> bool {
         let Some(StartupCleanup { started_at, is_stalled: was_stalled }) = self.cleanup else { return false };
         let last = self.raft.last_index();
         if self.soft_state.role != RoleKind::Leader
@@ -64,36 +64,38 @@ impl Replica {
         }
         self.update_private_log_time(now, host);
         let (since, at) = started_at.unwrap_or_else(|| (now, self.expiry.log_time_at(now)));
-        let proposed = self.propose_removals(at);
+        let proposed = self.propose_startup_removals(at);
         let has_proposed = self.raft.last_index() > last;
         if proposed.is_ok() && !has_proposed {
             self.cleanup = None;
             return true;
         }
-        let is_stalled = !has_proposed && (self.raft.has_room() || now >= since + SNAPSHOT_TIMEOUT);
+        let is_stalled =
+            !has_proposed && (self.raft.has_room() || now >= since + CLEANUP_SNAPSHOT_WAIT_TIMEOUT);
         self.cleanup = Some(StartupCleanup { started_at: Some((since, at)), is_stalled });
         has_proposed || is_stalled && !was_stalled
     }
 
-    fn propose_removals(&mut self, at: LogTime) -> Result<(), Refusal> {
+    fn propose_startup_removals(&mut self, at: LogTime) -> Result<(), Refusal> {
         let map = self.map.clone();
         let mut propose = |request| match self.raft.no_space() {
             true => Err(Refusal::NoSpace),
             false => self.append_proposal(Proposal { at, request }),
         };
-        for (session, owner) in map.session_owners().take(REMOVED_PER_ROUND) {
+        for (session, owner) in map.session_owners().take(REMOVALS_PER_CLEANUP_ROUND_MAX) {
             propose(Request::Close { owner, session })?;
         }
         // Deletes need a session, for which the table must have room.
-        if map.sessions_len() <= REMOVED_PER_ROUND && map.leased_keys().next().is_some() {
-            let owner = Owner::default();
+        if map.sessions_len() <= REMOVALS_PER_CLEANUP_ROUND_MAX && map.leased_keys().next().is_some() {
+            let owner = SessionOwner::default();
             let session = SessionId(propose(Request::Open { owner })?.index.0);
-            for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(REMOVED_PER_ROUND)) {
+            for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(REMOVALS_PER_CLEANUP_ROUND_MAX)) {
                 let id = RequestId { session, sequence, acked_below: sequence };
                 propose(Request::Write { owner, write: Write { id, command: Command::Delete { key } } })?;
             }
             propose(Request::Close { owner, session })?;
         }
-        (0..map.ticks_to_expire(at, TICKS_PER_ROUND)).try_for_each(|_| propose(Request::Tick).map(drop))
+        (0..map.ticks_needed_to_expire_keys(at, EXPIRY_ENTRIES_PER_CLEANUP_ROUND_MAX))
+            .try_for_each(|_| propose(Request::Tick).map(drop))
     }
 }

@@ -9,7 +9,7 @@ use crate::kv::{LogTime, StateMachine};
 
 /// Maximum time counted between two clock readings. A leader reads the clock at each tick, so a longer gap means that its process
 /// was paused, and perhaps all others too.
-pub(super) const CLOCK_STEP_MAX: Duration = Duration::from_secs(1);
+pub(super) const LOG_CLOCK_STEP_MAX: Duration = Duration::from_secs(1);
 
 /// Ticks between two entries that only advance log time.
 const TIME_ENTRY_INTERVAL_TICKS: u32 = 100;
@@ -17,14 +17,14 @@ const TIME_ENTRY_INTERVAL_TICKS: u32 = 100;
 const TTL_TIME_ENTRY_INTERVAL_TICKS: u32 = 10;
 /// Log time that may pass without an entry while there are keys with a TTL. The next leader continues from the last entry, so a
 /// leader change extends a TTL by this much at most.
-const UNWRITTEN_MS_MAX: u64 = 5_000;
+const UNLOGGED_TIME_MS_MAX: u64 = 5_000;
 /// Log time that may pass without an entry at the start of a term, while there are keys with a TTL. The allowance doubles up to
-/// `UNWRITTEN_MS_MAX`, so that at least half of a short term's time counts towards TTLs.
-const UNWRITTEN_MS_MIN: u64 = 250;
+/// `UNLOGGED_TIME_MS_MAX`, so that at least half of a short term's time counts towards TTLs.
+const UNLOGGED_TIME_MS_AT_TERM_START: u64 = 250;
 
 /// For what, besides expired keys, the leader proposes an entry that only advances log time.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TimeEntryPolicy {
+pub(super) struct LogTimeEntryPolicy {
     pub(super) expires_sessions: bool,
     /// So that the next leader can continue from there, while there are keys with a TTL.
     pub(super) writes_log_time: bool,
@@ -42,12 +42,12 @@ pub(super) struct LogClock {
     latest: LogTime,
     /// Ticks until the next entry that only advances log time may be proposed.
     ticks_until_entry: u32,
-    pub(super) policy: TimeEntryPolicy,
+    pub(super) policy: LogTimeEntryPolicy,
 }
 
 impl LogClock {
     pub(super) fn new(latest: LogTime) -> Self {
-        let policy = TimeEntryPolicy { expires_sessions: true, writes_log_time: true };
+        let policy = LogTimeEntryPolicy { expires_sessions: true, writes_log_time: true };
         Self {
             base: latest,
             elapsed: Duration::ZERO,
@@ -71,7 +71,7 @@ impl LogClock {
 
     /// The log time for an entry created `now`. Must also be called at each tick.
     pub(super) fn log_time_at(&mut self, now: Duration) -> LogTime {
-        self.elapsed += now.saturating_sub(self.last_reading).min(CLOCK_STEP_MAX);
+        self.elapsed += now.saturating_sub(self.last_reading).min(LOG_CLOCK_STEP_MAX);
         self.last_reading = self.last_reading.max(now);
         let led = u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX);
         self.latest = self.latest.max(LogTime(self.base.0.saturating_add(led)));
@@ -86,10 +86,12 @@ impl LogClock {
     }
 
     /// Counts the whole time since the latest reading, if the host may have slept through it. It was paused if it woke up late.
-    pub(super) fn count_sleep(&mut self, now: Duration, map: &StateMachine) {
+    pub(super) fn count_time_asleep(&mut self, now: Duration, map: &StateMachine) {
         let slept = now.saturating_sub(self.last_reading);
-        if slept > CLOCK_STEP_MAX
-            && self.time_until_next_entry(map).is_some_and(|due| slept <= due.saturating_add(CLOCK_STEP_MAX))
+        if slept > LOG_CLOCK_STEP_MAX
+            && self
+                .time_until_next_entry(map)
+                .is_some_and(|due| slept <= due.saturating_add(LOG_CLOCK_STEP_MAX))
         {
             (self.elapsed, self.last_reading) = (self.elapsed + slept, now);
         }
@@ -99,7 +101,8 @@ impl LogClock {
     /// The log time at which an entry is due that only advances it.
     fn next_entry_time(&self, map: &StateMachine) -> Option<LogTime> {
         let (key_expiry, logged) = (map.next_key_expiry(), map.log_time().0);
-        let unwritten = logged.saturating_sub(self.base.0).clamp(UNWRITTEN_MS_MIN, UNWRITTEN_MS_MAX);
+        let unwritten =
+            logged.saturating_sub(self.base.0).clamp(UNLOGGED_TIME_MS_AT_TERM_START, UNLOGGED_TIME_MS_MAX);
         let checkpoint = key_expiry
             .filter(|_| self.policy.writes_log_time)
             .map(|_| LogTime(logged.saturating_add(unwritten)));

@@ -6,10 +6,10 @@ use super::Replica;
 use crate::config::ticks;
 
 /// The most ticks that a replica with peers defers: waking up costs more than the work of an idle tick.
-const DEFERRED_TICKS_MAX: u32 = 8;
+const IDLE_DEFERRED_TICKS_MAX: u32 = 8;
 /// The longest sleep while a timer counts ticks. After a longer one the host delivers this many ticks, so that each periodic check,
 /// such as that of the memory limit, runs before the next request.
-pub const SLEEP_TICKS_MAX: u32 = 300;
+pub const IDLE_SLEEP_TICKS_MAX: u32 = 300;
 
 impl Replica {
     /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
@@ -32,15 +32,15 @@ impl Replica {
             && self.tables.merges.has_no_retry_pending()
             && !self.is_disk_full();
         if !is_at_rest {
-            return self.raft.ticks_until_due().min(DEFERRED_TICKS_MAX);
+            return self.raft.ticks_until_due().min(IDLE_DEFERRED_TICKS_MAX);
         }
         let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
-        let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(SLEEP_TICKS_MAX);
+        let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(IDLE_SLEEP_TICKS_MAX);
         // A reader on another thread does not say when it lets go of a replaced table.
-        let retired = (!self.tables.retired.is_empty()).then_some(SLEEP_TICKS_MAX);
+        let retired = (!self.tables.retired.is_empty()).then_some(IDLE_SLEEP_TICKS_MAX);
         let counted =
             [self.watches.ticks_until_timeout(), read_snapshots, retired, self.tables.ticks_until_sweep]
-                .map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
+                .map(|ticks| Some(ticks?.min(IDLE_SLEEP_TICKS_MAX)));
         counted
             .into_iter()
             .chain([self.time_until_expiry_check().map(ticks), self.ticks_until_scrub_step()])

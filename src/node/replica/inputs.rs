@@ -6,8 +6,8 @@ use raftmap_storage::types::Entry;
 
 use super::Replica;
 use super::leaving::ShutdownTimers;
-use super::writes::rounds::QueuedRequest;
-use crate::node::host::{Host, Input, Job, LatencyKind, Requester, SyncReport};
+use super::writes::rounds::QueuedWriteRequest;
+use crate::node::host::{BackgroundJob, LatencyKind, LogSyncReport, ReplicaHost, ReplicaInput, Requester};
 use crate::node::log::evicted::UnreadableEntry;
 use crate::node::membership::PeerEvent;
 use crate::node::stop::{StopReason, chain};
@@ -17,27 +17,27 @@ use crate::wire::handshake::PeerNote;
 
 impl Replica {
     /// Takes one input. `now` is the host's monotonic clock, from which only log time is derived.
-    pub fn step(&mut self, now: Duration, input: Input, host: &mut impl Host) {
+    pub fn step(&mut self, now: Duration, input: ReplicaInput, host: &mut impl ReplicaHost) {
         match input {
-            Input::Tick => self.tick(now, host),
-            Input::Peer { from, message } => {
+            ReplicaInput::Tick => self.tick(now, host),
+            ReplicaInput::Peer { from, message } => {
                 if let Some(message) = self.membership.filter_message(from, message, host) {
                     self.raft.step(from, message);
                 }
             }
-            Input::Connection(event) => self.on_peer_event(event, host),
-            Input::LeaderResponded(response) => {
+            ReplicaInput::Connection(event) => self.on_peer_event(event, host),
+            ReplicaInput::LeaderResponded(response) => {
                 self.membership.on_leader_response(response, &self.raft, host)
             }
-            Input::ProbeFinished(address, responder) => {
+            ReplicaInput::ProbeFinished(address, responder) => {
                 self.membership.on_probe_finished(address, responder, host);
                 self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
                 host.publish_view(self.cluster_view());
             }
-            Input::Client { client, owner, request } => {
+            ReplicaInput::Client { client, owner, request } => {
                 self.handle_client_request(now, client, owner, request, host)
             }
-            Input::Durable(durable) => {
+            ReplicaInput::Durable(durable) => {
                 host.record_latency(LatencyKind::Sync, durable.sync_duration);
                 if durable.through.is_none() && self.raft.no_space() {
                     self.abort_compaction(Refusal::NoSpace, host);
@@ -49,45 +49,45 @@ impl Replica {
                     self.send_table_report_if_changed(host);
                 }
             }
-            Input::Compact { requester, condition } => {
+            ReplicaInput::Compact { requester, condition } => {
                 self.queue_compaction_request(requester, condition, host)
             }
-            Input::Reclaimed { outcome, no_space, disk } => {
+            ReplicaInput::Reclaimed { outcome, no_space, disk } => {
                 if no_space != self.raft.no_space() {
-                    self.step(now, Input::NoSpace(no_space), host);
+                    self.step(now, ReplicaInput::NoSpace(no_space), host);
                 }
                 self.on_log_space_reclaimed(outcome, &disk, host);
             }
-            Input::EvictedRead(entries) => self.on_evicted_read(entries, host),
-            Input::SnapshotWritten(result) => {
+            ReplicaInput::EvictedRead(entries) => self.on_evicted_read(entries, host),
+            ReplicaInput::SnapshotWritten(result) => {
                 let is_written = result.is_ok();
                 self.counters.snapshots_written += u64::from(is_written);
                 self.on_snapshot_written(result, host);
                 self.send_snapshot_to_waiting_peers(is_written, host);
             }
-            Input::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, host),
-            Input::SnapshotSent { peer, result } => self.on_snapshot_sent(peer, result),
-            Input::SnapshotDamaged(snapshot) => {
+            ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, host),
+            ReplicaInput::SnapshotSent { peer, result } => self.on_snapshot_sent(peer, result),
+            ReplicaInput::SnapshotDamaged(snapshot) => {
                 self.snapshot.mark_damaged(snapshot);
                 self.transfers.drop_streams_of(snapshot);
             }
-            Input::Tables(event) => self.on_table_event(now, event, host),
-            Input::NoSpace(no_space) => {
+            ReplicaInput::Tables(event) => self.on_table_event(now, event, host),
+            ReplicaInput::NoSpace(no_space) => {
                 self.raft.set_no_space(no_space);
                 self.drop_trailing_log_if_disk_full();
             }
-            Input::Failed(fault) => self.fault = Some(fault),
-            Input::BeginShutdown => {
+            ReplicaInput::Failed(fault) => self.fault = Some(fault),
+            ReplicaInput::BeginShutdown => {
                 self.begin_write_round(now, host);
                 self.shutdown = Some(ShutdownTimers::INITIAL);
                 self.transfer_leadership_if_stopping(now);
             }
-            Input::Stop => {
+            ReplicaInput::Stop => {
                 self.withdraw_lent_map(host);
                 self.membership.sync_commit_mark(&self.raft, host);
                 self.compaction.refuse_all(host);
                 for Requester { client, id } in
-                    self.rounds.take_queued().iter().flat_map(QueuedRequest::requesters)
+                    self.rounds.take_queued().iter().flat_map(QueuedWriteRequest::requesters)
                 {
                     host.reply(client, Response { id, body: Err(Refusal::Stopping) });
                 }
@@ -100,7 +100,7 @@ impl Replica {
         }
     }
 
-    fn on_peer_event(&mut self, event: PeerEvent, host: &mut impl Host) {
+    fn on_peer_event(&mut self, event: PeerEvent, host: &mut impl ReplicaHost) {
         let connected = if let PeerEvent::Connected(contact) = &event { Some(contact.id) } else { None };
         let disconnected = if let PeerEvent::Disconnected(peer) = event { Some(peer) } else { None };
         if let PeerEvent::Note(peer, PeerNote::Tables(report)) = event {
@@ -112,11 +112,11 @@ impl Replica {
         self.evicted
             .take_next_read()
             .into_iter()
-            .for_each(|read_job| host.start_job(Job::ReadEvicted(read_job)));
+            .for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
         self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
     }
 
-    fn on_durable(&mut self, now: Duration, durable: SyncReport) {
+    fn on_durable(&mut self, now: Duration, durable: LogSyncReport) {
         self.disk.syncs.record(durable.sync_duration);
         durable.through.into_iter().for_each(|through| self.write_latencies.on_durable(through, now));
         self.record_disk_usage(&durable);
@@ -134,7 +134,7 @@ impl Replica {
         self.evicted.drop_segments_through(self.raft.forget_evicted());
     }
 
-    pub(super) fn record_disk_usage(&mut self, durable: &SyncReport) {
+    pub(super) fn record_disk_usage(&mut self, durable: &LogSyncReport) {
         self.disk.counters = durable.counters;
         self.disk.disk_bytes = durable.disk_bytes;
         self.disk.log_bytes = durable.log_bytes;
@@ -142,7 +142,7 @@ impl Replica {
         self.disk.free_bytes = durable.free_bytes;
     }
 
-    fn on_evicted_read(&mut self, entries: Result<Vec<Entry>, ReadError>, host: &mut impl Host) {
+    fn on_evicted_read(&mut self, entries: Result<Vec<Entry>, ReadError>, host: &mut impl ReplicaHost) {
         match self.evicted.on_read_finished(entries) {
             Ok(()) => {}
             Err(UnreadableEntry { from, error }) if from <= self.raft.snapshot_index() => {
@@ -155,14 +155,14 @@ impl Replica {
             }
         }
         self.raft.on_evicted_read();
-        self.membership.answer_mark_comparisons(&self.raft, &mut self.evicted, host);
+        self.membership.answer_commit_mark_comparisons(&self.raft, &mut self.evicted, host);
         self.evicted
             .take_next_read()
             .into_iter()
-            .for_each(|read_job| host.start_job(Job::ReadEvicted(read_job)));
+            .for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
     }
 
-    pub(super) fn tick(&mut self, now: Duration, host: &mut impl Host) {
+    pub(super) fn tick(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let is_held = self.membership.is_held_in_startup_check(&self.raft);
         if !is_held {
             self.raft.tick();

@@ -7,9 +7,9 @@ use super::Replica;
 use crate::raft::RoleKind;
 
 /// Maximum ticks that a stopping node waits for a membership change, which takes three round trips and two syncs.
-const MEMBERSHIP_CHANGE_TIMEOUT_TICKS: u32 = 200;
+const SHUTDOWN_MEMBERSHIP_WAIT_TICKS: u32 = 200;
 /// Maximum ticks that a stopping leader waits for its successor: a supervisor may give the node no more than a second.
-const TRANSFER_TIMEOUT_TICKS: u32 = 50;
+const SHUTDOWN_LEADER_TRANSFER_TICKS: u32 = 50;
 
 /// How many more ticks a stopping node waits.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +22,7 @@ pub(super) struct ShutdownTimers {
 
 impl ShutdownTimers {
     pub(super) const INITIAL: Self =
-        Self { membership_change_ticks: MEMBERSHIP_CHANGE_TIMEOUT_TICKS, transfer_ticks: None };
+        Self { membership_change_ticks: SHUTDOWN_MEMBERSHIP_WAIT_TICKS, transfer_ticks: None };
 
     pub(super) fn tick(self) -> Self {
         let transfer_ticks = self.transfer_ticks.map(|ticks| ticks.saturating_sub(1));
@@ -36,7 +36,7 @@ impl Replica {
         let Some(leaving @ ShutdownTimers { transfer_ticks: None, .. }) = self.shutdown else { return };
         if !self.awaits_membership_change(leaving) {
             self.write_log_time(now);
-            let ticks = if self.raft.transfer_leadership() { TRANSFER_TIMEOUT_TICKS } else { 0 };
+            let ticks = if self.raft.transfer_leadership() { SHUTDOWN_LEADER_TRANSFER_TICKS } else { 0 };
             self.shutdown = Some(ShutdownTimers { transfer_ticks: Some(ticks), ..leaving });
         }
     }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId};
 
-use super::{Host, Replica, Requester};
+use super::{Replica, ReplicaHost, Requester};
 use crate::node::monitor::ClusterView;
 use crate::raft::membership::configuration::{ANY_DISK, Configuration, Member, Role};
 use crate::raft::{Incarnation, RoleKind, Status, Tolerance, VoterCheck};
@@ -36,7 +36,7 @@ impl MemberListRequests {
         self.queued.len() + self.running.iter().map(|(_, requesters)| requesters.len()).sum::<usize>()
     }
 
-    pub(super) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl Host) {
+    pub(super) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         let running = self.running.drain(..).flat_map(|(_, requesters)| requesters);
         for Requester { client, id } in running.chain(self.queued.drain(..)) {
             host.reply(client, Response { id, body: Err(refusal.clone()) });
@@ -45,7 +45,7 @@ impl MemberListRequests {
 }
 
 impl Replica {
-    pub(super) fn handle_members_request(&mut self, requester: Requester, host: &mut impl Host) {
+    pub(super) fn handle_members_request(&mut self, requester: Requester, host: &mut impl ReplicaHost) {
         if self.raft.soft_state().role != RoleKind::Leader {
             self.reply_members(&[requester], None, host);
         } else if self.member_requests.len() >= self.config.pending_max {
@@ -57,7 +57,7 @@ impl Replica {
 
     /// Begins a check for the queued requests, and answers those whose check has ended. Its heartbeats leave with
     /// the next `Ready`.
-    pub(super) fn answer_members_requests(&mut self, host: &mut impl Host) {
+    pub(super) fn answer_members_requests(&mut self, host: &mut impl ReplicaHost) {
         let requests = &mut self.member_requests;
         if !requests.queued.is_empty()
             && !requests.latest_check.is_some_and(|check| self.raft.is_check_from_this_tick(&check))
@@ -81,7 +81,7 @@ impl Replica {
         }
     }
 
-    fn reply_members(&self, requesters: &[Requester], tolerates: Option<u32>, host: &mut impl Host) {
+    fn reply_members(&self, requesters: &[Requester], tolerates: Option<u32>, host: &mut impl ReplicaHost) {
         // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
         let knows_commit =
             self.soft_state.role == RoleKind::Leader && self.map.applied().term == self.soft_state.term;

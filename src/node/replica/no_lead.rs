@@ -12,13 +12,13 @@ use crate::raft::{PeerStatus, RoleKind};
 /// A successor was heard at most this long ago. Writes are refused during a transfer, so none is tried towards a silent member.
 const SUCCESSOR_SILENCE_MS_MAX: u64 = 100;
 /// A new leader waits this long, so that a client that asked for it hears why it will not stay.
-const FIRST_TRANSFER_DELAY: Duration = Duration::from_millis(250);
+const FIRST_LEADER_TRANSFER_DELAY: Duration = Duration::from_millis(250);
 /// The shortest and the longest pause between two transfers.
-const TRANSFER_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const LEADER_TRANSFER_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// The latest transfer.
 #[derive(Debug, Default)]
-pub(super) struct NoLeadTransfers {
+pub(super) struct LeaderTransferSchedule {
     last_target: Option<NodeId>,
     last_transfer_at: Duration,
     /// The time until the next may begin.
@@ -27,9 +27,9 @@ pub(super) struct NoLeadTransfers {
     followed_at: Duration,
 }
 
-impl NoLeadTransfers {
+impl LeaderTransferSchedule {
     fn is_transfer_due(&self, now: Duration) -> bool {
-        now >= self.last_transfer_at + self.backoff && now >= self.followed_at + FIRST_TRANSFER_DELAY
+        now >= self.last_transfer_at + self.backoff && now >= self.followed_at + FIRST_LEADER_TRANSFER_DELAY
     }
 
     /// The successor, in turn. The pause doubles while transfers fail, or leadership comes back from such a voter
@@ -37,8 +37,11 @@ impl NoLeadTransfers {
     fn choose_successor(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
         let to = *able.iter().find(|id| Some(**id) > self.last_target).or(able.first())?;
         let is_again = now < self.last_transfer_at + 2 * self.backoff;
-        self.backoff =
-            if is_again { TRANSFER_BACKOFF_RANGE.1.min(2 * self.backoff) } else { TRANSFER_BACKOFF_RANGE.0 };
+        self.backoff = if is_again {
+            LEADER_TRANSFER_BACKOFF_RANGE.1.min(2 * self.backoff)
+        } else {
+            LEADER_TRANSFER_BACKOFF_RANGE.0
+        };
         (self.last_target, self.last_transfer_at) = (Some(to), now);
         Some(to)
     }
@@ -90,9 +93,9 @@ mod tests {
 
     #[test]
     fn a_no_lead_voter_rotates_its_transfer_targets_and_backs_off() {
-        let (mut no_lead, able) = (NoLeadTransfers::default(), [NodeId(1), NodeId(2)]);
+        let (mut no_lead, able) = (LeaderTransferSchedule::default(), [NodeId(1), NodeId(2)]);
         let mut due = |second| {
-            let now = FIRST_TRANSFER_DELAY + Duration::from_secs(second);
+            let now = FIRST_LEADER_TRANSFER_DELAY + Duration::from_secs(second);
             no_lead
                 .is_transfer_due(now)
                 .then(|| no_lead.choose_successor(now, &able))

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Index, Position};
 
-use super::{ClientId, Host, LatencyKind, Requester};
-use crate::kv::{Fingerprint, Owner, SessionId};
+use super::{ClientId, LatencyKind, ReplicaHost, Requester};
+use crate::kv::{SessionId, SessionOwner, WriteFingerprint};
 use crate::raft::ReadId;
 use crate::wire::client::{Query, Refusal, Response};
 
 /// Maximum bytes of the queries of all pending reads. Overflow gets [`Refusal::Busy`].
-const READ_BYTES_MAX: usize = 64 << 20;
+const PENDING_READ_BYTES_MAX: usize = 64 << 20;
 
 /// A pending read, and the destination of its response.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct ReadWaiter {
 
 /// Identifies a write: its session, its sequence number, the session's owner, and the command's fingerprint. A cloned process, or
 /// a session of another log, may use the same numbers for another command.
-pub type WriteId = (SessionId, u64, Owner, Fingerprint);
+pub type WriteId = (SessionId, u64, SessionOwner, WriteFingerprint);
 
 /// The request that a write came in.
 #[derive(Clone, Copy, Debug)]
@@ -112,7 +112,7 @@ impl PendingRequests {
 
     /// Whether one more read would be too many. Writes that cannot be committed do not count: reads go on.
     pub fn is_full_of_reads(&self) -> bool {
-        self.read_count >= self.max || self.read_bytes >= READ_BYTES_MAX
+        self.read_count >= self.max || self.read_bytes >= PENDING_READ_BYTES_MAX
     }
 
     /// How many requests wait.
@@ -147,7 +147,7 @@ impl PendingRequests {
 
     /// The requests that wait for the entry applied at `position`. Requests for another term's entry at that index are refused:
     /// their entry is lost.
-    pub fn take_requesters_at<H: Host>(
+    pub fn take_requesters_at<H: ReplicaHost>(
         &mut self,
         now: Duration,
         position: Position,
@@ -177,13 +177,13 @@ impl PendingRequests {
     }
 
     /// Entries from `from` on were replaced.
-    pub fn fail_writes_from(&mut self, from: Index, host: &mut impl Host) {
+    pub fn fail_writes_from(&mut self, from: Index, host: &mut impl ReplicaHost) {
         let lost = self.writes.split_off(self.writes_before(from));
         self.refuse_writes(lost, &Refusal::Lost, host);
     }
 
     /// A snapshot replaced all entries up to `through`: their outcome is unknown.
-    pub fn fail_writes_through(&mut self, through: Index, host: &mut impl Host) {
+    pub fn fail_writes_through(&mut self, through: Index, host: &mut impl ReplicaHost) {
         let kept = self.writes.split_off(self.writes_before(through.next()));
         let lost = std::mem::replace(&mut self.writes, kept);
         self.refuse_writes(lost, &Refusal::Lost, host);
@@ -237,7 +237,7 @@ impl PendingRequests {
     }
 
     /// Refuses the reads that wait for the log recovered at startup: no leader has told in time how much of it is committed.
-    pub fn fail_reads_awaiting_replay(&mut self, refusal: &Refusal, host: &mut impl Host) {
+    pub fn fail_reads_awaiting_replay(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         let reads = std::mem::take(&mut self.reads_awaiting_replay);
         self.refuse_reads(reads, refusal, host);
     }
@@ -282,14 +282,14 @@ impl PendingRequests {
     }
 
     /// Refuses the reads that wait for entries to be applied.
-    pub fn fail_unapplied_reads(&mut self, refusal: &Refusal, host: &mut impl Host) {
+    pub fn fail_unapplied_reads(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         let mut reads = std::mem::take(&mut self.reads_awaiting_replay);
         reads.extend(std::mem::take(&mut self.confirmed_reads).into_values().flatten());
         self.refuse_reads(reads, refusal, host);
     }
 
     /// These rounds will never be confirmed here: their reads are refused.
-    pub fn fail_read_rounds(&mut self, ids: &[ReadId], refusal: &Refusal, host: &mut impl Host) {
+    pub fn fail_read_rounds(&mut self, ids: &[ReadId], refusal: &Refusal, host: &mut impl ReplicaHost) {
         for id in ids {
             if let Some(at) = self.read_rounds.iter().position(|(round, _)| round == id)
                 && let Some((_, reads)) = self.read_rounds.remove(at)
@@ -300,13 +300,13 @@ impl PendingRequests {
     }
 
     /// No round can begin here: the reads that wait for one are refused.
-    pub fn fail_queued_reads(&mut self, refusal: &Refusal, host: &mut impl Host) {
+    pub fn fail_queued_reads(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         let reads = std::mem::take(&mut self.queued_reads);
         self.refuse_reads(reads, refusal, host);
     }
 
     /// Refuses all pending requests: leadership is lost, or the node stops.
-    pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, host: &mut impl Host) {
+    pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, host: &mut impl ReplicaHost) {
         let lost = std::mem::take(&mut self.writes);
         self.refuse_writes(lost, writes, host);
         let mut all = std::mem::take(&mut self.queued_reads);
@@ -322,22 +322,22 @@ impl PendingRequests {
         &mut self,
         writes: impl IntoIterator<Item = WriteWaiter>,
         refusal: &Refusal,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         for waiter in writes {
             let requesters = self.remove_write(waiter);
-            requesters.for_each(|Requester { client, id }| refuse(client, id, refusal, host));
+            requesters.for_each(|Requester { client, id }| refuse_request(client, id, refusal, host));
         }
     }
 
-    fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, host: &mut impl Host) {
+    fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, host: &mut impl ReplicaHost) {
         self.read_count -= reads.len();
         self.read_bytes -= reads.iter().map(|read| read.query.memory_bytes()).sum::<usize>();
-        reads.into_iter().for_each(|read| refuse(read.client, read.id, refusal, host));
+        reads.into_iter().for_each(|read| refuse_request(read.client, read.id, refusal, host));
     }
 }
 
-fn refuse(client: ClientId, id: u64, refusal: &Refusal, host: &mut impl Host) {
+fn refuse_request(client: ClientId, id: u64, refusal: &Refusal, host: &mut impl ReplicaHost) {
     host.reply(client, Response { id, body: Err(refusal.clone()) });
 }
 
@@ -384,14 +384,14 @@ mod tests {
     #[test]
     fn a_retry_of_a_pending_write_waits_for_the_same_entry_and_gets_the_same_response() {
         let (mut waiting, mut host) = (PendingRequests::new(9), RecordingHost::default());
-        let write = |sequence| (SessionId(7), sequence, Owner([1; 16]), Fingerprint(5));
+        let write = |sequence| (SessionId(7), sequence, SessionOwner([1; 16]), WriteFingerprint(5));
         waiting.add_write(Position::new(1, 1), Some(write(1)), unbatched_origin(1, 10));
         waiting.add_write(Position::new(2, 1), Some(write(2)), unbatched_origin(1, 11));
         assert!(waiting.attach_retry(&write(1), requester(2, 20)));
         assert!(waiting.attach_retry(&write(2), requester(2, 21)));
-        let other = (SessionId(7), 1, Owner([2; 16]), Fingerprint(5));
+        let other = (SessionId(7), 1, SessionOwner([2; 16]), WriteFingerprint(5));
         assert!(!waiting.attach_retry(&other, requester(3, 30)), "another owner");
-        let other = (SessionId(7), 1, Owner([1; 16]), Fingerprint(6));
+        let other = (SessionId(7), 1, SessionOwner([1; 16]), WriteFingerprint(6));
         assert!(!waiting.attach_retry(&other, requester(3, 31)), "another command");
         assert_eq!(waiting.count(), 4);
         let requesters = waiting.take_requesters_at(Duration::ZERO, Position::new(1, 1), &mut host);

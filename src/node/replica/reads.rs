@@ -11,21 +11,23 @@ use raftmap_storage::types::Index;
 
 use self::watches::WatchContext;
 use super::pending::ReadWaiter;
-use super::{ClientId, Host, LatencyKind, Replica, Requester};
-use crate::kv::{LoadedThrough, LogTime, PAGE_BYTES, PREFETCH_KEYS, ReadResult, SnapshotRequest};
-use crate::node::membership::NotServing;
+use super::{ClientId, LatencyKind, Replica, ReplicaHost, Requester};
+use crate::kv::{
+    KEYS_PER_PREFETCH_MAX, LogTime, MirrorLoadProgress, ReadResult, ReadSnapshotRequest, SCAN_PAGE_BYTES_MAX,
+};
+use crate::node::membership::NotServingReason;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 
 /// Maximum cost of the reads in one batch. A read of a value or of the length costs 1.
 const READ_BATCH_COST_MAX: usize = 256;
 /// Cost of a read of a page, which has up to a mebibyte.
-pub(super) const PAGE_COST: usize = 64;
+pub(super) const SCAN_PAGE_READ_COST: usize = 64;
 /// Cost of a read that the block cache could not serve.
 const COLD_READ_COST: usize = 4;
 
 impl Replica {
-    pub(super) fn queue_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl Host) {
+    pub(super) fn queue_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
         let refusal = if self.soft_state.role != RoleKind::Leader || !self.is_in_serving_cluster() {
             self.not_leader_refusal()
         } else if self.pending.is_full_of_reads() {
@@ -38,7 +40,7 @@ impl Replica {
 
     /// A node without other members has acknowledged, and shown, only what it has applied. So its reads need not wait for the
     /// entries that wait for the disk.
-    pub(super) fn handle_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl Host) {
+    pub(super) fn handle_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
         match !self.backlog.is_empty()
             && self.applied_state_is_linearizable()
             && !self.pending.is_full_of_reads()
@@ -50,7 +52,12 @@ impl Replica {
 
     /// Any member that has applied `at_least` serves the read. Otherwise it redirects to the leader, which is faster than waiting
     /// for replication. The leader confirms the read, so a response below `at_least` means a different log.
-    pub(super) fn handle_read_at_index(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl Host) {
+    pub(super) fn handle_read_at_index(
+        &mut self,
+        at_least: Index,
+        read: ReadWaiter,
+        host: &mut impl ReplicaHost,
+    ) {
         let (applied, requester) = (self.map.applied().index, Requester { client: read.client, id: read.id });
         let is_led = self.soft_state.leader.is_some() && !self.raft.is_commit_wait_futile();
         let is_follower = self.soft_state.role == RoleKind::Follower;
@@ -62,7 +69,7 @@ impl Replica {
             Query::WatchRequest(watch)
                 if is_follower
                     && applied.0 < watch.after
-                    && watch.through == LoadedThrough::All
+                    && watch.through == MirrorLoadProgress::All
                     && watch.wait_ms > 0 =>
             {
                 self.watches.park_until_caught_up(requester, watch, host);
@@ -82,13 +89,14 @@ impl Replica {
         &mut self,
         at_least: Index,
         read: ReadWaiter,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         let applied = self.map.applied();
         let is_current = self.soft_state.role == RoleKind::Leader
             && applied.term == self.soft_state.term
             && applied.index >= at_least;
-        let serves = self.membership.not_serving_reason(&self.raft).is_none() && !self.awaits_cleanup();
+        let serves =
+            self.membership.not_serving_reason(&self.raft).is_none() && !self.awaits_startup_cleanup();
         match is_current && serves && !self.pending.is_full_of_reads() {
             true => self.pending.queue_local_read(read),
             false => self.queue_linearizable_read(read, host),
@@ -101,18 +109,18 @@ impl Replica {
         self.raft.has_begun()
             && !matches!(
                 self.membership.not_serving_reason(&self.raft),
-                Some(NotServing::Initializing | NotServing::Restored)
+                Some(NotServingReason::Initializing | NotServingReason::Restored)
             )
     }
 
     /// Every read that arrived since the last round shares the next one.
-    pub(super) fn start_read_round(&mut self, host: &mut impl Host) {
+    pub(super) fn start_read_round(&mut self, host: &mut impl ReplicaHost) {
         // Reads wait for the cluster id as they do for the term's first entry.
         let awaits_id = || {
             self.soft_state.role == RoleKind::Leader
                 && self.membership.not_serving_reason(&self.raft).is_some()
         };
-        if !self.pending.has_queued_reads() || awaits_id() || self.awaits_cleanup() {
+        if !self.pending.has_queued_reads() || awaits_id() || self.awaits_startup_cleanup() {
             return;
         }
         match self.raft.read_index() {
@@ -125,7 +133,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn answer_reads(&mut self, now: Duration, host: &mut impl Host) {
+    pub(super) fn answer_reads(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let applied = self.map.applied().index;
         self.read_snapshots.enforce_memory_limit(&mut self.map);
         self.pending.release_reads_through(applied);
@@ -134,7 +142,7 @@ impl Replica {
         }
         let (mut cost, mut responses) = (0, Vec::new());
         for answered in 0.. {
-            if answered % PREFETCH_KEYS == 0 && self.pending.ready_read_keys().nth(1).is_some() {
+            if answered % KEYS_PER_PREFETCH_MAX == 0 && self.pending.ready_read_keys().nth(1).is_some() {
                 self.map.prefetch_keys(self.pending.ready_read_keys());
             }
             let has_idle_reader = self.has_idle_reader();
@@ -169,7 +177,7 @@ impl Replica {
         &mut self,
         now: Duration,
         read: ReadWaiter,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
         responses: &mut Vec<(ClientId, Response)>,
     ) -> usize {
         let ReadWaiter { client, id, arrived_at, .. } = read;
@@ -204,19 +212,21 @@ impl Replica {
         let index = self.map.applied().index;
         Ok(match query {
             Query::Get { key } => (1, ResponseBody::Got { index, found: self.map.get(key)? }),
-            Query::Scan(scan) => (PAGE_COST, ResponseBody::Page { index, page: self.map.scan(scan)? }),
+            Query::Scan(scan) => {
+                (SCAN_PAGE_READ_COST, ResponseBody::Page { index, page: self.map.scan(scan)? })
+            }
             Query::Len => (1, ResponseBody::Len { index, pairs: self.map.len() as u64 }),
             Query::Select(select) => {
                 let selected = self.map.select(select, self.log_time_for_ttls())?;
-                let pages = selected.bytes() * PAGE_COST / PAGE_BYTES as usize;
+                let pages = selected.bytes() * SCAN_PAGE_READ_COST / SCAN_PAGE_BYTES_MAX as usize;
                 (1 + select.pairs_examined() + pages, ResponseBody::Selected { index, selected })
             }
             Query::WatchRequest(watch) => (
-                PAGE_COST,
+                SCAN_PAGE_READ_COST,
                 ResponseBody::WatchResponse(Box::new(self.map.serve_watch(self.watches.history(), watch)?)),
             ),
             Query::Entry { watch, skip } => (
-                2 * PAGE_COST,
+                2 * SCAN_PAGE_READ_COST,
                 ResponseBody::WatchResponse(Box::new(self.map.watch_entry_part(
                     self.watches.history(),
                     watch,
@@ -224,7 +234,8 @@ impl Replica {
                 ))),
             ),
             Query::Snapshot(request) => {
-                let cost = if matches!(**request, SnapshotRequest::Read(..)) { PAGE_COST } else { 1 };
+                let cost =
+                    if matches!(**request, ReadSnapshotRequest::Read(..)) { SCAN_PAGE_READ_COST } else { 1 };
                 let (index, response) = self.read_snapshots.serve(now, &mut self.map, request)?;
                 (cost, ResponseBody::Snapshot { index, response })
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Batch, Index};
 
 use super::Replica;
-use crate::node::host::{Host, Job};
+use crate::node::host::{BackgroundJob, ReplicaHost};
 use crate::node::stop::{StopReason, chain};
 use crate::raft::{Contradiction, Ready, RoleKind, SoftState, StaleDirectoryReport, entry};
 use crate::wire::client::Refusal;
@@ -13,7 +13,7 @@ use crate::wire::client::Refusal;
 /// Whether everything that was ready is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum AdvanceOutcome {
+pub enum ReplicaAdvanceOutcome {
     /// All of it.
     Done,
     /// Work is left. Process new inputs and ticks first, because other members wait to hear from this node, then call again.
@@ -30,15 +30,19 @@ impl Replica {
     ///
     /// # Errors
     /// The log on this disk, or an entry that a majority committed, cannot be read: the node must stop.
-    pub fn advance(&mut self, now: Duration, host: &mut impl Host) -> Result<AdvanceOutcome, StopReason> {
+    pub fn advance(
+        &mut self,
+        now: Duration,
+        host: &mut impl ReplicaHost,
+    ) -> Result<ReplicaAdvanceOutcome, StopReason> {
         self.process_ready_work(now, host).inspect_err(|_| self.withdraw_lent_map(host))
     }
 
     fn process_ready_work(
         &mut self,
         now: Duration,
-        host: &mut impl Host,
-    ) -> Result<AdvanceOutcome, StopReason> {
+        host: &mut impl ReplicaHost,
+    ) -> Result<ReplicaAdvanceOutcome, StopReason> {
         self.check_fault()?;
         self.transfer_leadership_if_stopping(now);
         self.answer_members_requests(host);
@@ -59,11 +63,11 @@ impl Replica {
                 self.maybe_snapshot(host);
                 self.start_table_maintenance(host);
                 self.answer_reads(now, host);
-                return Ok(AdvanceOutcome::MoreWork);
+                return Ok(ReplicaAdvanceOutcome::MoreWork);
             }
         }
         let has_applied = self.apply_backlog(now, host)?;
-        let has_cleaned = self.advance_cleanup(now, host);
+        let has_cleaned = self.advance_startup_cleanup(now, host);
         self.discard_late_snapshots(host);
         self.maybe_snapshot(host);
         self.start_table_maintenance(host);
@@ -76,11 +80,16 @@ impl Replica {
             || self.pending.has_cold_reads() && self.has_idle_reader()
             || self.watches.has_woken()
             || self.has_compaction_to_record();
-        Ok(if has_more { AdvanceOutcome::MoreWork } else { AdvanceOutcome::Done })
+        Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })
     }
 
     /// The order is the one that Raft requires: send messages, persist, apply.
-    fn handle_ready(&mut self, now: Duration, ready: Ready, host: &mut impl Host) -> Result<(), StopReason> {
+    fn handle_ready(
+        &mut self,
+        now: Duration,
+        ready: Ready,
+        host: &mut impl ReplicaHost,
+    ) -> Result<(), StopReason> {
         self.withdraw_map_if_outdated(host);
         if let Some(Contradiction { leader, committed, shown }) = ready.contradiction {
             let why = format!(
@@ -145,7 +154,7 @@ impl Replica {
         for (id, index) in ready.reads {
             self.pending.on_read_index_confirmed(id, index);
         }
-        self.evicted.take_jobs().for_each(|read_job| host.start_job(Job::ReadEvicted(read_job)));
+        self.evicted.take_jobs().for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
         ready.snapshots_wanted.into_iter().for_each(|peer| self.send_snapshot(peer, host));
         for regression in ready.regressions {
             self.regressions = (self.regressions.0 + 1, Some(regression));
@@ -167,7 +176,7 @@ impl Replica {
         is_small && (self.raft.is_spare_follower() || self.is_sole_member())
     }
 
-    fn on_role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl Host) {
+    fn on_role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl ReplicaHost) {
         let was_leader = self.soft_state.role == RoleKind::Leader;
         let is_new = (state.term, state.leader) != (self.soft_state.term, self.soft_state.leader);
         self.counters.leader_changes += u64::from(is_new && state.leader.is_some());

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::pending::{ReadWaiter, WriteOrigin};
-use super::writes::rounds::{QueuedRequest, QueuedWrites};
-use super::{ClientId, Host, Job, Replica, Requester};
-use crate::kv::{self, KEY_BYTES_MAX, Owner, WriteBatch};
+use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
+use super::{BackgroundJob, ClientId, Replica, ReplicaHost, Requester};
+use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, WriteBatch};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
 use crate::raft::{RoleKind, Version};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
@@ -15,9 +15,9 @@ impl Replica {
         &mut self,
         now: Duration,
         client: ClientId,
-        owner: Owner,
+        owner: SessionOwner,
         request: Request,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         self.counters.count_request(&request.body);
         if self.awaits_repair()
@@ -35,9 +35,9 @@ impl Replica {
         &mut self,
         now: Duration,
         client: ClientId,
-        owner: Owner,
+        owner: SessionOwner,
         request: Request,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         let (id, bytes) = (request.id, request.approximate_len());
         let read = |query| ReadWaiter { client, id, query, arrived_at: now };
@@ -108,21 +108,21 @@ impl Replica {
             }
             RequestBody::Image { .. } => {
                 let (image, configuration) = self.image_with_configuration();
-                return host.start_job(Job::HoldImage {
+                return host.start_job(BackgroundJob::HoldImage {
                     requester: Requester { client, id },
                     image,
                     configuration,
                 });
             }
             RequestBody::Part { image, offset } => {
-                return host.start_job(Job::SendImagePart {
+                return host.start_job(BackgroundJob::SendImagePart {
                     requester: Requester { client, id },
                     image,
                     offset,
                 });
             }
             RequestBody::Digest => {
-                return host.start_job(Job::Digest { client, id, image: self.map.image() });
+                return host.start_job(BackgroundJob::Digest { client, id, image: self.map.image() });
             }
             RequestBody::Members => return self.handle_members_request(Requester { client, id }, host),
             RequestBody::NodeInfo => {
@@ -156,7 +156,7 @@ impl Replica {
             }
         };
         let origin = WriteOrigin { requester: Requester { client, id }, arrived_at: now, is_batched };
-        let is_full = self.rounds.add(QueuedRequest { origin, writes }, bytes);
+        let is_full = self.rounds.add(QueuedWriteRequest { origin, writes }, bytes);
         if is_full || self.pending.write_count() + self.rounds.queued_writes() > self.config.pending_max {
             self.begin_write_round(now, host);
         }
@@ -178,7 +178,7 @@ impl Replica {
     fn handle_admin_request(
         &mut self,
         admin_request: &AdminRequest,
-        host: &impl Host,
+        host: &impl ReplicaHost,
     ) -> Result<ResponseBody, Refusal> {
         if let AdminRequest::Lead(Some(to)) = admin_request
             && self.refuses_transfer_to(*to)

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Index, SnapshotId};
 
-use super::{Host, Job, LogGrowth, Replica};
-use crate::kv::Image;
+use super::{BackgroundJob, LogGrowthPolicy, Replica, ReplicaHost};
+use crate::kv::SnapshotImage;
 use crate::node::stop::chain;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
@@ -26,10 +26,10 @@ pub(super) struct SnapshotState {
     /// A snapshot whose file cannot be sent. Members that need it wait for the next one.
     damaged: Option<SnapshotId>,
     /// The image and its configuration, to be written once all entries in it are durable here.
-    awaiting_durable_log: Option<(Image, Arc<Configuration>)>,
+    awaiting_durable_log: Option<(SnapshotImage, Arc<Configuration>)>,
     /// The image that a tree was frozen for, until its snapshot is written. A failed attempt is repeated with it: each new one
     /// would leave another table that no merge may take.
-    frozen_image: Option<(Image, Arc<Configuration>)>,
+    frozen_image: Option<(SnapshotImage, Arc<Configuration>)>,
     /// A snapshot is being written.
     is_writing_file: bool,
     /// Ticks to wait before another try, after a snapshot failed.
@@ -41,7 +41,7 @@ pub(super) struct SnapshotState {
 }
 
 /// Bytes of log between two snapshots from which on members stagger them. Less log means small snapshots, which delay nothing.
-const STAGGER_LOG_BYTES_MIN: u64 = 1 << 20;
+const SNAPSHOT_STAGGER_LOG_BYTES_MIN: u64 = 1 << 20;
 
 /// Ticks between a failed snapshot and the next try.
 const SNAPSHOT_RETRY_TICKS: u32 = 100;
@@ -138,7 +138,7 @@ impl Replica {
 
     /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
     fn grow_log_bound_with_map(&mut self) {
-        if self.config.log_growth == LogGrowth::Long
+        if self.config.log_growth == LogGrowthPolicy::Long
             && !self.map.has_tables()
             && self.map.pair_records_bytes() > self.snapshot.map_bytes()
         {
@@ -155,7 +155,7 @@ impl Replica {
     }
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
-    pub(super) fn maybe_snapshot(&mut self, host: &mut impl Host) {
+    pub(super) fn maybe_snapshot(&mut self, host: &mut impl ReplicaHost) {
         self.grow_log_bound_with_map();
         self.advance_compaction(host);
         if self.snapshot.awaiting_durable_log.is_none()
@@ -167,11 +167,11 @@ impl Replica {
         let taken = self.snapshot.awaiting_durable_log.take_if(|(image, _)| image.applied().index <= durable);
         if let Some((image, configuration)) = taken {
             self.snapshot.is_writing_file = true;
-            host.start_job(Job::WriteSnapshot { image, configuration });
+            host.start_job(BackgroundJob::WriteSnapshot { image, configuration });
         }
     }
 
-    fn take_snapshot(&mut self, host: &mut impl Host) {
+    fn take_snapshot(&mut self, host: &mut impl ReplicaHost) {
         let may_freeze = !self.backlog.has_running_job() && !self.flush_waits_for_merges();
         let must_freeze =
             self.map.frozen().is_none() && self.map.tree_bytes() >= self.tables.sizes.tree_bytes;
@@ -192,7 +192,7 @@ impl Replica {
     }
 
     /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
-    pub(super) fn pace_snapshot(&self, host: &mut impl Host) {
+    pub(super) fn throttle_snapshot_writing(&self, host: &mut impl ReplicaHost) {
         let has_time = || {
             let is_awaited = !self.snapshot.awaited_by.is_empty() || self.raft.sends_snapshot();
             let bound =
@@ -208,15 +208,15 @@ impl Replica {
 
     /// All members have the same log, and would write their snapshots at the same moments. So some take their first one earlier,
     /// and stay ahead from then on.
-    fn staggered_threshold(&self, due: u64) -> u64 {
-        if self.snapshot.latest.is_some() || due < STAGGER_LOG_BYTES_MIN {
+    fn staggered_snapshot_threshold(&self, due: u64) -> u64 {
+        if self.snapshot.latest.is_some() || due < SNAPSHOT_STAGGER_LOG_BYTES_MIN {
             return due;
         }
         due - due / 3 * (self.raft.rank() as u64 % 3)
     }
 
     /// The current map, and the configuration at its applied index: a later configuration may still be truncated.
-    pub(super) fn image_with_configuration(&self) -> (Image, Arc<Configuration>) {
+    pub(super) fn image_with_configuration(&self) -> (SnapshotImage, Arc<Configuration>) {
         (self.map.image(), self.configuration_at(self.map.applied().index))
     }
 
@@ -228,7 +228,7 @@ impl Replica {
     fn is_snapshot_due(&self) -> bool {
         if !self.snapshot.awaited_by.is_empty()
             && self.snapshot.may_begin_snapshot()
-            && self.can_seed_empty_log(self.map.applied().index)
+            && self.snapshot_suits_empty_member(self.map.applied().index)
         {
             return true;
         }
@@ -243,7 +243,7 @@ impl Replica {
         }
         let Some(least) = self.config.max_raft_state else { return false };
         // The bound of a long log is known only once the log is replayed.
-        if self.config.log_growth == LogGrowth::Long
+        if self.config.log_growth == LogGrowthPolicy::Long
             && self.map.applied_index() < self.recovered_last_index
             && !self.is_disk_full()
         {
@@ -255,7 +255,8 @@ impl Replica {
 
     /// Whether the log nears `bound`, which has grown from `least`.
     fn is_log_near_bound(&self, bound: u64, least: u64) -> bool {
-        let most = self.staggered_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()));
+        let most =
+            self.staggered_snapshot_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()));
         // On a full disk a snapshot pays as soon as a segment may go.
         let most = if self.raft.no_space() { least / 4 } else { most };
         let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));
@@ -279,7 +280,7 @@ impl Replica {
     }
 
     /// Compacts a log without a bound, which ignores snapshots otherwise, if the latest one covers `through`.
-    pub(super) fn record_unbounded_snapshot(&mut self, through: Index) {
+    pub(super) fn compact_unbounded_log_to_snapshot(&mut self, through: Index) {
         let covers = |latest: &SnapshotId| (through..=self.raft.durable()).contains(&latest.position.index);
         if let (None, Some(latest)) = (self.log_bound(), self.snapshot.latest.filter(covers)) {
             self.raft.snapshot_published(latest);
@@ -289,7 +290,7 @@ impl Replica {
     pub(super) fn on_snapshot_written(
         &mut self,
         result: Result<SnapshotId, SnapshotError>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         self.snapshot.is_writing_file = false;
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
@@ -347,7 +348,7 @@ impl Replica {
     /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have
     /// them too, or the receiver could mistake an earlier incarnation of its node id for itself.
     /// And once the cluster version allows tables, the snapshot's must too if a member needs them to load it.
-    pub(super) fn can_seed_empty_log(&self, index: Index) -> bool {
+    pub(super) fn snapshot_suits_empty_member(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let is_too_large = || {
             self.raft.settled_configuration().cluster_version.has_tables()

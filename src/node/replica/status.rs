@@ -1,14 +1,14 @@
 //! This node's status, node info and metrics.
 
-use super::tables::status::MergeWait;
-use super::{Host, ReceivedSnapshot, Replica};
+use super::tables::status::MergeWriteStallTimer;
+use super::{ReceivedSnapshot, Replica, ReplicaHost};
 use crate::raft::RoleKind;
 use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
 use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody};
-use crate::wire::footprint::MEMORY_GAUGE;
+use crate::wire::footprint::MEMORY_LIMIT_GAUGE;
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
-use crate::wire::turn::TurnRequest;
+use crate::wire::turn::TransactionTurnRequest;
 
 /// What has happened since the start, for metrics only.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) struct ReplicaCounters {
     pub(super) tables_written: u64,
     pub(super) merges: u64,
     pub(super) merged_bytes: u64,
-    pub(super) merge_wait: MergeWait,
+    pub(super) merge_wait: MergeWriteStallTimer,
     /// Queries that a job has read from tables.
     pub(super) cold_reads: u64,
     pub(super) scrubbed_bytes: u64,
@@ -49,7 +49,7 @@ impl ReplicaCounters {
         &mut self,
         ReceivedSnapshot { snapshot, map, streamed_bytes, .. }: &ReceivedSnapshot,
     ) {
-        let is_whole = map.lacks_tables_through() == 0;
+        let is_whole = map.missing_tables_through_index() == 0;
         *if is_whole { &mut self.whole_maps_received } else { &mut self.changes_received } += 1;
         self.snapshot_bytes_received += streamed_bytes.unwrap_or(snapshot.length);
     }
@@ -63,7 +63,7 @@ impl ReplicaCounters {
                 &mut self.write_batches
             }
             RequestBody::Transact(_) => &mut self.transactions,
-            RequestBody::Turn(request) if matches!(**request, TurnRequest::Commit { .. }) => {
+            RequestBody::Turn(request) if matches!(**request, TransactionTurnRequest::Commit { .. }) => {
                 &mut self.transactions
             }
             RequestBody::Read(query)
@@ -112,7 +112,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn node_info(&self, host: &impl Host) -> NodeInfo {
+    pub(super) fn node_info(&self, host: &impl ReplicaHost) -> NodeInfo {
         let (configuration, host_info) = (self.raft.configuration(), host.node_info());
         let startup_wait = || {
             format!(
@@ -134,7 +134,7 @@ impl Replica {
     }
 
     /// This node's metrics. Add a new counter of the replica here; other components have their own lists.
-    pub(super) fn metrics(&self, host: &impl Host) -> Metrics {
+    pub(super) fn metrics(&self, host: &impl ReplicaHost) -> Metrics {
         let quota = self.quota();
         let own = [
             ("map_used_bytes_now", quota.used),
@@ -168,9 +168,11 @@ impl Replica {
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
             .chain(quota.set_by.into_iter().flat_map(QuotaSource::counters))
             .chain(
-                self.membership.sole_version_holder(&self.raft).map(|id| ("raft_version_held_by_now", id.0)),
+                self.membership
+                    .sole_member_blocking_upgrade(&self.raft)
+                    .map(|id| ("raft_version_held_by_now", id.0)),
             )
-            .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_GAUGE, memory)))
+            .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
             .chain(self.table_status().counters())
             .chain(self.write_latencies.counters());
         own.chain(self.disk.counters.named()).chain(host.counters()).collect()

@@ -14,17 +14,17 @@ use std::time::Duration;
 use raftmap_storage::table::Table;
 use raftmap_storage::types::Index;
 
-use self::merges::Merges;
-use super::{Host, Job, Replica, SLEEP_TICKS_MAX};
+use self::merges::TableMerges;
+use super::{BackgroundJob, IDLE_SLEEP_TICKS_MAX, Replica, ReplicaHost};
 use crate::kv::StateMachine;
 use crate::node::tables::jobs::{TableEvent, TableJob};
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::raft::BatchNumber;
 
 /// What a replica knows of its tables, besides the map's layers.
 #[derive(Debug)]
 pub(super) struct TableState {
-    pub(super) sizes: TableSizes,
+    pub(super) sizes: TableSizeLimits,
     /// The memory that the sizes were last derived from.
     memory: Option<u64>,
     /// The newest snapshot, written or installed.
@@ -37,7 +37,7 @@ pub(super) struct TableState {
     pub(super) recorded: SnapshotSummary,
     /// The map as of the snapshot that is being written.
     writing: SnapshotSummary,
-    pub(super) merges: Merges,
+    pub(super) merges: TableMerges,
     /// The tables of snapshots that came too late to be installed. Once the recorded snapshot reaches one, a sweep takes it for
     /// the replacement of the tables within its range, so the map must too.
     late_tables: Vec<Table>,
@@ -72,7 +72,7 @@ impl SnapshotSummary {
 
 impl TableState {
     /// `map` is at the recorded snapshot.
-    pub(super) fn new(sizes: TableSizes, map: &StateMachine) -> Self {
+    pub(super) fn new(sizes: TableSizeLimits, map: &StateMachine) -> Self {
         let recorded = SnapshotSummary::of(map);
         Self {
             sizes,
@@ -82,7 +82,7 @@ impl TableState {
             submitted: VecDeque::new(),
             recorded,
             writing: recorded,
-            merges: Merges::default(),
+            merges: TableMerges::default(),
             late_tables: Vec::new(),
             retired: Vec::new(),
             retired_awaited_since: None,
@@ -155,8 +155,8 @@ impl TableState {
         }
     }
 
-    pub(super) fn schedule_sweep(&mut self) {
-        self.ticks_until_sweep.get_or_insert(SLEEP_TICKS_MAX);
+    pub(super) fn schedule_unused_table_sweep(&mut self) {
+        self.ticks_until_sweep.get_or_insert(IDLE_SLEEP_TICKS_MAX);
     }
 
     pub(super) fn tick(&mut self) {
@@ -171,7 +171,8 @@ impl TableState {
             && memory.is_some()
             && std::mem::replace(&mut self.memory, memory) != memory
         {
-            let sizes = TableSizes { readers: self.sizes.readers, ..TableSizes::for_memory(memory) };
+            let sizes =
+                TableSizeLimits { readers: self.sizes.readers, ..TableSizeLimits::for_memory(memory) };
             self.wants_sweep |= self.has_files && sizes != self.sizes;
             self.sizes = sizes;
         }
@@ -210,7 +211,7 @@ impl Replica {
 
     /// The size of the tree at which applying waits. On a full disk a restart must still be able to apply its log.
     pub(super) fn tree_bytes_max(&self) -> u64 {
-        let TableSizes { map_bytes, tree_bytes, .. } = self.tables.sizes;
+        let TableSizeLimits { map_bytes, tree_bytes, .. } = self.tables.sizes;
         let usual = if self.map.has_tables() {
             tree_bytes + tree_bytes / 2
         } else {
@@ -242,7 +243,7 @@ impl Replica {
     }
 
     /// Freezes the tree for the snapshot that is taken next.
-    pub(super) fn freeze_tree(&mut self, host: &mut impl Host) {
+    pub(super) fn freeze_tree(&mut self, host: &mut impl ReplicaHost) {
         if !self.map.has_tables() {
             sometimes!("a map moved to tables");
             tracing::info!(
@@ -254,7 +255,7 @@ impl Replica {
         self.map.freeze();
     }
 
-    pub(super) fn on_table_event(&mut self, now: Duration, event: TableEvent, host: &mut impl Host) {
+    pub(super) fn on_table_event(&mut self, now: Duration, event: TableEvent, host: &mut impl ReplicaHost) {
         match event {
             TableEvent::Flushed(table) => self.on_table_flushed(table, host),
             TableEvent::Applied(result) => self.backlog.on_job_finished(result),
@@ -273,7 +274,7 @@ impl Replica {
             }
             TableEvent::Swept { disk_space, is_complete } => {
                 if !is_complete {
-                    self.tables.schedule_sweep();
+                    self.tables.schedule_unused_table_sweep();
                 }
                 (self.tables.is_sweeping, self.tables.disk_space) = (false, (disk_space, now));
                 self.tables.merges.invalidate_plan();
@@ -283,14 +284,14 @@ impl Replica {
         }
     }
 
-    fn on_table_flushed(&mut self, table: Table, host: &mut impl Host) {
+    fn on_table_flushed(&mut self, table: Table, host: &mut impl ReplicaHost) {
         // Or the end of the loan would free the tree on this thread.
         self.withdraw_lent_map(host);
         let Some(frozen) = self.map.replace_frozen(&table) else { return self.retire_tables([table]) };
         self.snapshot.on_tree_flushed();
         self.counters.tables_written += 1;
         self.read_snapshots.on_frozen_tree_written(&frozen, &self.map, self.tables.sizes.held_tree_bytes);
-        host.start_job(Job::Tables(TableJob::DropTree(frozen)));
+        host.start_job(BackgroundJob::Tables(TableJob::DropTree(frozen)));
     }
 
     pub(super) fn retire_tables(&mut self, tables: impl IntoIterator<Item = Table>) {
@@ -305,16 +306,16 @@ impl Replica {
 
     /// Starts the merges and the sweep that are due.
     #[inline]
-    pub(super) fn start_table_maintenance(&mut self, host: &mut impl Host) {
+    pub(super) fn start_table_maintenance(&mut self, host: &mut impl ReplicaHost) {
         if self.tables.has_files || self.tables.wants_sweep {
             self.update_repair_state(host);
             self.adopt_late_tables(host);
-            self.maybe_start_sweep(host);
+            self.maybe_sweep_unused_tables(host);
             self.start_merges(host);
         }
     }
 
-    fn adopt_late_tables(&mut self, host: &mut impl Host) {
+    fn adopt_late_tables(&mut self, host: &mut impl ReplicaHost) {
         let recorded = self.tables.recorded.index.0;
         while let Some(at) = self.tables.late_tables.iter().position(|table| table.name().through <= recorded)
         {
@@ -325,7 +326,7 @@ impl Replica {
         }
     }
 
-    fn maybe_start_sweep(&mut self, host: &mut impl Host) {
+    fn maybe_sweep_unused_tables(&mut self, host: &mut impl ReplicaHost) {
         let held = |tables: &TableState| tables.retired.iter().filter(|table| table.is_shared()).count();
         if held(&self.tables) > self.tables.sizes.tables_max && self.read_snapshots.release_oldest() {
             sometimes!("a read snapshot held too many tables");
@@ -338,7 +339,7 @@ impl Replica {
         tables.retired_awaited_since.take_if(|_| tables.retired.is_empty());
         let (SnapshotSummary { index, has_tables, .. }, cache_bytes) =
             (tables.recorded, tables.sizes.cache_bytes);
-        host.start_job(Job::Tables(TableJob::Sweep {
+        host.start_job(BackgroundJob::Tables(TableJob::Sweep {
             recorded_index: index.0,
             needs_tables: has_tables,
             retired,

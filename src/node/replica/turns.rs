@@ -12,31 +12,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub(super) use self::queue::TurnQueue;
-use self::queue::{HeldWrite, KeySet};
+pub(super) use self::queue::TransactionTurnQueue;
+use self::queue::{KeySet, WriteHeldByTransactionTurn};
 use super::pending::ReadWaiter;
-use super::{ClientId, Host, Replica, Requester};
-use crate::kv::{Owner, RequestId, Select, Step, Wanted, pushed_keys_range};
+use super::{ClientId, Replica, ReplicaHost, Requester};
+use crate::kv::{
+    ConditionalSelect, RequestId, SelectTarget, SessionOwner, TransactionStep, pushed_keys_range,
+};
 use crate::raft::RoleKind;
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
-use crate::wire::turn::{HELD_WRITE_LAG_MAX, TurnId, TurnRequest};
+use crate::wire::turn::{HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnRequest};
 
 impl Replica {
     pub(super) fn handle_turn_request(
         &mut self,
         now: Duration,
         requester @ Requester { client, id }: Requester,
-        owner: Owner,
-        request: TurnRequest,
-        host: &mut impl Host,
+        owner: SessionOwner,
+        request: TransactionTurnRequest,
+        host: &mut impl ReplicaHost,
     ) {
         match request {
-            TurnRequest::Take { .. }
+            TransactionTurnRequest::Take { .. }
                 if self.soft_state.role != RoleKind::Leader || !self.is_in_serving_cluster() =>
             {
                 host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
             }
-            TurnRequest::Take { turn_id, keys, length_ms } => {
+            TransactionTurnRequest::Take { turn_id, keys, length_ms } => {
                 let length = Duration::from_millis(length_ms.into());
                 match self.turns.enqueue(now, requester, (owner, turn_id), keys, length) {
                     Ok(replaced) => replaced
@@ -45,7 +47,7 @@ impl Replica {
                     Err(refusal) => requester.reply(Err(refusal), host),
                 }
             }
-            TurnRequest::Commit { turn_id, transact } => {
+            TransactionTurnRequest::Commit { turn_id, transact } => {
                 let request = Request { id, body: RequestBody::Transact(transact) };
                 if self.end_turn(owner, turn_id, host) {
                     sometimes!("a transaction was committed in its turn");
@@ -56,7 +58,7 @@ impl Replica {
                     self.dispatch_unless_held(now, client, owner, request, host);
                 }
             }
-            TurnRequest::End(turn_id) => {
+            TransactionTurnRequest::End(turn_id) => {
                 self.end_turn(owner, turn_id, host);
                 requester.reply(Ok(ResponseBody::Granted), host);
             }
@@ -65,7 +67,12 @@ impl Replica {
     }
 
     /// Returns whether the turn had begun.
-    fn end_turn(&mut self, owner: Owner, ticket: TurnId, host: &mut impl Host) -> bool {
+    fn end_turn(
+        &mut self,
+        owner: SessionOwner,
+        ticket: TransactionTurnId,
+        host: &mut impl ReplicaHost,
+    ) -> bool {
         let (had_begun, poll) = self.turns.end((owner, ticket));
         poll.into_iter().for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host));
         had_begun
@@ -77,9 +84,9 @@ impl Replica {
         &mut self,
         now: Duration,
         client: ClientId,
-        owner: Owner,
+        owner: SessionOwner,
         request: Request,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         match self.turns.has_no_locked_keys() {
             true => self.dispatch_request(now, client, owner, request, host),
@@ -92,16 +99,16 @@ impl Replica {
         &mut self,
         now: Duration,
         client: ClientId,
-        owner: Owner,
+        owner: SessionOwner,
         request: Request,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         if let Some(number) = first_request_id(&request.body)
-            .filter(|it| it.sequence.saturating_sub(it.acked_below) >= HELD_WRITE_LAG_MAX)
+            .filter(|it| it.sequence.saturating_sub(it.acked_below) >= HELD_WRITE_SEQUENCE_LAG_MAX)
         {
             let is_outrun = |held: RequestId| {
                 held.session == number.session
-                    && number.sequence.saturating_sub(held.sequence) >= HELD_WRITE_LAG_MAX
+                    && number.sequence.saturating_sub(held.sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX
             };
             for held in self.turns.take_writes(|held| {
                 held.owner == owner && first_request_id(&held.request.body).is_some_and(is_outrun)
@@ -123,13 +130,15 @@ impl Replica {
             return self.dispatch_request(now, client, owner, request, host);
         }
         sometimes!("a write was held back for a turn");
-        if let Err(refusal) = self.turns.hold_write(HeldWrite { client, owner, request, keys }) {
+        if let Err(refusal) =
+            self.turns.hold_write(WriteHeldByTransactionTurn { client, owner, request, keys })
+        {
             Requester { client, id }.reply(Err(refusal), host);
         }
     }
 
     /// Ends the turns that are over, proposes the writes that waited for them, and begins the next ones.
-    pub(super) fn advance_turns(&mut self, now: Duration, host: &mut impl Host) {
+    pub(super) fn advance_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         if self.turns.count() == 0 {
             return;
         }
@@ -137,7 +146,8 @@ impl Replica {
             .expire(now)
             .into_iter()
             .for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host));
-        for HeldWrite { client, owner, request, .. } in self.turns.release_unblocked_writes() {
+        for WriteHeldByTransactionTurn { client, owner, request, .. } in self.turns.release_unblocked_writes()
+        {
             self.dispatch_request(now, client, owner, request, host);
         }
         if self.turns.lock_keys_of_next_turns(now) {
@@ -148,10 +158,10 @@ impl Replica {
     }
 
     /// Begins the turns whose earlier writes are applied.
-    pub(super) fn grant_turns(&mut self, now: Duration, host: &mut impl Host) {
+    pub(super) fn grant_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let (index, log_time) = (self.map.applied().index, self.expiry.latest());
         for (requester, keys) in self.turns.activate_drained_turns(now, index) {
-            let select = Select { conditions: Vec::new(), wanted: Wanted::Ttls(keys) };
+            let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Ttls(keys) };
             match self.map.select(&select, log_time) {
                 Ok(selected) => requester.reply(Ok(ResponseBody::Selected { index, selected }), host),
                 Err(_) => {
@@ -163,7 +173,7 @@ impl Replica {
     }
 
     /// Refuses all that waits: this node no longer leads, or stops.
-    pub(super) fn refuse_turns(&mut self, refusal: &Refusal, host: &mut impl Host) {
+    pub(super) fn refuse_turns(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         self.turns.clear().into_iter().for_each(|requester| requester.reply(Err(refusal.clone()), host));
     }
 }
@@ -186,14 +196,14 @@ fn keys_changed_by(request_body: &RequestBody) -> KeySet {
         RequestBody::Transact(transact) => {
             for step in transact.transaction.parts().1 {
                 match step {
-                    Step::Put { key, .. }
-                    | Step::Append { key, .. }
-                    | Step::Delete { key }
-                    | Step::Add { key, .. }
-                    | Step::Replace { key, .. } => changed.add_key(key.clone()),
-                    Step::Insert { prefix, .. } => changed.add_range(pushed_keys_range(prefix)),
-                    Step::Clear { keys } => changed.add_range(keys.clone()),
-                    Step::Touch { .. } => {}
+                    TransactionStep::Put { key, .. }
+                    | TransactionStep::Append { key, .. }
+                    | TransactionStep::Delete { key }
+                    | TransactionStep::Add { key, .. }
+                    | TransactionStep::Replace { key, .. } => changed.add_key(key.clone()),
+                    TransactionStep::Insert { prefix, .. } => changed.add_range(pushed_keys_range(prefix)),
+                    TransactionStep::Clear { keys } => changed.add_range(keys.clone()),
+                    TransactionStep::Touch { .. } => {}
                 }
             }
         }

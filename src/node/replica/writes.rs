@@ -13,11 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::Position;
 
-use self::rounds::{QueuedRequest, QueuedWrites};
+use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
-use super::{Host, Replica};
-use crate::kv::{self, Growth, LogTime, Proposal, WriteBatch, WriteRef};
-use crate::node::membership::{NotServing, id_entry};
+use super::{Replica, ReplicaHost};
+use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteRef};
+use crate::node::membership::{NotServingReason, id_entry};
 use crate::raft::entry::COMMAND;
 use crate::raft::membership::request::AdminError;
 use crate::raft::{ProposeError, RoleKind};
@@ -25,7 +25,7 @@ use crate::wire::client::Refusal;
 
 impl Replica {
     /// Proposes the writes that have waited for this round, or refuses them.
-    pub(super) fn begin_write_round(&mut self, now: Duration, host: &mut impl Host) {
+    pub(super) fn begin_write_round(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         if self.rounds.queued_writes() == 0 {
             return;
         }
@@ -58,8 +58,8 @@ impl Replica {
         now: Duration,
         origin: WriteOrigin,
         request: kv::Request,
-        growth: Growth,
-        host: &mut impl Host,
+        growth: FootprintGrowth,
+        host: &mut impl ReplicaHost,
     ) {
         self.update_private_log_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_sessions(now);
@@ -71,7 +71,7 @@ impl Replica {
             kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => return,
         };
         let (queued, at) = (
-            QueuedRequest { origin, writes },
+            QueuedWriteRequest { origin, writes },
             self.check_leadership().map(|()| self.expiry.log_time_at(now)),
         );
         if let Some((origin, write)) = queued.writes().next() {
@@ -89,8 +89,10 @@ impl Replica {
             return Err(Refusal::Stopping);
         }
         match self.membership.not_serving_reason(&self.raft) {
-            Some(NotServing::NoClusterId) => Err(Refusal::Busy),
-            Some(NotServing::Initializing | NotServing::Restored) => Err(self.not_leader_refusal()),
+            Some(NotServingReason::NoClusterId) => Err(Refusal::Busy),
+            Some(NotServingReason::Initializing | NotServingReason::Restored) => {
+                Err(self.not_leader_refusal())
+            }
             None => self.check_cleanup_finished(),
         }
     }
@@ -128,8 +130,8 @@ impl Replica {
         (now, at): (Duration, LogTime),
         write: WriteRef<'_>,
         origin: WriteOrigin,
-        tried: Option<Growth>,
-        host: &mut impl Host,
+        tried: Option<FootprintGrowth>,
+        host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         let WriteRef { owner, id, operation } = write;
         operation.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
@@ -160,7 +162,7 @@ impl Replica {
             if self.map_exceeds_a_voters_memory() { self.check_table_space(now, operation)? } else { 0 };
         let growth = operation.growth_bound();
         let mut exemption = None;
-        if let Some(quota) = self.quota_if_near(growth)? {
+        if let Some(quota) = self.quota_if_request_may_exceed(growth)? {
             let request = write.into();
             let Ok(growth) = tried.map_or_else(|| self.map.growth_of(&request), Ok) else {
                 return self.start_cold_quota_check(origin, request, host);
@@ -180,7 +182,7 @@ impl Replica {
         &mut self,
         proposal: Proposal,
         origin: WriteOrigin,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         self.check_write_capacity()?;
         let position = self.append_outside_span(self.encode_proposal(&proposal)?, host)?;

@@ -12,33 +12,33 @@ use raftmap_storage::table::TableError;
 use raftmap_storage::types::ClusterId;
 
 use super::save::encode_configuration;
-use crate::kv::{Chunks, Image, ReadResult};
+use crate::kv::{ReadResult, SnapshotChunks, SnapshotImage};
 use crate::node::host::Requester;
 use crate::node::replica::ClientId;
-use crate::node::shared::SharedState;
+use crate::node::shared::SharedNodeState;
 use crate::node::stop::chain;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
-use crate::wire::client::{IMAGE_PART_BYTES, Refusal, Response, ResponseBody};
+use crate::wire::client::{BACKUP_IMAGE_PART_BYTES, Refusal, Response, ResponseBody};
 
 /// Maximum of images held at once: each keeps in memory the pairs that the map overwrites meanwhile.
-const IMAGES_MAX: usize = 4;
+const BACKUP_IMAGES_MAX: usize = 4;
 /// An image is released when its client has requested no part for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout after the last part, which may have been lost and be requested again.
-const LAST_PART_TIMEOUT: Duration = Duration::from_secs(5);
+const BACKUP_LAST_PART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The polling interval: an image is released this soon after its client disconnects.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const BACKUP_CLIENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The images that are being served.
 pub struct BackupImages {
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     cluster: ClusterId,
     next_id: u64,
-    held: BTreeMap<u64, HeldImage>,
+    held: BTreeMap<u64, HeldBackupImage>,
 }
 
-struct HeldImage {
+struct HeldBackupImage {
     client: ClientId,
     part_requests: Sender<(Requester, u64)>,
     thread: JoinHandle<()>,
@@ -46,16 +46,16 @@ struct HeldImage {
 
 impl BackupImages {
     /// An empty set, for a node of this cluster.
-    pub fn new(shared: Arc<SharedState>, cluster: ClusterId) -> Self {
+    pub fn new(shared: Arc<SharedNodeState>, cluster: ClusterId) -> Self {
         Self { shared, cluster, next_id: 1, held: BTreeMap::new() }
     }
 
     /// Holds another image, and responds with its number.
-    pub fn hold(&mut self, requester: Requester, image: Image, configuration: &Configuration) {
+    pub fn hold(&mut self, requester: Requester, image: SnapshotImage, configuration: &Configuration) {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.is_connected(held.client));
         // An image with tables also keeps two trees, and the tables that merges replace meanwhile.
-        let body = match self.held.len() < if image.has_tables() { 1 } else { IMAGES_MAX } {
+        let body = match self.held.len() < if image.has_tables() { 1 } else { BACKUP_IMAGES_MAX } {
             true => self.spawn_image_thread(requester.client, image, configuration),
             false => Err(Refusal::Busy),
         };
@@ -65,7 +65,7 @@ impl BackupImages {
     fn spawn_image_thread(
         &mut self,
         client: ClientId,
-        image: Image,
+        image: SnapshotImage,
         configuration: &Configuration,
     ) -> Result<ResponseBody, Refusal> {
         let unfit = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
@@ -78,7 +78,7 @@ impl BackupImages {
             .spawn(move || serve_image_parts(client, image, &wanted, &shared))
             .map_err(|_| Refusal::Busy)?;
         self.next_id += 1;
-        self.held.insert(number, HeldImage { client, part_requests, thread });
+        self.held.insert(number, HeldBackupImage { client, part_requests, thread });
         Ok(ResponseBody::Image { image: number, position, cluster: self.cluster, membership, configuration })
     }
 
@@ -100,13 +100,13 @@ impl BackupImages {
 /// Serves parts until the client disconnects or times out.
 fn serve_image_parts(
     holder: ClientId,
-    image: Image,
+    image: SnapshotImage,
     wanted: &Receiver<(Requester, u64)>,
-    shared: &SharedState,
+    shared: &SharedNodeState,
 ) {
-    let (mut parts, mut asked) = (ImageParts::new(image.into_chunks()), Instant::now());
+    let (mut parts, mut asked) = (BackupImageParts::new(image.into_chunks()), Instant::now());
     while shared.clients.is_connected(holder) && asked.elapsed() < parts.timeout() {
-        match wanted.recv_timeout(POLL_INTERVAL) {
+        match wanted.recv_timeout(BACKUP_CLIENT_POLL_INTERVAL) {
             Ok((Requester { client, id }, offset)) => {
                 let body = parts
                     .part_at(offset)
@@ -121,7 +121,7 @@ fn serve_image_parts(
 }
 
 /// After damage no retry of the part can succeed.
-fn refusal_for_table_error(error: &TableError, shared: &SharedState) -> Refusal {
+fn refusal_for_table_error(error: &TableError, shared: &SharedNodeState) -> Refusal {
     match super::jobs::report_if_damage(error, shared) {
         true => {
             Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
@@ -131,8 +131,8 @@ fn refusal_for_table_error(error: &TableError, shared: &SharedState) -> Refusal 
 }
 
 /// An image's content in order. The latest part can be requested again.
-struct ImageParts {
-    chunks: Chunks,
+struct BackupImageParts {
+    chunks: SnapshotChunks,
     offset: u64,
     latest_part: Bytes,
     is_last: bool,
@@ -140,13 +140,13 @@ struct ImageParts {
     unfinished: Vec<u8>,
 }
 
-impl ImageParts {
-    fn new(chunks: Chunks) -> Self {
+impl BackupImageParts {
+    fn new(chunks: SnapshotChunks) -> Self {
         Self { chunks, offset: 0, latest_part: Bytes::new(), is_last: false, unfinished: Vec::new() }
     }
 
     fn timeout(&self) -> Duration {
-        if self.is_last { LAST_PART_TIMEOUT } else { IDLE_TIMEOUT }
+        if self.is_last { BACKUP_LAST_PART_TIMEOUT } else { BACKUP_IDLE_TIMEOUT }
     }
 
     fn part_at(&mut self, offset: u64) -> ReadResult<Result<ResponseBody, Refusal>> {
@@ -164,8 +164,8 @@ impl ImageParts {
     }
 
     fn next_part(&mut self) -> ReadResult<Bytes> {
-        self.unfinished.reserve(IMAGE_PART_BYTES);
-        while self.unfinished.len() < IMAGE_PART_BYTES && !self.is_last {
+        self.unfinished.reserve(BACKUP_IMAGE_PART_BYTES);
+        while self.unfinished.len() < BACKUP_IMAGE_PART_BYTES && !self.is_last {
             match self.chunks.next().transpose()? {
                 Some(mut chunk) => self.unfinished.append(&mut chunk),
                 None => self.is_last = true,
@@ -183,12 +183,14 @@ mod tests {
 
     use super::*;
     use crate::kv::RequestId;
-    use crate::kv::{Command, Limits, LogTime, Owner, Proposal, Request, SessionId, StateMachine, Write};
+    use crate::kv::{
+        Command, Limits, LogTime, Proposal, Request, SessionId, SessionOwner, StateMachine, Write,
+    };
     use crate::node::io::clients::ResponseSink;
 
     fn sample_map() -> StateMachine {
         let mut map = StateMachine::new(Limits::default());
-        let (owner, session) = (Owner::default(), SessionId(1));
+        let (owner, session) = (SessionOwner::default(), SessionId(1));
         let mut apply = |index, request| {
             map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap()
         };
@@ -204,14 +206,14 @@ mod tests {
     #[test]
     fn the_parts_of_a_backup_add_up_to_the_image_and_the_latest_part_can_be_retried() {
         let image = sample_map().image();
-        let mut parts = ImageParts::new(image.chunks());
+        let mut parts = BackupImageParts::new(image.chunks());
         let mut content = Vec::new();
         loop {
             let offset = content.len() as u64;
             let part = parts.part_at(offset).unwrap();
             assert_eq!(parts.part_at(offset).unwrap(), part, "a retry gets the same part");
             let Ok(ResponseBody::Part { bytes, last }) = part else { panic!("{part:?}") };
-            assert!(bytes.len() < 2 * IMAGE_PART_BYTES + 100_000);
+            assert!(bytes.len() < 2 * BACKUP_IMAGE_PART_BYTES + 100_000);
             content.extend_from_slice(&bytes);
             if last {
                 break;
@@ -219,7 +221,7 @@ mod tests {
             assert!(parts.part_at(offset + 1).unwrap().is_err(), "{offset}");
         }
         assert_eq!(content, image.chunks().flat_map(Result::unwrap).collect::<Vec<_>>());
-        assert!(content.len() > 3 * IMAGE_PART_BYTES);
+        assert!(content.len() > 3 * BACKUP_IMAGE_PART_BYTES);
     }
 
     struct ResponseChannel(Sender<Response>);
@@ -233,14 +235,14 @@ mod tests {
     #[test]
     fn a_backup_image_is_released_when_its_client_disconnects() {
         let (shared, image, (sender, responses)) =
-            (Arc::<SharedState>::default(), sample_map().image(), channel());
+            (Arc::<SharedNodeState>::default(), sample_map().image(), channel());
         let mut images = BackupImages::new(shared.clone(), ClusterId([1; 16]));
         let hold = |images: &mut BackupImages| {
             let client = shared.clients.add(Arc::new(ResponseChannel(sender.clone())));
             images.hold(Requester { client, id: 1 }, image.clone(), &Configuration::first(&BTreeSet::new()));
             (client, responses.recv().unwrap().body)
         };
-        let held: Vec<_> = (0..IMAGES_MAX).map(|_| hold(&mut images)).collect();
+        let held: Vec<_> = (0..BACKUP_IMAGES_MAX).map(|_| hold(&mut images)).collect();
         assert!(held.iter().all(|(_, response)| response.is_ok()), "{held:?}");
         assert_eq!(hold(&mut images).1, Err(Refusal::Busy));
 
@@ -251,7 +253,7 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(60);
         while !images.held.values().any(|held| held.thread.is_finished()) {
             assert!(Instant::now() < end, "the image is still held");
-            std::thread::sleep(POLL_INTERVAL / 20);
+            std::thread::sleep(BACKUP_CLIENT_POLL_INTERVAL / 20);
         }
     }
 }

@@ -15,25 +15,25 @@ use raftmap_storage::table::{TableDir, TableError};
 use raftmap_storage::types::ClusterId;
 
 use super::backup::BackupImages;
-use super::pace::{PauseRequest, WriteThrottle};
+use super::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use super::receive::SnapshotReceiver;
 use super::save::{SnapshotTarget, run_snapshot_job};
-use super::send::SendAttempt;
-use crate::node::io::inbox::{Inbox, Lane};
+use super::send::SnapshotSendAttempt;
+use crate::node::io::inbox::{Inbox, InboxLane};
 use crate::node::io::state_files::StateFiles;
-use crate::node::io::worker::{self, ThreadPolicy, WorkSender, WorkerJoinHandle};
+use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
 use crate::node::log::evicted::SegmentJob;
 use crate::node::membership::files::StateFile;
-use crate::node::replica::{Input, Job};
-use crate::node::shared::{CloseOnDrop, SharedState, lock};
+use crate::node::replica::{BackgroundJob, ReplicaInput};
+use crate::node::shared::{CloseNodeOnDrop, SharedNodeState, lock};
 use crate::node::tables::damage::TableDamage;
-use crate::node::tables::jobs::{JobContext, TableEvent, TableJob};
+use crate::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
 use crate::node::tables::threads::TableThreads;
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::peer::SnapshotAnnouncement;
 
 /// Maximum of queued digests. Overflow is refused with `Busy`.
-pub const DIGESTS_MAX: usize = 16;
+pub const QUEUED_DIGEST_JOBS_MAX: usize = 16;
 
 /// The resources of the job threads.
 pub struct JobResources<F: Fs> {
@@ -44,7 +44,7 @@ pub struct JobResources<F: Fs> {
     /// The cluster that the snapshots belong to.
     pub cluster: ClusterId,
     /// Where results and answers go.
-    pub shared: Arc<SharedState>,
+    pub shared: Arc<SharedNodeState>,
     /// How members are reached. `None` for a private map.
     pub peers: Option<Arc<Peers>>,
     /// Keeps the data directory locked while a snapshot is written.
@@ -55,12 +55,12 @@ pub struct JobResources<F: Fs> {
     pub tables: Arc<TableDir<F>>,
     /// The receiver of other members' snapshots.
     pub snapshot_receiver: SnapshotReceiver<F>,
-    /// See [`TableSizes::readers`](crate::node::tables::sizes::TableSizes).
+    /// See [`TableSizeLimits::readers`](crate::node::tables::sizes::TableSizeLimits).
     pub readers: usize,
 }
 
 /// A job for the second thread.
-enum FileTask {
+enum FileWorkerTask {
     Segments(SegmentJob),
     /// [`UnwrittenFiles`] has a file.
     StoreStateFiles,
@@ -71,46 +71,51 @@ type UnwrittenFiles = Arc<Mutex<Vec<StateFile>>>;
 
 /// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
 pub struct JobSender {
-    jobs: WorkSender<Job>,
-    file_tasks: WorkSender<FileTask>,
+    jobs: WorkSender<BackgroundJob>,
+    file_tasks: WorkSender<FileWorkerTask>,
     unwritten: UnwrittenFiles,
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     /// How many digests wait.
     queued_digests: Arc<AtomicUsize>,
     images: BackupImages,
-    pause: PauseRequest,
+    pause: SnapshotPauseRequest,
     /// Starts a job on a thread of its own, or returns it if there is none to be had.
-    start_on_table_thread: Box<dyn Fn(Job) -> Option<Job> + Send>,
+    start_on_table_thread: Box<dyn Fn(BackgroundJob) -> Option<BackgroundJob> + Send>,
 }
 
 impl JobSender {
     /// Starts a job, or responds `Busy` if too many of its kind are queued.
-    pub fn start(&mut self, job: Job) {
+    pub fn start(&mut self, job: BackgroundJob) {
         match job {
-            Job::HoldImage { requester, image, configuration } => {
+            BackgroundJob::HoldImage { requester, image, configuration } => {
                 return self.images.hold(requester, image, &configuration);
             }
-            Job::SendImagePart { requester, image, offset } => {
+            BackgroundJob::SendImagePart { requester, image, offset } => {
                 return self.images.send_part(requester, image, offset);
             }
-            Job::ReadEvicted(read_job) => return self.file_tasks.send(FileTask::Segments(read_job)),
+            BackgroundJob::ReadEvicted(read_job) => {
+                return self.file_tasks.send(FileWorkerTask::Segments(read_job));
+            }
             // One with tables keeps two trees for as long as it takes to read the whole map.
-            Job::Digest { client, id, ref image }
+            BackgroundJob::Digest { client, id, ref image }
                 if self.queued_digests.load(Ordering::Relaxed)
-                    >= if image.has_tables() { 1 } else { DIGESTS_MAX } =>
+                    >= if image.has_tables() { 1 } else { QUEUED_DIGEST_JOBS_MAX } =>
             {
                 return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
             }
-            Job::Digest { .. } => {
+            BackgroundJob::Digest { .. } => {
                 self.queued_digests.fetch_add(1, Ordering::Relaxed);
             }
-            Job::WriteSnapshot { .. } | Job::SendSnapshot { .. } | Job::DropMap { .. } | Job::Tables(_) => {}
+            BackgroundJob::WriteSnapshot { .. }
+            | BackgroundJob::SendSnapshot { .. }
+            | BackgroundJob::DropMap { .. }
+            | BackgroundJob::Tables(_) => {}
         }
         // The next table must not wait behind a job that reads all others.
         let reads_tables = match &job {
-            Job::Digest { image, .. } => image.has_tables(),
-            Job::SendSnapshot { tables, stream, .. } => !tables.is_empty() || stream.is_some(),
-            job => matches!(job, Job::Tables(_)),
+            BackgroundJob::Digest { image, .. } => image.has_tables(),
+            BackgroundJob::SendSnapshot { tables, stream, .. } => !tables.is_empty() || stream.is_some(),
+            job => matches!(job, BackgroundJob::Tables(_)),
         };
         if let Some(job) = if reads_tables { (self.start_on_table_thread)(job) } else { Some(job) } {
             self.jobs.send(job);
@@ -132,7 +137,7 @@ impl JobSender {
         unwritten.push(file);
         drop(unwritten);
         if is_first {
-            self.file_tasks.send(FileTask::StoreStateFiles);
+            self.file_tasks.send(FileWorkerTask::StoreStateFiles);
         }
     }
 }
@@ -141,13 +146,13 @@ impl<F: Fs> JobResources<F> {
     /// Starts the two workers, which end when the sender is dropped. The threads for tables come on demand.
     pub fn start_workers(
         self,
-        threading: ThreadPolicy,
+        threading: ThreadStartPolicy,
     ) -> std::io::Result<(JobSender, [WorkerJoinHandle; 3])> {
         let (shared, unwritten) = (self.shared.clone(), UnwrittenFiles::default());
         let (file_tasks, reader) =
             start_file_worker(&shared, self.files.clone(), unwritten.clone(), threading)?;
         let images = BackupImages::new(shared.clone(), self.cluster);
-        let (queued_digests, pause) = (Arc::<AtomicUsize>::default(), PauseRequest::default());
+        let (queued_digests, pause) = (Arc::<AtomicUsize>::default(), SnapshotPauseRequest::default());
         let threads = TableThreads::new(shared.clone(), self.readers, pause.clone());
         let running = Arc::new(JobRunner {
             threads: threads.clone(),
@@ -156,8 +161,8 @@ impl<F: Fs> JobResources<F> {
             resources: self,
         });
         // The sender may outlive the node, and must not keep its directory locked.
-        let (close, weak) = (CloseOnDrop(shared.clone()), Arc::downgrade(&running));
-        let (jobs, writer) = worker::start("raftmap-snap", threading, move |job| {
+        let (close, weak) = (CloseNodeOnDrop(shared.clone()), Arc::downgrade(&running));
+        let (jobs, writer) = worker::start_worker("raftmap-snap", threading, move |job| {
             let _owned = &close;
             running.run(job);
         })?;
@@ -184,15 +189,15 @@ struct JobRunner<F: Fs> {
     resources: JobResources<F>,
     threads: TableThreads,
     queued_digests: Arc<AtomicUsize>,
-    pause: PauseRequest,
+    pause: SnapshotPauseRequest,
 }
 
 impl<F: Fs> JobRunner<F> {
-    fn start_on_table_thread(self: Arc<Self>, job: Job) -> Option<Job> {
-        let of_tables = if let Job::Tables(job) = &job { Some(job) } else { None };
+    fn start_on_table_thread(self: Arc<Self>, job: BackgroundJob) -> Option<BackgroundJob> {
+        let of_tables = if let BackgroundJob::Tables(job) = &job { Some(job) } else { None };
         let Some(thread) = self.threads.reserve(of_tables) else { return Some(job) };
         thread.run(move || match job {
-            Job::Tables(job) => job.run(&self.resources.tables, &self.threads),
+            BackgroundJob::Tables(job) => job.run(&self.resources.tables, &self.threads),
             job => {
                 self.run(job);
                 None
@@ -201,15 +206,15 @@ impl<F: Fs> JobRunner<F> {
         None
     }
 
-    fn run(&self, job: Job) {
+    fn run(&self, job: BackgroundJob) {
         let JobResources { fs, dir, cluster, shared, guard, files, tables, .. } = &self.resources;
         match job {
-            Job::WriteSnapshot { image, configuration } => {
+            BackgroundJob::WriteSnapshot { image, configuration } => {
                 self.resources.snapshot_receiver.drop_obsolete_transfer(image.applied().index);
                 files.store_leased_keys(&image);
-                let mut pace = WriteThrottle::new(&self.pause, Instant::now());
+                let mut pace = SnapshotWriteThrottle::new(&self.pause, Instant::now());
                 let wrote = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));
-                let report = |input| _ = shared.inbox.push(Lane::Internal, input);
+                let report = |input| _ = shared.inbox.push(InboxLane::Internal, input);
                 run_snapshot_job(
                     SnapshotTarget { fs, dir, cluster: *cluster, guard: Some(guard) },
                     tables,
@@ -218,22 +223,24 @@ impl<F: Fs> JobRunner<F> {
                     report,
                 );
             }
-            Job::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
+            BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
                 let Some(peers) = &self.resources.peers else { return };
                 let announcement =
                     SnapshotAnnouncement { term, snapshot, membership: configuration.membership() };
                 let (fs, dir, shared, threads) =
                     (fs.clone(), dir.clone(), shared.clone(), self.threads.clone());
-                SendAttempt { fs, dir, shared, threads, peer, announcement }.start(peers, tables, stream);
+                SnapshotSendAttempt { fs, dir, shared, threads, peer, announcement }
+                    .start(peers, tables, stream);
             }
-            Job::DropMap { map } => drop(map),
-            Job::ReadEvicted(read_job) => run_segment_job(read_job, &shared.inbox),
-            Job::Tables(job) => {
-                _ = TableJob::run(job, tables, &self.threads).map(|it| shared.inbox.push(Lane::Internal, it))
+            BackgroundJob::DropMap { map } => drop(map),
+            BackgroundJob::ReadEvicted(read_job) => run_segment_job(read_job, &shared.inbox),
+            BackgroundJob::Tables(job) => {
+                _ = TableJob::run(job, tables, &self.threads)
+                    .map(|it| shared.inbox.push(InboxLane::Internal, it))
             }
             // Each image has a thread of its own.
-            Job::HoldImage { .. } | Job::SendImagePart { .. } => {}
-            Job::Digest { client, id, image } => {
+            BackgroundJob::HoldImage { .. } | BackgroundJob::SendImagePart { .. } => {}
+            BackgroundJob::Digest { client, id, image } => {
                 let (applied, digest) =
                     (image.applied().index, image.digest_until(|| self.threads.is_cancelled()));
                 let body = match digest {
@@ -254,23 +261,25 @@ impl<F: Fs> JobRunner<F> {
 }
 
 /// Tells the replica of damage that a request for the whole map has met. Returns whether it is damage.
-pub(super) fn report_if_damage(error: &TableError, shared: &SharedState) -> bool {
-    let report = |damage| shared.inbox.push(Lane::Internal, Input::Tables(TableEvent::Damaged(damage, None)));
+pub(super) fn report_if_damage(error: &TableError, shared: &SharedNodeState) -> bool {
+    let report = |damage| {
+        shared.inbox.push(InboxLane::Internal, ReplicaInput::Tables(TableEvent::Damaged(damage, None)))
+    };
     TableDamage::from_read_error(error).map(report).is_some()
 }
 
 fn start_file_worker<F: Fs>(
-    shared: &Arc<SharedState>,
+    shared: &Arc<SharedNodeState>,
     files: StateFiles<F>,
     unwritten: UnwrittenFiles,
-    threading: ThreadPolicy,
-) -> std::io::Result<(WorkSender<FileTask>, WorkerJoinHandle)> {
-    let (close, shared) = (CloseOnDrop(shared.clone()), shared.clone());
-    worker::start("raftmap-logread", threading, move |short| {
+    threading: ThreadStartPolicy,
+) -> std::io::Result<(WorkSender<FileWorkerTask>, WorkerJoinHandle)> {
+    let (close, shared) = (CloseNodeOnDrop(shared.clone()), shared.clone());
+    worker::start_worker("raftmap-logread", threading, move |short| {
         let _owned = &close;
         match short {
-            FileTask::Segments(read_job) => run_segment_job(read_job, &shared.inbox),
-            FileTask::StoreStateFiles => {
+            FileWorkerTask::Segments(read_job) => run_segment_job(read_job, &shared.inbox),
+            FileWorkerTask::StoreStateFiles => {
                 let waiting = std::mem::take(&mut *lock(&unwritten));
                 waiting.iter().for_each(|file| drop(files.store(file)));
             }
@@ -280,7 +289,7 @@ fn start_file_worker<F: Fs>(
 
 fn run_segment_job(read_job: SegmentJob, inbox: &Inbox) {
     if let Some(input) = read_job.run() {
-        let _stopping = inbox.push(Lane::Internal, input);
+        let _stopping = inbox.push(InboxLane::Internal, input);
     }
 }
 
@@ -293,10 +302,11 @@ mod tests {
 
     #[test]
     fn only_the_latest_content_of_each_state_file_is_queued_for_a_slow_disk() {
-        let (shared, (wake, woken)) = (Arc::<SharedState>::default(), std::sync::mpsc::channel());
+        let (shared, (wake, woken)) = (Arc::<SharedNodeState>::default(), std::sync::mpsc::channel());
         let (file_tasks, _) =
-            worker::start("reader", ThreadPolicy::OnDemand, move |_| wake.send(()).unwrap()).unwrap();
-        let (jobs, _) = worker::start("writer", ThreadPolicy::OnDemand, drop).unwrap();
+            worker::start_worker("reader", ThreadStartPolicy::OnDemand, move |_| wake.send(()).unwrap())
+                .unwrap();
+        let (jobs, _) = worker::start_worker("writer", ThreadStartPolicy::OnDemand, drop).unwrap();
         let images = BackupImages::new(shared.clone(), ClusterId([1; 16]));
         let (unwritten, queued_digests, pause) = Default::default();
         let sender = JobSender {

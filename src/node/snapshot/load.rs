@@ -9,30 +9,30 @@ use std::thread::JoinHandle;
 use raftmap_storage::snapshot::{Reader, SnapshotError};
 use raftmap_storage::types::{ClusterId, Position};
 
-use crate::kv::{RestoreError, SnapshotDecoder, StateMachine};
+use crate::kv::{SnapshotDecodeError, SnapshotDecoder, StateMachine};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
 /// The snapshot size from which a thread is worthwhile.
-const THREADED_LOAD_BYTES_MIN: u64 = 4 << 20;
+const THREADED_SNAPSHOT_LOAD_BYTES_MIN: u64 = 4 << 20;
 /// Maximum of chunks queued for the thread: 8 MiB.
-const QUEUED_CHUNKS_MAX: usize = 128;
+const QUEUED_SNAPSHOT_CHUNKS_MAX: usize = 128;
 
 /// A map under construction. Dropping it early leaves nothing behind.
-pub(in crate::node) enum MapBuilder {
+pub(in crate::node) enum SnapshotMapBuilder {
     Inline(Box<SnapshotDecoder>),
-    OnThread(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, RestoreError>>),
+    OnThread(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, SnapshotDecodeError>>),
 }
 
-impl MapBuilder {
+impl SnapshotMapBuilder {
     pub(in crate::node) fn new(length: u64) -> Self {
-        (length >= THREADED_LOAD_BYTES_MIN)
+        (length >= THREADED_SNAPSHOT_LOAD_BYTES_MIN)
             .then(Self::spawn_thread)
             .flatten()
             .unwrap_or_else(|| Self::Inline(Box::default()))
     }
 
     fn spawn_thread() -> Option<Self> {
-        let (sender, chunks) = sync_channel::<Vec<u8>>(QUEUED_CHUNKS_MAX);
+        let (sender, chunks) = sync_channel::<Vec<u8>>(QUEUED_SNAPSHOT_CHUNKS_MAX);
         let thread = std::thread::Builder::new().name("raftmap-load".into()).spawn(move || {
             let mut restore = SnapshotDecoder::new();
             for chunk in chunks {
@@ -46,7 +46,7 @@ impl MapBuilder {
         Some(Self::OnThread(sender, thread.ok()?))
     }
 
-    /// Takes the next chunk. [`MapBuilder::finish`] reports any error in it.
+    /// Takes the next chunk. [`SnapshotMapBuilder::finish`] reports any error in it.
     pub(in crate::node) fn feed(&mut self, content: &[u8]) {
         match self {
             Self::Inline(restore) => drop(restore.feed(content)),
@@ -54,7 +54,7 @@ impl MapBuilder {
         }
     }
 
-    pub(in crate::node) fn finish(self) -> Result<StateMachine, RestoreError> {
+    pub(in crate::node) fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
         match self {
             Self::Inline(restore) => restore.finish(),
             Self::OnThread(chunks, thread) => {
@@ -73,7 +73,7 @@ pub enum SnapshotLoadError {
     File(#[from] SnapshotError),
     /// The snapshot's content is damaged, or another version wrote it.
     #[error(transparent)]
-    Content(#[from] RestoreError),
+    Content(#[from] SnapshotDecodeError),
     /// The snapshot's cluster configuration cannot be read.
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
@@ -99,16 +99,16 @@ pub enum SnapshotLoadError {
 ///
 /// # Errors
 /// See [`SnapshotLoadError`].
-pub fn read_map(reader: &Reader) -> Result<StateMachine, SnapshotLoadError> {
-    let mut building = MapBuilder::new(reader.id().length);
+pub fn read_map_from_snapshot(reader: &Reader) -> Result<StateMachine, SnapshotLoadError> {
+    let mut building = SnapshotMapBuilder::new(reader.id().length);
     for slice in reader.content() {
         building.feed(&slice?);
     }
-    check_position(building.finish()?, reader)
+    check_snapshot_position(building.finish()?, reader)
 }
 
 /// The map, if it ends where its snapshot's name says.
-pub(in crate::node) fn check_position(
+pub(in crate::node) fn check_snapshot_position(
     map: StateMachine,
     reader: &Reader,
 ) -> Result<StateMachine, SnapshotLoadError> {
@@ -123,14 +123,14 @@ pub(in crate::node) fn check_position(
 ///
 /// # Errors
 /// The file is intact, but this version cannot decode its configuration.
-pub fn read_configuration(reader: &Reader) -> Result<Configuration, ConfigurationError> {
+pub fn read_snapshot_configuration(reader: &Reader) -> Result<Configuration, ConfigurationError> {
     match reader.roster() {
         bytes if bytes.is_empty() => Ok(Configuration::first(&reader.header().membership.voters)),
         bytes => Configuration::decode(bytes),
     }
 }
 
-/// As [`read_configuration`], if the snapshot is of this cluster.
+/// As [`read_snapshot_configuration`], if the snapshot is of this cluster.
 pub(in crate::node) fn read_configuration_of_cluster(
     reader: &Reader,
     cluster: ClusterId,
@@ -139,7 +139,7 @@ pub(in crate::node) fn read_configuration_of_cluster(
     if found != cluster {
         return Err(SnapshotLoadError::OtherCluster { found, ours: cluster });
     }
-    Ok(Arc::new(read_configuration(reader)?))
+    Ok(Arc::new(read_snapshot_configuration(reader)?))
 }
 
 #[cfg(test)]
@@ -152,13 +152,13 @@ mod tests {
         let map = StateMachine::new(Limits::default());
         let whole: Vec<u8> = map.image().chunks().flat_map(Result::unwrap).collect();
         let build = |length, content: &[u8]| {
-            let mut building = MapBuilder::new(length);
+            let mut building = SnapshotMapBuilder::new(length);
             content.chunks(1).for_each(|byte| building.feed(byte));
             building.finish().map(|map| map.digest().unwrap())
         };
-        assert_eq!(build(THREADED_LOAD_BYTES_MIN, &whole), Ok(map.digest().unwrap()));
-        for wrong in [&whole[..9], &[0xff; 2 * QUEUED_CHUNKS_MAX]] {
-            assert_eq!(build(THREADED_LOAD_BYTES_MIN, wrong), Err(build(0, wrong).unwrap_err()));
+        assert_eq!(build(THREADED_SNAPSHOT_LOAD_BYTES_MIN, &whole), Ok(map.digest().unwrap()));
+        for wrong in [&whole[..9], &[0xff; 2 * QUEUED_SNAPSHOT_CHUNKS_MAX]] {
+            assert_eq!(build(THREADED_SNAPSHOT_LOAD_BYTES_MIN, wrong), Err(build(0, wrong).unwrap_err()));
         }
     }
 }

@@ -5,18 +5,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Bytes between two pauses: what a snapshot file syncs at once.
-const STEP_BYTES: usize = 2 << 20;
+const SNAPSHOT_BYTES_BETWEEN_PAUSES: usize = 2 << 20;
 /// A pause lasts this many times as long as the step before it.
-const PAUSE_FACTOR: u32 = 3;
+const SNAPSHOT_PAUSE_TO_WORK_RATIO: u32 = 3;
 /// The longest pause, and so the longest delay once the snapshot has become urgent.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The replica's request for one pause. Without new requests a snapshot runs at full speed: on an idle node, near the log's
 /// bound, and during shutdown.
 #[derive(Clone, Debug, Default)]
-pub(in crate::node) struct PauseRequest(Arc<AtomicBool>);
+pub(in crate::node) struct SnapshotPauseRequest(Arc<AtomicBool>);
 
-impl PauseRequest {
+impl SnapshotPauseRequest {
     /// Asks for a pause after the current step.
     pub(in crate::node) fn request_pause(&self) {
         self.0.store(true, Ordering::Relaxed);
@@ -24,25 +24,26 @@ impl PauseRequest {
 }
 
 /// Divides the writing of one snapshot into steps.
-pub(in crate::node) struct WriteThrottle<'a> {
-    request: &'a PauseRequest,
+pub(in crate::node) struct SnapshotWriteThrottle<'a> {
+    request: &'a SnapshotPauseRequest,
     step_started_at: Instant,
     step_bytes: usize,
 }
 
-impl<'a> WriteThrottle<'a> {
-    pub(in crate::node) fn new(request: &'a PauseRequest, now: Instant) -> Self {
+impl<'a> SnapshotWriteThrottle<'a> {
+    pub(in crate::node) fn new(request: &'a SnapshotPauseRequest, now: Instant) -> Self {
         Self { request, step_started_at: now, step_bytes: 0 }
     }
 
     /// Counts written bytes, and returns how long to pause.
     pub(in crate::node) fn pause_after(&mut self, bytes: usize, now: Instant) -> Duration {
         self.step_bytes += bytes;
-        if self.step_bytes < STEP_BYTES {
+        if self.step_bytes < SNAPSHOT_BYTES_BETWEEN_PAUSES {
             return Duration::ZERO;
         }
         let pause = match self.request.0.swap(false, Ordering::Relaxed) {
-            true => (now.saturating_duration_since(self.step_started_at) * PAUSE_FACTOR).min(PAUSE_MAX),
+            true => (now.saturating_duration_since(self.step_started_at) * SNAPSHOT_PAUSE_TO_WORK_RATIO)
+                .min(SNAPSHOT_PAUSE_MAX),
             false => Duration::ZERO,
         };
         (self.step_started_at, self.step_bytes) = (now + pause, 0);
@@ -56,14 +57,21 @@ mod tests {
 
     #[test]
     fn each_pause_request_delays_a_snapshot_write_once_in_proportion_to_its_last_step() {
-        let (request, began) = (PauseRequest::default(), Instant::now());
-        let mut pace = WriteThrottle::new(&request, began);
+        let (request, began) = (SnapshotPauseRequest::default(), Instant::now());
+        let mut pace = SnapshotWriteThrottle::new(&request, began);
         let mut pause = |bytes, at| pace.pause_after(bytes, began + Duration::from_millis(at)).as_millis();
         request.request_pause();
-        assert_eq!([pause(STEP_BYTES - 1, 4), pause(1, 5), pause(STEP_BYTES, 25)], [0, 15, 0]);
+        assert_eq!(
+            [
+                pause(SNAPSHOT_BYTES_BETWEEN_PAUSES - 1, 4),
+                pause(1, 5),
+                pause(SNAPSHOT_BYTES_BETWEEN_PAUSES, 25)
+            ],
+            [0, 15, 0]
+        );
         request.request_pause();
-        assert_eq!(pause(STEP_BYTES, 27), 6);
+        assert_eq!(pause(SNAPSHOT_BYTES_BETWEEN_PAUSES, 27), 6);
         request.request_pause();
-        assert_eq!(pause(STEP_BYTES, 5_000), PAUSE_MAX.as_millis());
+        assert_eq!(pause(SNAPSHOT_BYTES_BETWEEN_PAUSES, 5_000), SNAPSHOT_PAUSE_MAX.as_millis());
     }
 }

@@ -9,17 +9,17 @@ use raftmap_storage::snapshot::{CHUNK, Reader, Receiver, SnapshotError};
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, Index, NodeId, SnapshotId};
 
-use super::load::MapBuilder;
+use super::load::SnapshotMapBuilder;
 use super::load::{self, SnapshotLoadError};
-use super::stream::IncomingStream;
-use super::tables::SnapshotToTable;
+use super::stream::IncomingSnapshotStream;
+use super::tables::SnapshotToTableConverter;
 use crate::kv::StateMachine;
 use crate::node::format;
 use crate::node::host::ReceivedSnapshot;
 use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::membership::configuration::Configuration;
-use crate::wire::peer::{SnapshotAnnouncement, TransferOffer};
+use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
 /// Maximum size of a snapshot that a leader may send.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
@@ -34,27 +34,27 @@ pub struct SnapshotReceiver<F: Fs> {
     tables: Option<(Arc<TableDir<F>>, u64)>,
     /// An interrupted transfer. A new transfer of the same content resumes it.
     interrupted: Arc<Mutex<Option<Interrupted<F>>>>,
-    progress: ProgressGauge,
+    progress: SnapshotProgressGauge,
 }
 
-type Interrupted<F> = (TransferId, PartialTransfer<F>);
+type Interrupted<F> = (SnapshotTransferId, PartialSnapshotTransfer<F>);
 
 /// What identifies the bytes of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct TransferId {
+struct SnapshotTransferId {
     snapshot: SnapshotId,
     changes_after: Option<u64>,
     length: u64,
 }
 
 /// What has arrived of a transfer.
-enum PartialTransfer<F: Fs> {
+enum PartialSnapshotTransfer<F: Fs> {
     /// A snapshot file with all pairs, and its map so far.
     File(Box<Receiver<F>>, Option<IncomingMap<F>>),
-    Stream(Box<IncomingStream<F>>),
+    Stream(Box<IncomingSnapshotStream<F>>),
 }
 
-impl<F: Fs> PartialTransfer<F> {
+impl<F: Fs> PartialSnapshotTransfer<F> {
     fn offset(&self) -> u64 {
         match self {
             Self::File(receiver, _) => receiver.offset(),
@@ -65,18 +65,18 @@ impl<F: Fs> PartialTransfer<F> {
 
 /// A shared view of the progress of an incoming snapshot.
 #[derive(Clone, Debug, Default)]
-pub struct ProgressGauge(Arc<Mutex<Option<ReceiveProgress>>>);
+pub struct SnapshotProgressGauge(Arc<Mutex<Option<SnapshotReceiveProgress>>>);
 
-impl ProgressGauge {
+impl SnapshotProgressGauge {
     /// The progress of the current transfer, if there is one.
-    pub fn read(&self) -> Option<ReceiveProgress> {
+    pub fn read(&self) -> Option<SnapshotReceiveProgress> {
         *lock(&self.0)
     }
 }
 
 /// How much of a snapshot has been received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReceiveProgress {
+pub struct SnapshotReceiveProgress {
     /// Bytes received.
     pub received_bytes: u64,
     /// Total bytes.
@@ -85,20 +85,20 @@ pub struct ReceiveProgress {
 
 /// Why a snapshot is refused.
 #[derive(Debug)]
-pub struct ReceiveError {
+pub struct SnapshotReceiveError {
     /// The message for the sender.
     pub message: String,
     /// Set if the disk itself has failed: its content is unknown, and the node must stop.
     pub fault: Option<StopReason>,
 }
 
-impl From<String> for ReceiveError {
+impl From<String> for SnapshotReceiveError {
     fn from(message: String) -> Self {
         Self { message, fault: None }
     }
 }
 
-impl From<SnapshotError> for ReceiveError {
+impl From<SnapshotError> for SnapshotReceiveError {
     fn from(error: SnapshotError) -> Self {
         let message = chain(&error);
         let fault = error.is_final().then(|| StopReason::Storage(message.clone()));
@@ -106,7 +106,7 @@ impl From<SnapshotError> for ReceiveError {
     }
 }
 
-impl From<SnapshotLoadError> for ReceiveError {
+impl From<SnapshotLoadError> for SnapshotReceiveError {
     fn from(error: SnapshotLoadError) -> Self {
         match error {
             SnapshotLoadError::File(error) => error.into(),
@@ -142,7 +142,7 @@ impl<F: Fs> SnapshotReceiver<F> {
             guard: None,
             tables: None,
             interrupted: Arc::default(),
-            progress: ProgressGauge::default(),
+            progress: SnapshotProgressGauge::default(),
         }
     }
 
@@ -158,7 +158,7 @@ impl<F: Fs> SnapshotReceiver<F> {
     }
 
     /// The gauge for all transfers to this receiver.
-    pub fn progress(&self) -> ProgressGauge {
+    pub fn progress(&self) -> SnapshotProgressGauge {
         self.progress.clone()
     }
 
@@ -178,16 +178,16 @@ impl<F: Fs> SnapshotReceiver<F> {
         from: NodeId,
         announcement: &[u8],
         length: u64,
-    ) -> Result<IncomingSnapshot<F>, ReceiveError> {
-        let TransferOffer { announcement, changes_after } =
-            TransferOffer::decode(announcement).map_err(|error| error.to_string())?;
+    ) -> Result<IncomingSnapshot<F>, SnapshotReceiveError> {
+        let SnapshotTransferOffer { announcement, changes_after } =
+            SnapshotTransferOffer::decode(announcement).map_err(|error| error.to_string())?;
         let snapshot = announcement.snapshot;
         if changes_after.is_none() && snapshot.length != length {
             return Err(
                 format!("the announcement says {} bytes, the stream {length}", snapshot.length).into()
             );
         }
-        let transfer_id = TransferId { snapshot, changes_after, length };
+        let transfer_id = SnapshotTransferId { snapshot, changes_after, length };
         let kept = lock(&self.interrupted).take().filter(|(kept, _)| *kept == transfer_id);
         let partial =
             Some(kept.map_or_else(|| self.begin_transfer(transfer_id), |(_, partial)| Ok(partial))?);
@@ -199,17 +199,17 @@ impl<F: Fs> SnapshotReceiver<F> {
 
     fn begin_transfer(
         &self,
-        TransferId { snapshot, changes_after, length }: TransferId,
-    ) -> Result<PartialTransfer<F>, ReceiveError> {
+        SnapshotTransferId { snapshot, changes_after, length }: SnapshotTransferId,
+    ) -> Result<PartialSnapshotTransfer<F>, SnapshotReceiveError> {
         let mut receiver = Receiver::create(self.fs.clone(), &self.dir, snapshot, SNAPSHOT_BYTES_MAX)?;
         if let Some(guard) = &self.guard {
             receiver = receiver.guarded(guard.clone());
         }
         match (changes_after, &self.tables) {
-            (None, _) => Ok(PartialTransfer::File(receiver.into(), None)),
-            (Some(after), Some((dir, _))) => {
-                Ok(PartialTransfer::Stream(IncomingStream::new(receiver, dir, after, length)?.into()))
-            }
+            (None, _) => Ok(PartialSnapshotTransfer::File(receiver.into(), None)),
+            (Some(after), Some((dir, _))) => Ok(PartialSnapshotTransfer::Stream(
+                IncomingSnapshotStream::new(receiver, dir, after, length)?.into(),
+            )),
             (Some(_), None) => Err("this node takes no tables".to_owned().into()),
         }
     }
@@ -219,7 +219,7 @@ impl<F: Fs> SnapshotReceiver<F> {
         &self,
         receiver: &mut Receiver<F>,
         loading: &mut Option<IncomingMap<F>>,
-    ) -> Result<bool, ReceiveError> {
+    ) -> Result<bool, SnapshotReceiveError> {
         if loading.is_none() && receiver.read_back()?.is_some() {
             let (SnapshotId { position, length, .. }, configuration) =
                 (*receiver.id(), Configuration::decode(receiver.roster()));
@@ -231,9 +231,9 @@ impl<F: Fs> SnapshotReceiver<F> {
                 Some(match self.tables.as_ref().filter(|tables| is_allowed && is_for_tables(tables)) {
                     Some((tables, _)) => {
                         self.check_free_space(length - receiver.offset() + length + length / 8)?;
-                        IncomingMap::OnDisk(SnapshotToTable::new(tables, position.index.0).into())
+                        IncomingMap::OnDisk(SnapshotToTableConverter::new(tables, position.index.0).into())
                     }
-                    None => IncomingMap::InMemory(MapBuilder::new(length)),
+                    None => IncomingMap::InMemory(SnapshotMapBuilder::new(length)),
                 });
             receiver.rewind();
         }
@@ -259,8 +259,8 @@ impl<F: Fs> SnapshotReceiver<F> {
 
 /// The map of an incoming snapshot.
 enum IncomingMap<F: Fs> {
-    InMemory(MapBuilder),
-    OnDisk(Box<SnapshotToTable<F>>),
+    InMemory(SnapshotMapBuilder),
+    OnDisk(Box<SnapshotToTableConverter<F>>),
 }
 
 /// An incoming snapshot. Dropping it early interrupts the transfer: the received bytes are kept for the next transfer if the disk
@@ -269,15 +269,15 @@ pub struct IncomingSnapshot<F: Fs> {
     receiver: SnapshotReceiver<F>,
     from: NodeId,
     announcement: SnapshotAnnouncement,
-    transfer_id: TransferId,
+    transfer_id: SnapshotTransferId,
     /// `None` once it has ended, or failed: a receiver that failed once takes nothing more.
-    partial: Option<PartialTransfer<F>>,
+    partial: Option<PartialSnapshotTransfer<F>>,
 }
 
 impl<F: Fs> IncomingSnapshot<F> {
     /// The number of bytes received.
     pub fn offset(&self) -> u64 {
-        self.partial.as_ref().map_or(0, PartialTransfer::offset)
+        self.partial.as_ref().map_or(0, PartialSnapshotTransfer::offset)
     }
 
     /// Whether the sender reads the bytes from its tables, and so may fall silent while it passes unchanged ones.
@@ -289,11 +289,11 @@ impl<F: Fs> IncomingSnapshot<F> {
     ///
     /// # Errors
     /// The transfer is over.
-    pub fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), ReceiveError> {
+    pub fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
         let mut work = self.take_partial()?;
         match &mut work {
-            PartialTransfer::Stream(incoming) => incoming.feed(bytes)?,
-            PartialTransfer::File(receiver, loading) => {
+            PartialSnapshotTransfer::Stream(incoming) => incoming.feed(bytes)?,
+            PartialSnapshotTransfer::File(receiver, loading) => {
                 receiver.write(bytes)?;
                 // After a resume the map catches up at twice the transfer's pace. Catching up at once would make the sender time
                 // out.
@@ -304,8 +304,10 @@ impl<F: Fs> IncomingSnapshot<F> {
                 }
             }
         }
-        *lock(&self.receiver.progress.0) =
-            Some(ReceiveProgress { received_bytes: work.offset(), total_bytes: self.transfer_id.length });
+        *lock(&self.receiver.progress.0) = Some(SnapshotReceiveProgress {
+            received_bytes: work.offset(),
+            total_bytes: self.transfer_id.length,
+        });
         self.partial = Some(work);
         Ok(())
     }
@@ -314,10 +316,10 @@ impl<F: Fs> IncomingSnapshot<F> {
     ///
     /// # Errors
     /// The snapshot does not match its announcement, or cannot be stored.
-    pub fn finish(mut self) -> Result<ReceivedSnapshot, ReceiveError> {
+    pub fn finish(mut self) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
         let (configuration, map) = match self.take_partial()? {
-            PartialTransfer::File(receiver, loading) => self.finish_file(*receiver, loading)?,
-            PartialTransfer::Stream(incoming) => incoming
+            PartialSnapshotTransfer::File(receiver, loading) => self.finish_file(*receiver, loading)?,
+            PartialSnapshotTransfer::Stream(incoming) => incoming
                 .finish((&self.receiver.fs, &self.receiver.dir), |reader| {
                     self.checked_configuration(reader)
                 })?,
@@ -332,15 +334,15 @@ impl<F: Fs> IncomingSnapshot<F> {
         &self,
         mut receiver: Receiver<F>,
         mut loading: Option<IncomingMap<F>>,
-    ) -> Result<(Arc<Configuration>, StateMachine), ReceiveError> {
+    ) -> Result<(Arc<Configuration>, StateMachine), SnapshotReceiveError> {
         while self.receiver.load_next_chunk(&mut receiver, &mut loading)? {}
         receiver.publish()?;
         let reader =
             Reader::open_verified(&self.receiver.fs, &self.receiver.dir, &self.transfer_id.snapshot)?;
         let configuration = self.checked_configuration(&reader)?;
-        let map = match loading.unwrap_or_else(|| IncomingMap::InMemory(MapBuilder::new(0))) {
+        let map = match loading.unwrap_or_else(|| IncomingMap::InMemory(SnapshotMapBuilder::new(0))) {
             IncomingMap::InMemory(building) => {
-                load::check_position(building.finish().map_err(SnapshotLoadError::from)?, &reader)?
+                load::check_snapshot_position(building.finish().map_err(SnapshotLoadError::from)?, &reader)?
             }
             IncomingMap::OnDisk(spilling) => spilling.finish(&reader)?,
         };
@@ -348,7 +350,7 @@ impl<F: Fs> IncomingSnapshot<F> {
     }
 
     /// The configuration in the file, if that is of this cluster and as announced.
-    fn checked_configuration(&self, reader: &Reader) -> Result<Arc<Configuration>, ReceiveError> {
+    fn checked_configuration(&self, reader: &Reader) -> Result<Arc<Configuration>, SnapshotReceiveError> {
         let configuration = load::read_configuration_of_cluster(reader, self.receiver.cluster)?;
         if configuration.membership() != self.announcement.membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());
@@ -359,7 +361,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         Ok(configuration)
     }
 
-    fn take_partial(&mut self) -> Result<PartialTransfer<F>, ReceiveError> {
+    fn take_partial(&mut self) -> Result<PartialSnapshotTransfer<F>, SnapshotReceiveError> {
         self.partial.take().ok_or_else(|| "the transfer has ended".to_owned().into())
     }
 }
@@ -369,7 +371,7 @@ impl<F: Fs> Drop for IncomingSnapshot<F> {
         *lock(&self.receiver.progress.0) = None;
         let Some(mut work) = self.partial.take() else { return };
         // The partial map is not kept for a transfer that may never resume, so it is rebuilt from the file.
-        if let PartialTransfer::File(receiver, loading) = &mut work {
+        if let PartialSnapshotTransfer::File(receiver, loading) = &mut work {
             receiver.rewind();
             *loading = None;
         }

@@ -10,9 +10,9 @@ use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
 use super::tables;
-use crate::kv::Image;
+use crate::kv::SnapshotImage;
 use crate::node::format;
-use crate::node::replica::Input;
+use crate::node::replica::ReplicaInput;
 use crate::node::stop::{StopReason, chain};
 use crate::node::tables::jobs::TableEvent;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
@@ -37,7 +37,7 @@ pub fn write_snapshot<F: Fs>(
     fs: &F,
     dir: &Path,
     cluster: ClusterId,
-    image: &Image,
+    image: &SnapshotImage,
     configuration: &Configuration,
     guard: Option<&DirGuard<F>>,
 ) -> Result<SnapshotId, SnapshotError> {
@@ -49,13 +49,13 @@ pub fn write_snapshot<F: Fs>(
     )
 }
 
-/// Carries out [`Job::WriteSnapshot`], and passes its results to `report`. Calls `wrote` with the length of each chunk.
+/// Carries out [`BackgroundJob::WriteSnapshot`], and passes its results to `report`. Calls `wrote` with the length of each chunk.
 pub fn run_snapshot_job<F: Fs>(
     target: SnapshotTarget<'_, F>,
     tables: &TableDir<F>,
-    (image, configuration): (Image, &Configuration),
+    (image, configuration): (SnapshotImage, &Configuration),
     wrote: impl FnMut(usize),
-    mut report: impl FnMut(Input),
+    mut report: impl FnMut(ReplicaInput),
 ) {
     let (position, flushed) =
         (image.applied(), image.frozen().map(|frozen| tables::flush_frozen_tree(tables, frozen)));
@@ -63,14 +63,14 @@ pub fn run_snapshot_job<F: Fs>(
     let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
     match flushed {
         Some(Err(error)) => return report(write_result_to_input(Err(error))),
-        Some(Ok(table)) => report(Input::Tables(TableEvent::Flushed(table))),
+        Some(Ok(table)) => report(ReplicaInput::Tables(TableEvent::Flushed(table))),
         None => {}
     }
     let result = write_chunks(target, (position, configuration), chunks, wrote).and_then(|id| {
         // A file at this position is kept. That of a stream that came too late has no pairs, and this map keeps no table for it.
         let has_arrived =
             || tables.list().is_ok_and(|all| all.iter().any(|it| it.through == position.index.0));
-        match !has_tables && has_arrived() && tables::needs_tables(&Reader::open(fs, dir, &id)?)? {
+        match !has_tables && has_arrived() && tables::snapshot_needs_tables(&Reader::open(fs, dir, &id)?)? {
             true => Err(SnapshotError::Exists { path: dir.join(file_name(position)) }),
             false => Ok(id),
         }
@@ -116,10 +116,10 @@ pub fn encode_configuration(configuration: &Configuration) -> Result<Bytes, Conf
 }
 
 /// The replica's input for the result of writing a snapshot. After a disk failure its content is unknown, and the node must stop.
-pub fn write_result_to_input(result: Result<SnapshotId, SnapshotError>) -> Input {
+pub fn write_result_to_input(result: Result<SnapshotId, SnapshotError>) -> ReplicaInput {
     match result {
-        Err(error) if error.is_final() => Input::Failed(StopReason::Storage(chain(&error))),
-        result => Input::SnapshotWritten(result),
+        Err(error) if error.is_final() => ReplicaInput::Failed(StopReason::Storage(chain(&error))),
+        result => ReplicaInput::SnapshotWritten(result),
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
 
     use super::*;
     use crate::kv::{Limits, StateMachine};
-    use crate::node::snapshot::load::{read_configuration_of_cluster, read_map};
+    use crate::node::snapshot::load::{read_configuration_of_cluster, read_map_from_snapshot};
     use crate::raft::membership::configuration::{Member, Role};
 
     #[test]
@@ -148,8 +148,10 @@ mod tests {
             map.skip_entry(Position::new(index, 1));
             let snapshot = write_snapshot(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
             let reader = Reader::open(&fs, dir, &snapshot).unwrap();
-            let (found, restored) =
-                (read_configuration_of_cluster(&reader, cluster).unwrap(), read_map(&reader).unwrap());
+            let (found, restored) = (
+                read_configuration_of_cluster(&reader, cluster).unwrap(),
+                read_map_from_snapshot(&reader).unwrap(),
+            );
             assert_eq!((&*found, restored.digest().unwrap()), (&configuration, map.digest().unwrap()));
         }
     }

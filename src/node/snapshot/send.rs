@@ -10,23 +10,23 @@ use raftmap_storage::snapshot::{Reader, SnapshotError, verify};
 use raftmap_storage::table::Table;
 
 use super::load::SnapshotLoadError;
-use super::stream::{OutgoingStream, StreamSendError};
+use super::stream::{OutgoingSnapshotStream, SnapshotStreamSendError};
 use super::tables::snapshot_with_all_pairs;
-use crate::node::io::inbox::Lane;
-use crate::node::replica::Input;
-use crate::node::shared::SharedState;
+use crate::node::io::inbox::InboxLane;
+use crate::node::replica::ReplicaInput;
+use crate::node::shared::SharedNodeState;
 use crate::node::stop::chain;
-use crate::node::tables::jobs::{JobContext, input_for_read_error};
+use crate::node::tables::jobs::{TableJobContext, input_for_read_error};
 use crate::node::tables::threads::TableThreads;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::ANY_DISK;
-use crate::wire::peer::{SnapshotAnnouncement, TransferOffer};
+use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
 /// One attempt to send a snapshot.
-pub(in crate::node) struct SendAttempt<F: Fs> {
+pub(in crate::node) struct SnapshotSendAttempt<F: Fs> {
     pub(in crate::node) fs: F,
     pub(in crate::node) dir: PathBuf,
-    pub(in crate::node) shared: Arc<SharedState>,
+    pub(in crate::node) shared: Arc<SharedNodeState>,
     pub(in crate::node) threads: TableThreads,
     pub(in crate::node) peer: Incarnation,
     /// Of this node's own snapshot file.
@@ -34,12 +34,12 @@ pub(in crate::node) struct SendAttempt<F: Fs> {
 }
 
 /// What is read as it is sent.
-enum TransferBody<F: Fs> {
-    File(Arc<SendAttempt<F>>, Reader),
-    Stream(Arc<SendAttempt<F>>, Arc<OutgoingStream>, u64),
+enum SnapshotTransferBody<F: Fs> {
+    File(Arc<SnapshotSendAttempt<F>>, Reader),
+    Stream(Arc<SnapshotSendAttempt<F>>, Arc<OutgoingSnapshotStream>, u64),
 }
 
-impl<F: Fs> SnapshotBody for TransferBody<F> {
+impl<F: Fs> SnapshotBody for SnapshotTransferBody<F> {
     fn length(&self) -> u64 {
         match self {
             Self::File(_, reader) => reader.id().length,
@@ -59,13 +59,13 @@ impl<F: Fs> SnapshotBody for TransferBody<F> {
     }
 }
 
-impl<F: Fs> SendAttempt<F> {
+impl<F: Fs> SnapshotSendAttempt<F> {
     /// Starts the transfer. Reads from disk, so call it where blocking is allowed.
     pub(in crate::node) fn start(
         self,
         peers: &Peers,
         tables: Vec<Table>,
-        stream: Option<Arc<OutgoingStream>>,
+        stream: Option<Arc<OutgoingSnapshotStream>>,
     ) {
         let this = Arc::new(self);
         let report = Box::new({
@@ -102,8 +102,8 @@ impl<F: Fs> SendAttempt<F> {
     fn open_body(
         self: &Arc<Self>,
         tables: Vec<Table>,
-        stream: Option<Arc<OutgoingStream>>,
-    ) -> Result<(TransferOffer, TransferBody<F>), String> {
+        stream: Option<Arc<OutgoingSnapshotStream>>,
+    ) -> Result<(SnapshotTransferOffer, SnapshotTransferBody<F>), String> {
         let Self { fs, dir, shared, threads, peer, announcement } = &**self;
         // Another incarnation of this node id is not a member yet. With a log it would be mistaken for a former member.
         if peer.disk != ANY_DISK
@@ -111,28 +111,28 @@ impl<F: Fs> SendAttempt<F> {
         {
             return Err("the peer is not connected with the expected disk id".into());
         }
-        let streamed = |stream: Arc<OutgoingStream>, length| {
-            let offer = TransferOffer {
+        let streamed = |stream: Arc<OutgoingSnapshotStream>, length| {
+            let offer = SnapshotTransferOffer {
                 announcement: announcement.clone(),
                 changes_after: Some(stream.base_index()),
             };
-            Ok((offer, TransferBody::Stream(self.clone(), stream, length)))
+            Ok((offer, SnapshotTransferBody::Stream(self.clone(), stream, length)))
         };
         if let Some((stream, length)) = stream.clone().zip(stream.as_ref().and_then(|it| it.length())) {
             return streamed(stream, length);
         }
         let own = Reader::open_verified(fs, dir, &announcement.snapshot)
             .map_err(|error| self.report_if_snapshot_damaged(&error))?;
-        let Some(stream) = stream.filter(|_| OutgoingStream::can_begin_with(&own)) else {
+        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::can_begin_with(&own)) else {
             let whole = snapshot_with_all_pairs((fs, dir), own, tables, || threads.is_cancelled());
             let whole = whole
-                .map_err(StreamSendError::from)
-                .and_then(|whole| whole.ok_or(StreamSendError::Cancelled));
+                .map_err(SnapshotStreamSendError::from)
+                .and_then(|whole| whole.ok_or(SnapshotStreamSendError::Cancelled));
             let whole = whole.map_err(|error| self.report_read_failure(&error))?;
             let announcement = SnapshotAnnouncement { snapshot: *whole.id(), ..announcement.clone() };
             return Ok((
-                TransferOffer { announcement, changes_after: None },
-                TransferBody::File(self.clone(), whole),
+                SnapshotTransferOffer { announcement, changes_after: None },
+                SnapshotTransferBody::File(self.clone(), whole),
             ));
         };
         let length =
@@ -145,21 +145,25 @@ impl<F: Fs> SendAttempt<F> {
             tracing::info!(peer = %self.peer.id, error, "a snapshot was not delivered; trying again later");
         }
         let result = result.map(|()| self.announcement.snapshot).map_err(|_| ());
-        let _stopping =
-            self.shared.inbox.push(Lane::Internal, Input::SnapshotSent { peer: self.peer, result });
+        let _stopping = self
+            .shared
+            .inbox
+            .push(InboxLane::Internal, ReplicaInput::SnapshotSent { peer: self.peer, result });
     }
 
     /// The tables or the snapshot file beside them could not be read. Returns the error's text.
-    fn report_read_failure(&self, error: &StreamSendError) -> String {
+    fn report_read_failure(&self, error: &SnapshotStreamSendError) -> String {
         match error {
-            StreamSendError::Load(SnapshotLoadError::File(error)) if is_of_snapshot_file(error) => {
+            SnapshotStreamSendError::Load(SnapshotLoadError::File(error)) if is_of_snapshot_file(error) => {
                 return self.report_if_snapshot_damaged(error);
             }
-            StreamSendError::Load(SnapshotLoadError::File(error)) => {
-                let _stopping =
-                    input_for_read_error(error).map(|input| self.shared.inbox.push(Lane::Internal, input));
+            SnapshotStreamSendError::Load(SnapshotLoadError::File(error)) => {
+                let _stopping = input_for_read_error(error)
+                    .map(|input| self.shared.inbox.push(InboxLane::Internal, input));
             }
-            StreamSendError::Load(_) | StreamSendError::Cancelled | StreamSendError::Miscounted => {}
+            SnapshotStreamSendError::Load(_)
+            | SnapshotStreamSendError::Cancelled
+            | SnapshotStreamSendError::Miscounted => {}
         }
         chain(error)
     }
@@ -174,8 +178,10 @@ impl<F: Fs> SendAttempt<F> {
             );
         }
         if is_damaged || matches!(error, SnapshotError::Missing { .. }) {
-            let _stopping =
-                self.shared.inbox.push(Lane::Internal, Input::SnapshotDamaged(self.announcement.snapshot));
+            let _stopping = self
+                .shared
+                .inbox
+                .push(InboxLane::Internal, ReplicaInput::SnapshotDamaged(self.announcement.snapshot));
         }
         chain(error)
     }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Integers are little-endian, and keys rise. The snapshot file is the sender's own, with the sessions and the TTLs. The records
-//! are the [`Changes`] since the index that the [announcement](crate::wire::peer::TransferOffer) names: all pairs if that is 0.
+//! are the [`Changes`] since the index that the [announcement](crate::wire::peer::SnapshotTransferOffer) names: all pairs if that is 0.
 
 #[cfg(test)]
 mod tests;
@@ -21,46 +21,46 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, Receiver, SnapshotError};
 use raftmap_storage::table::{Changes, Part, Record, Records, TableDir, TableName, Writer};
 
-use super::load::{SnapshotLoadError, check_position};
-use super::receive::ReceiveError;
-use super::tables::{needs_tables, read_map_on_tables};
+use super::load::{SnapshotLoadError, check_snapshot_position};
+use super::receive::SnapshotReceiveError;
+use super::tables::{read_map_on_tables, snapshot_needs_tables};
 use crate::kv::{Limits, SnapshotDecoder, StateMachine};
 use crate::node::shared::lock;
 
-const HEADER_BYTES: usize = 16;
-const CRC_BYTES: u64 = 4;
+const STREAM_RECORD_HEADER_BYTES: usize = 16;
+const STREAM_CRC_BYTES: u64 = 4;
 const TOMBSTONE_VALUE_LENGTH: u32 = u32::MAX;
 /// The longest key and the longest value that any limits allow.
 const KEY_BYTES_MAX: usize = 64 << 10;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// The reads of a stream that can be repeated without beginning again. Fewer are ever on their way to the receiver's disk.
-const CHECKPOINTS_MAX: usize = 32;
+const STREAM_CHECKPOINTS_MAX: usize = 32;
 
 /// The sender's side. It holds its tables and its snapshot file, so that a later attempt can resume after both were replaced.
 #[derive(Debug)]
-pub struct OutgoingStream {
+pub struct OutgoingSnapshotStream {
     changes: Changes,
     /// The snapshot file, and the length of the stream.
     opened: OnceLock<(Reader, u64)>,
-    encoder: Mutex<Option<RecordEncoder>>,
+    encoder: Mutex<Option<SnapshotStreamEncoder>>,
     furthest_offset: AtomicU64,
 }
 
 /// Encodes the records in order.
 #[derive(Debug)]
-struct RecordEncoder {
+struct SnapshotStreamEncoder {
     records: Records,
     /// The state after the last record in `buffer`.
-    end: EncoderCheckpoint,
+    end: SnapshotStreamCheckpoint,
     /// Encoded records, up to `end`.
     buffer: Vec<u8>,
     /// Oldest first.
-    checkpoints: VecDeque<EncoderCheckpoint>,
+    checkpoints: VecDeque<SnapshotStreamCheckpoint>,
 }
 
 /// A boundary between two records.
 #[derive(Clone, Debug, Default)]
-struct EncoderCheckpoint {
+struct SnapshotStreamCheckpoint {
     /// Counted from the first record.
     offset: u64,
     /// The key before it; empty at the start.
@@ -71,7 +71,7 @@ struct EncoderCheckpoint {
 
 /// Why a stream cannot be sent.
 #[derive(Debug, thiserror::Error)]
-pub enum StreamSendError {
+pub enum SnapshotStreamSendError {
     /// The snapshot file or a table cannot be read.
     #[error(transparent)]
     Load(#[from] SnapshotLoadError),
@@ -83,7 +83,7 @@ pub enum StreamSendError {
     Miscounted,
 }
 
-impl OutgoingStream {
+impl OutgoingSnapshotStream {
     /// Reads nothing.
     pub fn new(changes: Changes) -> Self {
         Self {
@@ -112,42 +112,46 @@ impl OutgoingStream {
     /// Whether a stream can begin with this file. One with all pairs is kept if it stands where its node writes one without, and
     /// is sent as it is.
     pub fn can_begin_with(snapshot: &Reader) -> bool {
-        needs_tables(snapshot).unwrap_or(true)
+        snapshot_needs_tables(snapshot).unwrap_or(true)
     }
 
     /// Takes the snapshot file, which has no pairs, and returns the length of the stream. Changes are read once to count them.
     ///
     /// # Errors
-    /// See [`StreamSendError`].
-    pub fn open(&self, snapshot: Reader, is_cancelled: impl Fn() -> bool) -> Result<u64, StreamSendError> {
+    /// See [`SnapshotStreamSendError`].
+    pub fn open(
+        &self,
+        snapshot: Reader,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<u64, SnapshotStreamSendError> {
         let mut bytes = 0;
         if self.base_index() == 0 {
             let map = read_map_on_tables(&snapshot, self.changes.tables().to_vec())?;
-            bytes = map.data_bytes() + map.len() as u64 * HEADER_BYTES as u64;
+            bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
         } else {
             let count = |record: Record<'_>| {
-                bytes += (HEADER_BYTES + record.key.len() + record.value.len()) as u64;
+                bytes += (STREAM_RECORD_HEADER_BYTES + record.key.len() + record.value.len()) as u64;
                 Ok(())
             };
             if !self.changes.for_each(is_cancelled, count).map_err(read_error)? {
-                return Err(StreamSendError::Cancelled);
+                return Err(SnapshotStreamSendError::Cancelled);
             }
         }
-        let length = snapshot.id().length + bytes + CRC_BYTES;
+        let length = snapshot.id().length + bytes + STREAM_CRC_BYTES;
         Ok(self.opened.get_or_init(|| (snapshot, length)).1)
     }
 
     /// Reads a range of the open stream. Blocks on the disk, for long where few records have changed.
     ///
     /// # Errors
-    /// See [`StreamSendError`].
+    /// See [`SnapshotStreamSendError`].
     pub fn read(
         &self,
         offset: u64,
         length: usize,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<Bytes, StreamSendError> {
-        let (snapshot, total) = self.opened.get().ok_or(StreamSendError::Cancelled)?;
+    ) -> Result<Bytes, SnapshotStreamSendError> {
+        let (snapshot, total) = self.opened.get().ok_or(SnapshotStreamSendError::Cancelled)?;
         let (file_end, end) = (snapshot.id().length, offset + length as u64);
         let mut out = Vec::with_capacity(length);
         if offset < file_end {
@@ -157,8 +161,8 @@ impl OutgoingStream {
         if end > file_end {
             let (wanted, mut kept) = (offset.saturating_sub(file_end)..end - file_end, lock(&self.encoder));
             // After an error, no encoder is kept.
-            let mut encoder = RecordEncoder::resume_at(kept.take(), &self.changes, wanted.start)?;
-            encoder.read(wanted, total - file_end - CRC_BYTES, &mut out, is_cancelled)?;
+            let mut encoder = SnapshotStreamEncoder::resume_at(kept.take(), &self.changes, wanted.start)?;
+            encoder.read(wanted, total - file_end - STREAM_CRC_BYTES, &mut out, is_cancelled)?;
             *kept = Some(encoder);
         }
         self.furthest_offset.fetch_max(end, Ordering::Relaxed);
@@ -166,13 +170,17 @@ impl OutgoingStream {
     }
 }
 
-fn read_error(error: impl Into<SnapshotError>) -> StreamSendError {
+fn read_error(error: impl Into<SnapshotError>) -> SnapshotStreamSendError {
     SnapshotLoadError::File(error.into()).into()
 }
 
-impl RecordEncoder {
+impl SnapshotStreamEncoder {
     /// An encoder that has not passed `offset`: `kept` itself, or one from its last checkpoint before that.
-    fn resume_at(kept: Option<Self>, changes: &Changes, offset: u64) -> Result<Self, StreamSendError> {
+    fn resume_at(
+        kept: Option<Self>,
+        changes: &Changes,
+        offset: u64,
+    ) -> Result<Self, SnapshotStreamSendError> {
         let mut checkpoints = match kept {
             Some(kept) if kept.buffer_offset() <= offset => return Ok(kept),
             kept => kept.map(|kept| kept.checkpoints).unwrap_or_default(),
@@ -195,7 +203,7 @@ impl RecordEncoder {
         total: u64,
         out: &mut Vec<u8>,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<(), StreamSendError> {
+    ) -> Result<(), SnapshotStreamSendError> {
         while self.end.offset < wanted.end.min(total) {
             if self.end.offset <= wanted.start {
                 self.buffer.clear();
@@ -206,19 +214,23 @@ impl RecordEncoder {
             )?;
         }
         if self.end.offset > total {
-            return Err(StreamSendError::Miscounted);
+            return Err(SnapshotStreamSendError::Miscounted);
         }
         let [from, to] = [wanted.start, wanted.end].map(|at| (at.min(total) - self.buffer_offset()) as usize);
         out.extend_from_slice(&self.buffer[from..to]);
         self.buffer.drain(..to);
         let [from, to] =
-            [wanted.start, wanted.end].map(|at| at.saturating_sub(total).min(CRC_BYTES) as usize);
+            [wanted.start, wanted.end].map(|at| at.saturating_sub(total).min(STREAM_CRC_BYTES) as usize);
         out.extend_from_slice(&self.end.crc.to_le_bytes()[from..to]);
         Ok(())
     }
 
     /// Encodes records until they reach `offset`, and notes a checkpoint there.
-    fn encode_until(&mut self, offset: u64, is_cancelled: impl Fn() -> bool) -> Result<(), StreamSendError> {
+    fn encode_until(
+        &mut self,
+        offset: u64,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<(), SnapshotStreamSendError> {
         let Self { records, end, buffer, checkpoints } = self;
         let before = buffer.len();
         while end.offset + ((buffer.len() - before) as u64) < offset {
@@ -236,15 +248,15 @@ impl RecordEncoder {
                 Ok(())
             };
             if is_cancelled() {
-                return Err(StreamSendError::Cancelled);
+                return Err(SnapshotStreamSendError::Cancelled);
             }
             if !records.step(put).map_err(read_error)? {
-                return Err(StreamSendError::Miscounted);
+                return Err(SnapshotStreamSendError::Miscounted);
             }
         }
         end.crc = extend_crc(end.crc, &buffer[before..]);
         end.offset += (buffer.len() - before) as u64;
-        checkpoints.drain(..checkpoints.len().saturating_sub(CHECKPOINTS_MAX));
+        checkpoints.drain(..checkpoints.len().saturating_sub(STREAM_CHECKPOINTS_MAX));
         checkpoints.push_back(end.clone());
         Ok(())
     }
@@ -257,7 +269,7 @@ fn extend_crc(crc: u32, bytes: &[u8]) -> u32 {
 }
 
 /// The receiver's side. Dropped unfinished, it leaves nothing behind.
-pub(super) struct IncomingStream<F: Fs> {
+pub(super) struct IncomingSnapshotStream<F: Fs> {
     snapshot: Receiver<F>,
     table: Writer<F>,
     name: TableName,
@@ -274,16 +286,19 @@ pub(super) struct IncomingStream<F: Fs> {
     longest_key_and_value: (usize, usize),
 }
 
-impl<F: Fs> IncomingStream<F> {
+impl<F: Fs> IncomingSnapshotStream<F> {
     /// Begins a stream of `length` bytes with the changes after `after`.
     pub(super) fn new(
         snapshot: Receiver<F>,
         dir: &TableDir<F>,
         after: u64,
         length: u64,
-    ) -> Result<Self, ReceiveError> {
+    ) -> Result<Self, SnapshotReceiveError> {
         let name = TableName { after, through: snapshot.id().position.index.0 };
-        check_stream(after < name.through && length >= snapshot.id().length + CRC_BYTES, "its announcement")?;
+        ensure_stream_is_valid(
+            after < name.through && length >= snapshot.id().length + STREAM_CRC_BYTES,
+            "its announcement",
+        )?;
         let table = dir.receive(name, dir.covered()?)?;
         let (pending, last_key, pairs, longest_key_and_value) = Default::default();
         Ok(Self {
@@ -305,17 +320,18 @@ impl<F: Fs> IncomingStream<F> {
     }
 
     /// Takes the next bytes.
-    pub(super) fn feed(&mut self, bytes: &[u8]) -> Result<(), ReceiveError> {
-        check_stream(bytes.len() as u64 <= self.length - self.offset, "its length")?;
+    pub(super) fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
+        ensure_stream_is_valid(bytes.len() as u64 <= self.length - self.offset, "its length")?;
         let up_to = |end: u64| end.saturating_sub(self.offset).min(bytes.len() as u64) as usize;
-        let (file_end, records_end) = (up_to(self.snapshot.id().length), up_to(self.length - CRC_BYTES));
+        let (file_end, records_end) =
+            (up_to(self.snapshot.id().length), up_to(self.length - STREAM_CRC_BYTES));
         self.offset += bytes.len() as u64;
         self.snapshot.write(&bytes[..file_end])?;
         self.crc = extend_crc(self.crc, &bytes[file_end..records_end]);
         let mut pending = std::mem::take(&mut self.pending);
         pending.extend_from_slice(&bytes[file_end..]);
         let mut rest = &pending[..];
-        while let Some(record) = take_record(&mut rest)? {
+        while let Some(record) = take_stream_record(&mut rest)? {
             self.add_record(record)?;
         }
         pending.drain(..pending.len() - rest.len());
@@ -323,11 +339,14 @@ impl<F: Fs> IncomingStream<F> {
         Ok(())
     }
 
-    fn add_record(&mut self, record: Record<'_>) -> Result<(), ReceiveError> {
+    fn add_record(&mut self, record: Record<'_>) -> Result<(), SnapshotReceiveError> {
         let Record { part, key, value, version } = record;
-        check_stream(*key > *self.last_key, "the order of its keys")?;
-        check_stream(self.name.after < version && version <= self.name.through, "the version of a record")?;
-        check_stream(part == Part::Pairs || self.name.after > 0, "a tombstone in a whole map")?;
+        ensure_stream_is_valid(*key > *self.last_key, "the order of its keys")?;
+        ensure_stream_is_valid(
+            self.name.after < version && version <= self.name.through,
+            "the version of a record",
+        )?;
+        ensure_stream_is_valid(part == Part::Pairs || self.name.after > 0, "a tombstone in a whole map")?;
         key.clone_into(&mut self.last_key);
         if part == Part::Pairs {
             self.pairs = (self.pairs.0 + 1, self.pairs.1 + (key.len() + value.len()) as u64);
@@ -342,33 +361,38 @@ impl<F: Fs> IncomingStream<F> {
     pub(super) fn finish<T>(
         self,
         (fs, dir): (&F, &Path),
-        admit: impl FnOnce(&Reader) -> Result<T, ReceiveError>,
-    ) -> Result<(T, StateMachine), ReceiveError> {
-        check_stream(self.offset == self.length && self.pending == self.crc.to_le_bytes(), "its checksum")?;
+        admit: impl FnOnce(&Reader) -> Result<T, SnapshotReceiveError>,
+    ) -> Result<(T, StateMachine), SnapshotReceiveError> {
+        ensure_stream_is_valid(
+            self.offset == self.length && self.pending == self.crc.to_le_bytes(),
+            "its checksum",
+        )?;
         let id = *self.snapshot.id();
         self.snapshot.publish()?;
         let reader = Reader::open_verified(fs, dir, &id)?;
         let admitted = admit(&reader)?;
-        check_stream(needs_tables(&reader)?, "its snapshot file")?;
+        ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
         let mut restore = SnapshotDecoder::for_tables();
         reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
         let (position, Limits { key_bytes, value_bytes, .. }, pairs) =
             restore.summary().map_err(SnapshotLoadError::from)?;
-        check_stream(position == id.position, "its position")?;
-        check_stream(
+        ensure_stream_is_valid(position == id.position, "its position")?;
+        ensure_stream_is_valid(
             self.longest_key_and_value.0 <= key_bytes as usize
                 && self.longest_key_and_value.1 <= value_bytes as usize,
             "its limits",
         )?;
-        check_stream(self.name.after > 0 || self.pairs == pairs, "the count of its pairs")?;
+        ensure_stream_is_valid(self.name.after > 0 || self.pairs == pairs, "the count of its pairs")?;
         let map = restore.finish_on_tables(vec![self.table.publish()?]).map_err(SnapshotLoadError::from)?;
-        Ok((admitted, check_position(map, &reader)?))
+        Ok((admitted, check_snapshot_position(map, &reader)?))
     }
 }
 
 /// The first record of `bytes`, which advance past it. `None`: it is incomplete.
-fn take_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, ReceiveError> {
-    let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, SnapshotReceiveError> {
+    let Some((header, rest)) = bytes.split_first_chunk::<STREAM_RECORD_HEADER_BYTES>() else {
+        return Ok(None);
+    };
     let header = u128::from_le_bytes(*header);
     let (version, key_length, value_length) = (header as u64, (header >> 64) as u32, (header >> 96) as u32);
     let (part, value_length) = if value_length == TOMBSTONE_VALUE_LENGTH {
@@ -376,7 +400,7 @@ fn take_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, ReceiveEr
     } else {
         (Part::Pairs, value_length as usize)
     };
-    check_stream(
+    ensure_stream_is_valid(
         key_length as usize <= KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
         "the length of a record",
     )?;
@@ -388,6 +412,6 @@ fn take_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, ReceiveEr
     Ok(Some(Record { part, key, value, version }))
 }
 
-fn check_stream(holds: bool, what: &str) -> Result<(), ReceiveError> {
+fn ensure_stream_is_valid(holds: bool, what: &str) -> Result<(), SnapshotReceiveError> {
     if holds { Ok(()) } else { Err(format!("the stream of the snapshot is invalid: {what}").into()) }
 }

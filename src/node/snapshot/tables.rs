@@ -8,7 +8,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError, Writer as SnapshotWriter};
 use raftmap_storage::table::{Table, TableDir, TableName, Writer};
 
-use super::load::{SnapshotLoadError, check_position};
+use super::load::{SnapshotLoadError, check_snapshot_position};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine};
 
 /// Writes a frozen tree, even an empty one: the tables must cover every index.
@@ -25,7 +25,7 @@ pub(super) fn flush_frozen_tree<F: Fs>(
 ///
 /// # Errors
 /// Its first chunk cannot be read.
-pub fn needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
+pub fn snapshot_needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
     Ok(reader.content().next().transpose()?.is_some_and(|start| SnapshotDecoder::needs_tables(&start)))
 }
 
@@ -36,17 +36,17 @@ pub fn needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
 pub fn read_map_on_tables(reader: &Reader, tables: Vec<Table>) -> Result<StateMachine, SnapshotLoadError> {
     let mut restore = SnapshotDecoder::for_tables();
     reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
-    check_position(restore.finish_on_tables(tables)?, reader)
+    check_snapshot_position(restore.finish_on_tables(tables)?, reader)
 }
 
 /// Builds one table from a snapshot that holds all pairs, as its content is read.
-pub(crate) struct SnapshotToTable<F: Fs> {
+pub(crate) struct SnapshotToTableConverter<F: Fs> {
     restore: SnapshotDecoder,
     /// The first error, once there is one.
     writer: Result<Writer<F>, SnapshotError>,
 }
 
-impl<F: Fs> SnapshotToTable<F> {
+impl<F: Fs> SnapshotToTableConverter<F> {
     pub(crate) fn new(dir: &TableDir<F>, index: u64) -> Self {
         sometimes!("a snapshot was loaded into a table");
         Self {
@@ -55,7 +55,7 @@ impl<F: Fs> SnapshotToTable<F> {
         }
     }
 
-    /// Takes the next chunk. [`SnapshotToTable::finish`] reports any error.
+    /// Takes the next chunk. [`SnapshotToTableConverter::finish`] reports any error.
     pub(crate) fn feed(&mut self, content: &[u8]) {
         let writer = &mut self.writer;
         let _reported_at_the_end = self.restore.feed_and_pass_pairs(content, |record| {
@@ -85,7 +85,7 @@ pub fn snapshot_with_all_pairs<F: Fs>(
     tables: Vec<Table>,
     is_cancelled: impl Fn() -> bool,
 ) -> Result<Option<Reader>, SnapshotLoadError> {
-    if !needs_tables(&reader)? {
+    if !snapshot_needs_tables(&reader)? {
         return Ok(Some(reader));
     }
     sometimes!("a snapshot for a member was written from tables");

@@ -16,20 +16,20 @@ use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::error::StartError;
 use crate::node::io::driver::ReplicaDriver;
-use crate::node::io::free_space::FreeSpace;
+use crate::node::io::free_space::FreeDiskSpaceCache;
 use crate::node::io::host::{self, LiveHost};
 use crate::node::io::inbox::InboxLimits;
 use crate::node::io::local::LocalClients;
-use crate::node::io::peers::{PeerInput, PeerOutput};
+use crate::node::io::peers::{InboundPeerHandler, PeerSender};
 use crate::node::io::reachability::AddressProber;
 use crate::node::io::renewal::IdentityReloader;
 use crate::node::io::runtime::NodeRuntime;
 use crate::node::io::serve::ClientAcceptor;
 use crate::node::io::{leader_client, serve};
 use crate::node::log::threads;
-use crate::node::membership::RestoreWait;
+use crate::node::membership::RestoredNodeWaitReason;
 use crate::node::options::NodeOptions;
-use crate::node::shared::{CloseOnDrop, SharedState};
+use crate::node::shared::{CloseNodeOnDrop, SharedNodeState};
 use crate::node::shutdown::{NodeThreads, stop_node_with_runtime, supervise_threads};
 use crate::node::snapshot::jobs::JobResources;
 use crate::node::snapshot::receive::SnapshotReceiver;
@@ -54,17 +54,17 @@ pub(in crate::node) fn start_node<F: Fs>(
     memory::warn_if_memory_is_low(usable.filter(|_| options.private.is_none()));
     let [peer_bytes, client_bytes] =
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes_max(usual, usable));
-    let shared = Arc::new(SharedState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
+    let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
     // Closing the inbox stops any thread that was started before an error.
-    assemble(fs, options, network, opened, &shared).inspect_err(|_| shared.close())
+    assemble_node(fs, options, network, opened, &shared).inspect_err(|_| shared.close())
 }
 
-fn assemble<F: Fs>(
+fn assemble_node<F: Fs>(
     fs: F,
     options: NodeOptions,
     network: Option<BoundNetwork>,
     opened: OpenedNode<F>,
-    shared: &Arc<SharedState>,
+    shared: &Arc<SharedNodeState>,
 ) -> Result<Node, StartError> {
     let OpenedNode { wal, replica, hello, files, memory, tables, table_sizes } = opened;
     let options = options.max_protocol(hello.protocol_max.0);
@@ -96,7 +96,7 @@ fn assemble<F: Fs>(
     let (soft_sender, soft_state) = watch::channel(replica.soft_state());
     let (mut peers, mut identity_reloader, mut prober) = (None, None, None);
     if let Some((BoundNetwork { port, identity }, endpoint)) = network.zip(endpoint.clone()) {
-        let input = PeerInput {
+        let input = InboundPeerHandler {
             shared: shared.clone(),
             initial_admission: admission.clone(),
             snapshot_receiver: snapshot_receiver.clone(),
@@ -119,7 +119,7 @@ fn assemble<F: Fs>(
         peers.revoke(&replica.raft().configuration().revoked);
         host::set_dial_addresses(peers, &admission);
         let sought = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
-        if admission.restore_wait() == RestoreWait::Answers {
+        if admission.restore_wait() == RestoredNodeWaitReason::Answers {
             peers.seek_at_once(sought)
         } else {
             peers.seek(sought)
@@ -127,7 +127,7 @@ fn assemble<F: Fs>(
     }
 
     let (writer, writer_threads) =
-        threads::start(wal, shared.clone(), options.thread_policy()).map_err(no_thread)?;
+        threads::start_log_writer(wal, shared.clone(), options.thread_policy()).map_err(no_thread)?;
     let jobs = JobResources {
         fs,
         dir: config.dir.clone(),
@@ -141,8 +141,8 @@ fn assemble<F: Fs>(
         readers: table_sizes.readers,
     };
     let (jobs, job_workers) = jobs.start_workers(options.thread_policy()).map_err(no_thread)?;
-    let peer_output = peers.clone().map(|peers| PeerOutput { peers });
-    let leader_requests = leader_client::start(clerk.clone(), shared.clone());
+    let peer_output = peers.clone().map(|peers| PeerSender { peers });
+    let leader_requests = leader_client::start_leader_client(clerk.clone(), shared.clone());
     let (view_sender, views) = watch::channel(replica.cluster_view());
     let host = LiveHost {
         peers: peer_output,
@@ -151,7 +151,7 @@ fn assemble<F: Fs>(
         jobs,
         soft_state: soft_sender,
         views: view_sender,
-        free_space: options.private.is_none().then(|| FreeSpace::new(files.free_bytes())),
+        free_space: options.private.is_none().then(|| FreeDiskSpaceCache::new(files.free_bytes())),
         files,
         leader_requests,
         reachability: prober,
@@ -165,7 +165,7 @@ fn assemble<F: Fs>(
     if options.private.is_some() {
         clerk.set_inline_replica(Arc::downgrade(&driver) as _);
     }
-    let close = CloseOnDrop(shared.clone());
+    let close = CloseNodeOnDrop(shared.clone());
     let replica = runtime.handle().spawn(async move {
         let _close = close;
         driver.run().await.0
@@ -221,7 +221,7 @@ fn start_network<F: Fs>(
     port: Port,
     options: &NodeOptions,
     identity: Identity,
-    input: PeerInput<F>,
+    input: InboundPeerHandler<F>,
     service: ClientAcceptor,
     runtime: &Handle,
 ) -> Result<Arc<Peers>, StartError> {

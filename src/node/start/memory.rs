@@ -11,17 +11,17 @@ use crate::wire::client::REQUEST_BYTES_MAX;
 /// One queue takes at most this fraction of the memory.
 const MEMORY_TO_QUEUE_RATIO: u64 = 32;
 /// The threads that a node may have at once besides those of its runtime: five permanent ones, and some for snapshots and backups.
-const OTHER_THREADS: u64 = 10;
+const NON_RUNTIME_THREADS_MAX: u64 = 10;
 /// With less memory, the part that the quota reserves does not hold a busy member's queues.
-const MEMBER_SAFE_BYTES_MIN: u64 = 96 << 20;
+const MEMBER_SAFE_MEMORY_BYTES_MIN: u64 = 96 << 20;
 
 /// Warns if the quota cannot keep a member within its memory.
 pub(super) fn warn_if_memory_is_low(memory: Option<u64>) {
-    if let Some(memory) = memory.filter(|memory| *memory < MEMBER_SAFE_BYTES_MIN) {
+    if let Some(memory) = memory.filter(|memory| *memory < MEMBER_SAFE_MEMORY_BYTES_MIN) {
         tracing::warn!(
             "this member can use only {} MiB of memory, and may run out of it under load whatever the quota: leave it at least {} MiB",
             memory >> 20,
-            MEMBER_SAFE_BYTES_MIN >> 20
+            MEMBER_SAFE_MEMORY_BYTES_MIN >> 20
         );
     }
 }
@@ -29,8 +29,9 @@ pub(super) fn warn_if_memory_is_low(memory: Option<u64>) {
 /// The usable memory in bytes, at most `given`. `None`: no limit is known.
 pub(crate) fn usable_memory(given: Option<u64>) -> Option<u64> {
     // Other members would take a smaller figure for a mistake, and ignore it.
-    let left = address_space::usable_bytes(|| worker_thread_count() as u64 + OTHER_THREADS)
-        .map(|left| left.max(MEMBER_MEMORY_MIN));
+    let left =
+        address_space::usable_address_space_bytes(|| worker_thread_count() as u64 + NON_RUNTIME_THREADS_MAX)
+            .map(|left| left.max(MEMBER_MEMORY_MIN));
     #[cfg(target_os = "macos")]
     let given = given.into_iter().chain(ram_of_macos());
     left.into_iter().chain(given).chain(system_memory_limit(read_proc_file)).min()
@@ -43,8 +44,8 @@ pub(in crate::node) fn resident_memory() -> Option<u64> {
 }
 
 /// Whether the process has a limit that counts the stacks and heaps of its threads.
-pub(super) fn limit_counts_thread_stacks() -> bool {
-    address_space::is_limited()
+pub(super) fn memory_limit_counts_thread_stacks() -> bool {
+    address_space::is_address_space_limited()
 }
 
 /// The bytes in a line such as `MemTotal: 8 kB`.

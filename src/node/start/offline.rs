@@ -13,8 +13,8 @@ use super::assemble;
 use super::directory;
 use super::open::OpenedNode;
 use crate::config::NodeConfig;
-use crate::node::io::inbox::Lane;
-use crate::node::replica::{Input, LogGrowth};
+use crate::node::io::inbox::InboxLane;
+use crate::node::replica::{LogGrowthPolicy, ReplicaInput};
 use crate::node::stop::chain;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread};
 
@@ -98,7 +98,7 @@ impl Node {
             node.clerk.refuse_writes();
         }
         // A sole voter elects itself at its first tick, which need not wait for the clock.
-        let _stopped_already = node.shared.inbox.push(Lane::Internal, Input::Tick);
+        let _stopped_already = node.shared.inbox.push(InboxLane::Internal, ReplicaInput::Tick);
         // A read before the election would be refused, and its retry would wait.
         let _fails_below_if_stopped = node.soft_state.wait_for(|soft| soft.leader.is_some()).await.is_ok();
         let ready = node.wait_ready(Duration::MAX).await;
@@ -114,7 +114,8 @@ fn private_options(dir: PathBuf, private: OpenOptions) -> NodeOptions {
     let mut config = NodeConfig::new(PRIVATE_NODE_ID, dir, (Ipv4Addr::LOCALHOST, 0).into());
     config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
     let mut options = NodeOptions::of(config);
-    options.log_growth = if private.max_raft_state.is_some() { LogGrowth::Fixed } else { LogGrowth::Long };
+    options.log_growth =
+        if private.max_raft_state.is_some() { LogGrowthPolicy::Fixed } else { LogGrowthPolicy::Long };
     options.memory = private.memory;
     options.private = Some(private);
     options

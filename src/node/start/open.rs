@@ -15,26 +15,26 @@ use super::bootstrap::{
     bootstrap_error, bootstrap_from_options, check_bootstrap_settings, read_bootstrap_entry,
     write_bootstrap_entry,
 };
-use super::recovered::{decode_configurations, read_membership_files, sealed_through};
+use super::recovered::{decode_configurations, last_sealed_index, read_membership_files};
 use super::settings::{RandomIds, initial_hello, raft_config, replica_config, with_required_protocol};
-use super::sizes::{NodeSizes, entry_payload_max};
+use super::sizes::{NodeSizeLimits, entry_payload_max};
 use super::snapshot::{self, LoadedSnapshot};
 use super::{directory, memory, restored};
 use crate::config::ticks;
 use crate::kv::{Limits, StateMachine};
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::membership::files::{StateFile, StateFileError};
-use crate::node::membership::{LocalNode, Membership, MembershipSettings};
+use crate::node::membership::{LocalNodeFacts, Membership, MembershipSettings};
 use crate::node::options::NodeOptions;
-use crate::node::replica::{LogGrowth, Replica};
+use crate::node::replica::{LogGrowthPolicy, Replica};
 use crate::node::stop::chain;
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::node::{StartError, format};
 use crate::raft::entry::{self, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Config, Raft, Restored, Start, Version};
-use crate::wire::handshake::ProcessInfo;
-use crate::wire::hello::Hello;
+use crate::wire::handshake::NodeProcessInfo;
+use crate::wire::hello::MemberHello;
 
 /// A node's parts, ready to run.
 pub struct OpenedNode<F: Fs> {
@@ -43,7 +43,7 @@ pub struct OpenedNode<F: Fs> {
     /// Core and map.
     pub replica: Replica,
     /// The hello that this node sends to peers.
-    pub hello: Hello,
+    pub hello: MemberHello,
     /// The small files beside the log.
     pub files: StateFiles<F>,
     /// The memory that the node may use, if a limit was found.
@@ -51,7 +51,7 @@ pub struct OpenedNode<F: Fs> {
     /// The directory's tables.
     pub tables: Arc<TableDir<F>>,
     /// Their bounds at the start.
-    pub table_sizes: TableSizes,
+    pub table_sizes: TableSizeLimits,
 }
 
 /// Opens or creates the data directory of a node whose certificate is of `cluster`. Blocks on the disk.
@@ -61,13 +61,17 @@ pub struct OpenedNode<F: Fs> {
 ///
 /// # Errors
 /// See [`StartError`]. Nothing acknowledged is touched.
-pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<OpenedNode<F>, StartError> {
+pub fn open_node<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+    cluster: ClusterId,
+) -> Result<OpenedNode<F>, StartError> {
     directory::check_directory(fs, options)?;
     let for_reading = options.is_read_only().then(|| directory::read_only_options(fs, options));
     let options = for_reading.as_ref().unwrap_or(options);
     let config = &options.config;
     let payload_max = u32::try_from(entry_payload_max(&config.limits)).unwrap_or(u32::MAX);
-    let sizes = NodeSizes::new(config.max_raft_state, payload_max)
+    let sizes = NodeSizeLimits::new(config.max_raft_state, payload_max)
         .limited_to_memory(memory::usable_memory(options.memory));
     let sizes = if options.private.is_some() { sizes.with_growing_segments() } else { sizes };
     let tables = match options.is_read_only() {
@@ -76,7 +80,7 @@ pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<
         false if config.max_raft_state.is_none() => sizes.tables.without_moving_to_tables(),
         false => sizes.tables,
     };
-    let sizes = NodeSizes { tables, ..sizes };
+    let sizes = NodeSizeLimits { tables, ..sizes };
     // Without the stored name, every reopening of a private map would take two attempts.
     let stored = options.private.as_ref().and_then(|_| raftmap_storage::identity_of(fs, &config.dir).ok());
     let opened = open_with_sizes(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);
@@ -103,10 +107,10 @@ pub fn open_with_sizes<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
-    sizes: &NodeSizes,
+    sizes: &NodeSizeLimits,
 ) -> Result<OpenedNode<F>, StartError> {
     loop {
-        match open_unless_yielded(fs, options, cluster, sizes)? {
+        match open_unless_yielded_to_sibling(fs, options, cluster, sizes)? {
             Some(opened) => return Ok(opened),
             None => raftmap_storage::set_aside(fs, &options.config.dir)?,
         }
@@ -114,11 +118,11 @@ pub fn open_with_sizes<F: Fs>(
 }
 
 /// `None`: the directory holds a restored copy that has given way to a sibling, and still has no writes.
-fn open_unless_yielded<F: Fs>(
+fn open_unless_yielded_to_sibling<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
-    sizes: &NodeSizes,
+    sizes: &NodeSizeLimits,
 ) -> Result<Option<OpenedNode<F>>, StartError> {
     let config = &options.config;
     let io = |source| StartError::Io { path: config.dir.clone(), source };
@@ -137,7 +141,7 @@ fn open_unless_yielded<F: Fs>(
     wal.require_formats(format::format_required_by_entry);
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
-    wal.recycle_segments(if options.log_growth == LogGrowth::Fixed { log_bytes_max } else { u64::MAX });
+    wal.recycle_segments(if options.log_growth == LogGrowthPolicy::Fixed { log_bytes_max } else { u64::MAX });
     if options.private.is_some() {
         reserve_space_for_election(&mut wal)?;
     }
@@ -240,9 +244,9 @@ fn open_unless_yielded<F: Fs>(
         // Protocol 1 cannot add this node, and no initial member may count it as one of them.
         hello.protocol_min = Version::V2;
     }
-    let process = ProcessInfo { id: process, address: options.advertised_address() };
+    let process = NodeProcessInfo { id: process, address: options.advertised_address() };
     let settings = MembershipSettings {
-        local: LocalNode {
+        local: LocalNodeFacts {
             hello: hello.clone(),
             process,
             peers: options.members(),
@@ -272,7 +276,7 @@ fn open_unless_yielded<F: Fs>(
         let status = replica.raft().status();
         let wall_clock =
             private.wall_clock_ttls.then(|| files.load_wall_clock(status.last.term, status.term.next()));
-        replica.begin_private_run(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
+        replica.start_as_private_map(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
     }
     Ok(Some(OpenedNode {
         wal,
@@ -352,7 +356,7 @@ fn restore_raft(
     membership: Voters,
     configurations: Vec<(Index, Arc<Configuration>)>,
 ) -> Result<Raft, StartError> {
-    let sealed_through = sealed_through(&recovered);
+    let sealed_through = last_sealed_index(&recovered);
     let restored = Restored {
         hard_state: recovered.hard_state,
         snapshot: recovered.snapshot,
@@ -360,7 +364,7 @@ fn restore_raft(
         configurations,
         log: recovered.log,
         tail: recovered.tail,
-        sealed_through,
+        last_sealed_index,
     };
     Raft::new(config, restored).map_err(|error| StartError::Core(chain(&error)))
 }

@@ -66,7 +66,7 @@ pub(super) fn read_entry(recovered: &Recovered, index: Index) -> Result<Entry, S
         return Ok(entry.clone());
     }
     let base = recovered.snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
-    let is_live = base < index && index <= sealed_through(recovered);
+    let is_live = base < index && index <= last_sealed_index(recovered);
     let segment = recovered.sealed.iter().rev().find(|segment| is_live && segment.holds(index));
     segment
         .ok_or("the log has neither that entry nor a snapshot")?
@@ -75,6 +75,6 @@ pub(super) fn read_entry(recovered: &Recovered, index: Index) -> Result<Entry, S
 }
 
 /// The last index that is only in sealed segments: the one before the in-memory tail.
-pub(super) fn sealed_through(recovered: &Recovered) -> Index {
+pub(super) fn last_sealed_index(recovered: &Recovered) -> Index {
     recovered.tail.first().map_or(recovered.last.index, |first| entry::first_index(first).prev())
 }

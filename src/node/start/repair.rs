@@ -21,7 +21,7 @@ use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::StartError;
 use crate::node::io::state_files::{read_cluster_id, read_lineage};
-use crate::node::membership::{MemberLocation, Quarantine, check_may_quarantine};
+use crate::node::membership::{MemberLocation, QuarantinedFiles, check_may_quarantine};
 use crate::node::options::{NodeOptions, Repair};
 use crate::node::snapshot::load;
 use crate::raft::entry::CONFIGURATION;
@@ -29,7 +29,7 @@ use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration
 use crate::wire::members::Members;
 
 /// How long the other members have to respond. If they do not, the start fails, and the node's supervisor retries it.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMBER_LIST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The damage, if that is why the data directory does not open.
 pub(in crate::node) fn as_damage(error: &StartError) -> Option<&Damage> {
@@ -100,8 +100,9 @@ fn salvage_configurations<F: Fs>(fs: &F, dir: &Path) -> Vec<Configuration> {
     let Ok(log) = salvage(fs.clone(), dir, CONFIGURATION) else { return Vec::new() };
     let of_entry = log.kept().last().and_then(|entry| Configuration::decode(&entry.payload).ok());
     let snapshots = log.snapshots().unwrap_or_default();
-    let of_snapshot =
-        snapshots.iter().find_map(|file| load::read_configuration(&Reader::open_file(fs, file).ok()?).ok());
+    let of_snapshot = snapshots
+        .iter()
+        .find_map(|file| load::read_snapshot_configuration(&Reader::open_file(fs, file).ok()?).ok());
     of_entry.into_iter().chain(of_snapshot).collect()
 }
 
@@ -116,7 +117,8 @@ async fn request_members(others: &[Address], identity: &Identity) -> Option<(Mem
     }
     let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current());
     let servers = others.iter().cloned().map(ServerAddress::Remote).collect();
-    let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(MEMBERS_TIMEOUT);
+    let clerk =
+        Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(MEMBER_LIST_REQUEST_TIMEOUT);
     Some((clerk.members().await.ok()?, clerk.cluster_id()))
 }
 
@@ -131,7 +133,7 @@ pub(in crate::node) async fn quarantine_files<F: Fs>(
 }
 
 /// What a repair has left in `damaged/`, if anything. Files without a readable disk id get no cluster id, and so are kept.
-pub(in crate::node) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<Quarantine>> {
+pub(in crate::node) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<QuarantinedFiles>> {
     let damaged = dir.join(DAMAGED);
     let names = match fs.list(&damaged) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -144,5 +146,5 @@ pub(in crate::node) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<
     Ok(names
         .iter()
         .any(|name| is_of_node(name))
-        .then(|| Quarantine { cluster_id: cluster_id(), lineage: lineage() }))
+        .then(|| QuarantinedFiles { cluster_id: cluster_id(), lineage: lineage() }))
 }

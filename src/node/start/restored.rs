@@ -8,25 +8,25 @@ use tokio::time::{Instant, sleep};
 
 use super::recovered::read_entry;
 use crate::kv::Limits;
-use crate::node::membership::RestoreWait;
-use crate::node::membership::lineage::{Lineage, is_client_write};
+use crate::node::membership::RestoredNodeWaitReason;
+use crate::node::membership::lineage::{RestoreLineage, is_client_write};
 use crate::node::{Node, StopReason};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
 
 /// How long a start waits for the first answers from the other addresses: two dials of each.
-const ANSWERS_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_PEER_RESPONSES_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits if a sibling has answered, which dials this node about once a second.
-const SIBLING_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const SIBLING_CLUSTER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const SIBLING_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The lineage of a directory, brought up to date with its log. `stored` is the content of `LINEAGE`.
 pub(super) fn current_lineage(
-    stored: Option<Lineage>,
+    stored: Option<RestoreLineage>,
     (id, disk): (NodeId, DiskId),
     (log, newest): (&Recovered, &Configuration),
     limits: &Limits,
-) -> Option<Lineage> {
+) -> Option<RestoreLineage> {
     let snapshot = log.snapshot.filter(|_| newest.era > 0)?.position;
     // Version 0.3.0 wrote no such file. Its restore leaves a sole voter that has never voted, in a term that is one above the sources'.
     let is_new = log.last == snapshot
@@ -34,7 +34,7 @@ pub(super) fn current_lineage(
         && newest.named().count() == 1
         && newest.has_vote(Incarnation { id, disk });
     let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
-    let mut lineage = stored.or_else(|| is_new.then(|| Lineage::for_restore(newest, base)))?;
+    let mut lineage = stored.or_else(|| is_new.then(|| RestoreLineage::for_restore(newest, base)))?;
     let may_be_write =
         |index| read_entry(log, Index(index)).map_or(true, |entry| is_client_write(&entry, limits));
     let is_unchanged = lineage.matches_configuration(newest);
@@ -46,19 +46,19 @@ pub(super) fn current_lineage(
 
 /// Whether a node that has just started gives way to a sibling at once. It has stopped then, and can be started again before any
 /// caller has a handle to it.
-pub(in crate::node) async fn yields_to_sibling(node: &Node) -> bool {
+pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
     let begun = Instant::now();
     while !node.monitor.has_stopped() {
         let timeout =
             match node.shared.admission().map(|admission| admission.restore_wait()).unwrap_or_default() {
-                RestoreWait::Nothing => return false,
-                RestoreWait::Answers => ANSWERS_TIMEOUT,
-                RestoreWait::Sibling => SIBLING_TIMEOUT,
+                RestoredNodeWaitReason::Nothing => return false,
+                RestoredNodeWaitReason::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
+                RestoredNodeWaitReason::Sibling => SIBLING_CLUSTER_WAIT_TIMEOUT,
             };
         if begun.elapsed() >= timeout {
             return false;
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(SIBLING_CLUSTER_POLL_INTERVAL).await;
     }
     matches!(node.shared.fault(), Some(StopReason::GaveWay(_))) && node.stop().await.is_err()
 }

@@ -9,7 +9,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{DiskId, Index, NodeId};
 
 use super::bootstrap::{bootstrap_error, describe_settings};
-use super::sizes::{NodeSizes, entry_payload_max};
+use super::sizes::{NodeSizeLimits, entry_payload_max};
 use crate::config::{TICK, ticks};
 use crate::kv::Limits;
 use crate::node::StartError;
@@ -18,19 +18,19 @@ use crate::node::replica::ReplicaConfig;
 use crate::raft::entry::Bootstrap;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::raft::{Config, Start, Version};
-use crate::wire::hello::Hello;
+use crate::wire::hello::MemberHello;
 
 /// Segments that the frames on disk may fill beyond twice the log's bound before they trigger a snapshot. A purge leaves this
 /// much, because it deletes only whole segments.
-const SLACK_SEGMENTS: u64 = 4;
+const LOG_SLACK_SEGMENTS: u64 = 4;
 
-pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizes) -> ReplicaConfig {
+pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> ReplicaConfig {
     let max_raft_state = options.config.max_raft_state;
     let frames = max_raft_state.unwrap_or(0).saturating_mul(2);
     ReplicaConfig {
         max_raft_state,
         log_growth: options.log_growth,
-        log_bytes_max: frames.saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
+        log_bytes_max: frames.saturating_add(LOG_SLACK_SEGMENTS * sizes.log.segment_bytes),
         // The snapshot of a read-only map would stay in memory.
         shrink_threshold_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrink_threshold_bytes },
         first_segment_bytes: sizes.first_segment_bytes,
@@ -57,7 +57,7 @@ fn numeric_addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
 pub(super) fn raft_config(
     options: &NodeOptions,
     limits: &Limits,
-    sizes: &NodeSizes,
+    sizes: &NodeSizeLimits,
     (disk, start): (DiskId, Start),
     seed: u64,
 ) -> Config {
@@ -112,8 +112,8 @@ pub(super) fn initial_hello<F: Fs>(
     boot: u64,
     begun: &Bootstrap,
     limits: &Limits,
-) -> Result<Hello, StartError> {
-    Ok(Hello {
+) -> Result<MemberHello, StartError> {
+    Ok(MemberHello {
         protocol_min: Version::V1,
         protocol_max: options.max_protocol,
         features: 0,

@@ -4,14 +4,14 @@ use raftmap_storage::Options;
 
 use super::memory;
 use crate::kv::{Limits, ReadSnapshotLimits};
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::raft::entry::{LIMITS_BYTES_MAX, VOTERS_MAX};
 use crate::raft::membership::configuration::CONFIGURATION_BYTES_MAX;
-use crate::wire::peer::ENTRIES_MAX;
+use crate::wire::peer::ENTRIES_PER_MESSAGE_MAX;
 
 /// Sizes that are not settings, because they suit every node in production. The simulator picks smaller ones.
 #[derive(Clone, Copy, Debug)]
-pub struct NodeSizes {
+pub struct NodeSizeLimits {
     /// The log's segments, spares and writes.
     pub log: Options,
     /// The size of the first segment, if segments grow from that to their size in `log`.
@@ -39,12 +39,12 @@ pub struct NodeSizes {
     /// The bounds of the read snapshots that are held for clients.
     pub read_snapshots: ReadSnapshotLimits,
     /// The bounds of a map that outgrows memory.
-    pub tables: TableSizes,
+    pub tables: TableSizeLimits,
     /// The usable memory for which the queues were sized.
     pub memory: Option<u64>,
 }
 
-impl NodeSizes {
+impl NodeSizeLimits {
     /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most `entry_payload_max`.
     pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
         let log = Options::new(max_raft_state, payload_max);
@@ -54,10 +54,11 @@ impl NodeSizes {
             // A compaction costs up to two new segments.
             shrink_threshold_bytes: 2 * log.segment_bytes,
             // A follower that lags by more gets a snapshot. The tail is at most this multiple of the log's bound.
-            tail_bytes: max_raft_state
-                .map_or(TAIL_BYTES_MAX, |bound| bound.saturating_mul(64).min(TAIL_BYTES_MAX as u64) as usize),
+            tail_bytes: max_raft_state.map_or(LOG_TAIL_BYTES_MAX, |bound| {
+                bound.saturating_mul(64).min(LOG_TAIL_BYTES_MAX as u64) as usize
+            }),
             append_bytes: 1 << 20,
-            append_entries: ENTRIES_MAX,
+            append_entries: ENTRIES_PER_MESSAGE_MAX,
             inflight_appends: 64,
             inflight_bytes: 8 << 20,
             uncommitted_bytes: 64 << 20,
@@ -65,7 +66,7 @@ impl NodeSizes {
             writes_before_batching: 16,
             history_bytes: 16 << 20,
             read_snapshots: ReadSnapshotLimits::default(),
-            tables: TableSizes::for_memory(None),
+            tables: TableSizeLimits::for_memory(None),
             memory: None,
         }
     }
@@ -73,7 +74,7 @@ impl NodeSizes {
     /// These sizes, with files that start small. A member's do not: they reserve disk space for its leader's entries.
     pub(super) fn with_growing_segments(self) -> Self {
         let shrink_threshold_bytes = self.log.segment_bytes / 4;
-        Self { first_segment_bytes: Some(FIRST_SEGMENT_BYTES), shrink_threshold_bytes, ..self }
+        Self { first_segment_bytes: Some(FIRST_LOG_SEGMENT_BYTES), shrink_threshold_bytes, ..self }
     }
 
     /// These sizes, with shorter queues and smaller segments if memory is short: entries stay in memory until their segment is sealed.
@@ -81,7 +82,7 @@ impl NodeSizes {
         // The segments of a log with this bound are a quarter of it.
         let short = Options::new(memory.map(|memory| memory / 8), self.log.payload_max);
         let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
-        let tables = TableSizes::for_memory(memory);
+        let tables = TableSizeLimits::for_memory(memory);
         let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
         Self {
             log: Options { segment_bytes, ..self.log },
@@ -95,8 +96,8 @@ impl NodeSizes {
                 ..self.read_snapshots
             },
             // Each thread would take address space that the quota has promised to keys.
-            tables: TableSizes {
-                readers: if memory::limit_counts_thread_stacks() { 2 } else { tables.readers },
+            tables: TableSizeLimits {
+                readers: if memory::memory_limit_counts_thread_stacks() { 2 } else { tables.readers },
                 ..tables
             },
             memory,
@@ -106,10 +107,10 @@ impl NodeSizes {
 }
 
 /// The first segment of a private map. Every open writes what is left of the active segment.
-const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
+const FIRST_LOG_SEGMENT_BYTES: u64 = 32 << 10;
 
-/// The upper limit of [`NodeSizes::tail_bytes`].
-const TAIL_BYTES_MAX: usize = 8 << 20;
+/// The upper limit of [`NodeSizeLimits::tail_bytes`].
+const LOG_TAIL_BYTES_MAX: usize = 8 << 20;
 
 /// Room for a bootstrap entry with the maximum number of members.
 const BOOTSTRAP_ENTRY_BYTES_MAX: usize = 8 * VOTERS_MAX + LIMITS_BYTES_MAX + 64;

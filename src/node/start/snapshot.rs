@@ -10,7 +10,7 @@ use raftmap_storage::types::{ClusterId, SnapshotId};
 
 use crate::kv::StateMachine;
 use crate::node::snapshot::load::{self, SnapshotLoadError};
-use crate::node::snapshot::tables::{self, SnapshotToTable};
+use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
 use crate::node::stop::chain;
 use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
@@ -34,7 +34,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
     let load = || {
         let (reader, index) = (Reader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
         let configuration = load::read_configuration_of_cluster(&reader, cluster)?;
-        if tables::needs_tables(&reader)? {
+        if tables::snapshot_needs_tables(&reader)? {
             let map = tables::read_map_on_tables(&reader, dir.recover(index)?)?;
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
@@ -45,7 +45,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
         if snapshot.length <= map_bytes || !is_allowed || !has_room() {
             return Ok(LoadedSnapshot {
                 configuration,
-                map: load::read_map(&reader)?,
+                map: load::read_map_from_snapshot(&reader)?,
                 has_built_table: false,
             });
         }
@@ -53,7 +53,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
             bytes = snapshot.length,
             "the map is larger than this node's memory allows, and moves to a table on disk"
         );
-        let mut spilling = SnapshotToTable::new(dir, index);
+        let mut spilling = SnapshotToTableConverter::new(dir, index);
         reader.content().try_for_each(|chunk| chunk.map(|chunk| spilling.feed(&chunk)))?;
         Ok(LoadedSnapshot { configuration, map: spilling.finish(&reader)?, has_built_table: true })
     };

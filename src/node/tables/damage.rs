@@ -7,7 +7,7 @@ use raftmap_storage::table::{TableError, TableName};
 
 /// A byte of a table's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TableOffset {
+pub struct TableFileOffset {
     /// The table.
     pub table: TableName,
     /// The offset in its file.
@@ -16,20 +16,20 @@ pub struct TableOffset {
 
 /// What a restart keeps of the scrub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScrubMark {
+pub struct ScrubResumeMark {
     /// The pass takes the tables that end at or below this index. 0: no pass is under way.
     pub through_index: u64,
     /// It has read all up to here.
-    pub next: TableOffset,
+    pub next: TableFileOffset,
     /// A block that was damaged when it was last read. A start reads it first.
-    pub suspect: Option<TableOffset>,
+    pub suspect: Option<TableFileOffset>,
 }
 
-impl Default for ScrubMark {
+impl Default for ScrubResumeMark {
     fn default() -> Self {
         Self {
             through_index: 0,
-            next: TableOffset { table: TableName { after: 0, through: 0 }, offset: 0 },
+            next: TableFileOffset { table: TableName { after: 0, through: 0 }, offset: 0 },
             suspect: None,
         }
     }
@@ -39,7 +39,7 @@ impl Default for ScrubMark {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableDamage {
     /// Where the block begins. Of missing files, the range of log indexes that no table covers.
-    pub location: TableOffset,
+    pub location: TableFileOffset,
     /// Whether the file is gone from the directory. An open table can still be read, but the next start would fail.
     pub is_missing: bool,
     /// The finding in words, with the path of the file.
@@ -50,7 +50,7 @@ impl TableDamage {
     /// `None`: the error is about another file, or says nothing about the table's bytes.
     pub fn from_error(error: &SnapshotError) -> Option<Self> {
         let at = |path: &Path, offset, what: String| {
-            let location = TableOffset { table: TableName::parse(path.file_name()?.to_str()?)?, offset };
+            let location = TableFileOffset { table: TableName::parse(path.file_name()?.to_str()?)?, offset };
             let is_missing = matches!(error, SnapshotError::Missing { .. });
             Some(Self { location, is_missing, description: format!("{} {what}", path.display()) })
         };

@@ -8,8 +8,8 @@ use raftmap_storage::table::{Table, TableDir, Tombstones};
 
 use super::damage::TableDamage;
 use crate::clerk::machine::LentMap;
-use crate::kv::{self, FrozenTree, Growth, ReadResult, StateMachine};
-use crate::node::host::Input;
+use crate::kv::{self, FootprintGrowth, FrozenTree, ReadResult, StateMachine};
+use crate::node::host::ReplicaInput;
 use crate::node::replica::{AppliedBatch, ApplyBatch, ApplyBatchError};
 use crate::node::stop::{StopReason, chain};
 use crate::wire::client::{Query, ResponseBody};
@@ -78,7 +78,7 @@ pub enum TableEvent {
     /// See [`TableJob::Read`]. `None`: the read snapshot is not held.
     Read(u64, ReadResult<Option<ResponseBody>>),
     /// See [`TableJob::MeasureGrowth`].
-    GrowthMeasured(u64, ReadResult<Growth>),
+    GrowthMeasured(u64, ReadResult<FootprintGrowth>),
     /// See [`TableJob::Merge`]: the inputs, and what replaces them. `None`: nothing does, as after a lack of space.
     Merged(Vec<Table>, Option<Table>),
     /// See [`TableJob::Sweep`].
@@ -95,7 +95,7 @@ pub enum TableEvent {
 }
 
 /// What a job may ask of the thread that runs it.
-pub trait JobContext {
+pub trait TableJobContext {
     /// Whether the node is stopping.
     fn is_cancelled(&self) -> bool;
     /// As [`is_cancelled`](Self::is_cancelled), for a merge to call before each record. It may pause in favour of the log.
@@ -108,7 +108,7 @@ pub trait JobContext {
 
 impl TableJob {
     /// Does the work, and returns the input for the replica.
-    pub fn run<F: Fs>(self, dir: &TableDir<F>, runner: &impl JobContext) -> Option<Input> {
+    pub fn run<F: Fs>(self, dir: &TableDir<F>, runner: &impl TableJobContext) -> Option<ReplicaInput> {
         let event = match self {
             Self::Apply(batch) => {
                 TableEvent::Applied(batch.run(|map, keys| runner.read_ahead(map, keys)).into())
@@ -130,7 +130,7 @@ impl TableJob {
                 let is_complete = match dir.unlink_obsolete(recorded_index, needs_tables) {
                     Ok(is_complete) => is_complete,
                     Err(error) if error.is_final() => {
-                        return Some(Input::Failed(storage_stop_reason(&error)));
+                        return Some(ReplicaInput::Failed(storage_stop_reason(&error)));
                     }
                     Err(error @ SnapshotError::Missing { .. }) => {
                         damage = TableDamage::from_error(&error);
@@ -155,16 +155,16 @@ impl TableJob {
             Self::Scrub { table, range } => TableEvent::Scrubbed(table.scrub(range)),
             Self::DropTree(_frozen) => return None,
         };
-        Some(Input::Tables(event))
+        Some(ReplicaInput::Tables(event))
     }
 }
 
-fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> Input {
+fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> ReplicaInput {
     let is_input = |damage: &TableDamage| inputs.iter().any(|table| damage.is_in_table(table.name()));
-    Input::Tables(match TableDamage::from_error(error).filter(is_input) {
+    ReplicaInput::Tables(match TableDamage::from_error(error).filter(is_input) {
         Some(damage) => TableEvent::Damaged(damage, Some(TableEvent::Merged(inputs, None).into())),
         // A sweep would take a result that was damaged at birth for the replacement of its inputs. A start does not.
-        None if stops_node(error) => return Input::Failed(storage_stop_reason(error)),
+        None if stops_node(error) => return ReplicaInput::Failed(storage_stop_reason(error)),
         None => {
             tracing::warn!(error = chain(error), "tables could not be merged; trying again");
             TableEvent::Merged(inputs, None)
@@ -173,10 +173,10 @@ fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> Input {
 }
 
 /// What the replica must learn of a failure to read the whole map.
-pub fn input_for_read_error(error: &SnapshotError) -> Option<Input> {
+pub fn input_for_read_error(error: &SnapshotError) -> Option<ReplicaInput> {
     match TableDamage::from_error(error) {
-        Some(damage) => Some(Input::Tables(TableEvent::Damaged(damage, None))),
-        None => stops_node(error).then(|| Input::Failed(storage_stop_reason(error))),
+        Some(damage) => Some(ReplicaInput::Tables(TableEvent::Damaged(damage, None))),
+        None => stops_node(error).then(|| ReplicaInput::Failed(storage_stop_reason(error))),
     }
 }
 

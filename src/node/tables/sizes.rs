@@ -9,21 +9,21 @@ use raftmap_storage::table::BLOCK_BYTES;
 use crate::node::replica::automatic_quota;
 
 /// The share of a node that knows no limit on its memory, and finds tables in its directory.
-const SHARE_WITHOUT_MEMORY_LIMIT: u64 = 256 << 20;
+const DEFAULT_IN_MEMORY_MAP_BYTES: u64 = 256 << 20;
 /// A larger tree makes a restart slow, and saves few merges.
-const TREE_BYTES_MAX: u64 = 128 << 20;
-const LOG_BYTES_MIN: u64 = 1 << 20;
-const TRAILING_BYTES_MAX: u64 = 256 << 20;
-const SLACK_BYTES_MAX: u64 = 16 << 20;
+const UNFLUSHED_TREE_BYTES_MAX: u64 = 128 << 20;
+const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
+const TRAILING_LOG_BYTES_MAX: u64 = 256 << 20;
+const TABLE_SLACK_BYTES_MAX: u64 = 16 << 20;
 /// Each concurrent cold read may hold a response of two mebibytes, and its thread a heap of its own.
-const MEMORY_PER_READER: u64 = 16 << 20;
+const MEMORY_PER_READER_THREAD: u64 = 16 << 20;
 /// The blocks that are read ahead for a batch must still be in the cache when it is applied.
-const CACHE_PER_BATCH_KEY: u64 = 64 << 10;
-const READERS_MAX: usize = 16;
+const CACHE_BYTES_PER_READ_AHEAD_KEY: u64 = 64 << 10;
+const TABLE_READER_THREADS_MAX: usize = 16;
 
 /// The bounds of a node's tables. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TableSizes {
+pub struct TableSizeLimits {
     /// A map whose footprint exceeds this moves to tables.
     pub map_bytes: u64,
     /// The tree is frozen at this size. Applying waits at one and a half times as much.
@@ -60,27 +60,28 @@ pub struct TableSizes {
     pub merges_enabled: bool,
 }
 
-impl TableSizes {
+impl TableSizeLimits {
     /// The sizes for a node with this much memory. Without a limit, a map never moves to tables.
     pub fn for_memory(memory: Option<u64>) -> Self {
-        let share = memory.map_or(SHARE_WITHOUT_MEMORY_LIMIT, automatic_quota);
-        let tree_bytes = (share / 3).min(TREE_BYTES_MAX);
+        let share = memory.map_or(DEFAULT_IN_MEMORY_MAP_BYTES, automatic_quota);
+        let tree_bytes = (share / 3).min(UNFLUSHED_TREE_BYTES_MAX);
         Self {
             // The eighth is more than the headroom: a map within its automatic quota stays in memory.
             map_bytes: memory.map_or(u64::MAX, |_| share + share / 8),
             tree_bytes,
             lookups_max: 16_384,
-            log_bytes: (2 * tree_bytes).max(LOG_BYTES_MIN),
-            trailing_bytes: (8 * tree_bytes).min(TRAILING_BYTES_MAX),
+            log_bytes: (2 * tree_bytes).max(LOG_BYTES_WITH_TABLES_MIN),
+            trailing_bytes: (8 * tree_bytes).min(TRAILING_LOG_BYTES_MAX),
             cache_bytes: share,
             ttl_bytes: share / 2,
             held_tree_bytes: share,
             block_bytes: BLOCK_BYTES,
             tables_max: 96,
-            slack_bytes: tree_bytes.min(SLACK_BYTES_MAX),
-            readers: memory
-                .map_or(READERS_MAX, |it| (it / MEMORY_PER_READER).clamp(2, READERS_MAX as u64) as usize),
-            batch_keys: (share / CACHE_PER_BATCH_KEY).clamp(64, 1_024) as usize,
+            slack_bytes: tree_bytes.min(TABLE_SLACK_BYTES_MAX),
+            readers: memory.map_or(TABLE_READER_THREADS_MAX, |it| {
+                (it / MEMORY_PER_READER_THREAD).clamp(2, TABLE_READER_THREADS_MAX as u64) as usize
+            }),
+            batch_keys: (share / CACHE_BYTES_PER_READ_AHEAD_KEY).clamp(64, 1_024) as usize,
             amplifying_writes: (tree_bytes >> 22).clamp(2, 16) as usize,
             scrub_bytes: 1 << 20,
             follows_memory: memory.is_some(),

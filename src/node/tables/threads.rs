@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use super::jobs::{JobContext, TableJob};
-use crate::kv::{StateMachine, Wanted};
-use crate::node::host::Input;
-use crate::node::io::inbox::Lane;
-use crate::node::io::worker::{self, ThreadPolicy, WorkSender, WorkerJoinHandle};
-use crate::node::shared::{SharedState, lock};
-use crate::node::snapshot::pace::{PauseRequest, WriteThrottle};
+use super::jobs::{TableJob, TableJobContext};
+use crate::kv::{SelectTarget, StateMachine};
+use crate::node::host::ReplicaInput;
+use crate::node::io::inbox::InboxLane;
+use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
+use crate::node::shared::{SharedNodeState, lock};
+use crate::node::snapshot::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use crate::node::stop::StopReason;
 use crate::wire::client::Query;
 
@@ -21,41 +21,41 @@ use crate::wire::client::Query;
 const READ_AHEAD_CHUNK_KEYS: usize = 4;
 
 /// A merge looks at the clock after this many records, which count as this many bytes.
-const THROTTLE_STEP_RECORDS_AND_BYTES: (usize, usize) = (256, 64 << 10);
+const MERGE_THROTTLE_STEP_RECORDS_AND_BYTES: (usize, usize) = (256, 64 << 10);
 
-type Task = Box<dyn FnOnce() -> Option<Input> + Send>;
+type Task = Box<dyn FnOnce() -> Option<ReplicaInput> + Send>;
 
 /// Runs the jobs on one node's tables.
 #[derive(Clone)]
-pub(in crate::node) struct TableThreads(Arc<Pools>);
+pub(in crate::node) struct TableThreads(Arc<TableThreadPools>);
 
 /// A thread that waits for one task.
-pub(in crate::node) struct ReservedThread(Arc<WorkSender<Task>>);
+pub(in crate::node) struct ReservedTableThread(Arc<WorkSender<Task>>);
 
-struct Pools {
+struct TableThreadPools {
     /// Apart from the others, so that all pages of the tree come from one thread's heap.
-    apply: Pool,
-    reads: Pool,
+    apply: TableThreadPool,
+    reads: TableThreadPool,
     /// The reads of pages. They are few, because each thread's heap keeps the mebibytes that a page has needed.
-    page_reads: Pool,
+    page_reads: TableThreadPool,
     /// Merges, unlinks, and whatever reads the whole map.
-    long_jobs: Pool,
+    long_jobs: TableThreadPool,
     /// How many more threads may read ahead.
     spare_readers: AtomicUsize,
     is_stopping: AtomicBool,
-    pause: PauseRequest,
-    shared: Arc<SharedState>,
+    pause: SnapshotPauseRequest,
+    shared: Arc<SharedNodeState>,
 }
 
-struct Pool {
+struct TableThreadPool {
     name: &'static str,
     /// With this many threads, a task waits behind another.
     threads_max: usize,
     /// `None` once the node has stopped.
-    workers: Mutex<Option<Vec<PoolWorker>>>,
+    workers: Mutex<Option<Vec<TablePoolWorker>>>,
 }
 
-struct PoolWorker {
+struct TablePoolWorker {
     tasks: Arc<WorkSender<Task>>,
     /// How many tasks it has.
     queued_tasks: Arc<AtomicUsize>,
@@ -64,13 +64,18 @@ struct PoolWorker {
 
 impl TableThreads {
     /// Starts no thread. At most `readers` threads read ahead for a batch of entries, beside the one that applies it.
-    pub(in crate::node) fn new(shared: Arc<SharedState>, readers: usize, pause: PauseRequest) -> Self {
-        let pool = |name, threads_max| Pool { name, threads_max, workers: Mutex::new(Some(Vec::new())) };
+    pub(in crate::node) fn new(
+        shared: Arc<SharedNodeState>,
+        readers: usize,
+        pause: SnapshotPauseRequest,
+    ) -> Self {
+        let pool =
+            |name, threads_max| TableThreadPool { name, threads_max, workers: Mutex::new(Some(Vec::new())) };
         let [apply, reads, long_jobs] =
             ["raftmap-apply", "raftmap-read", "raftmap-tables"].map(|name| pool(name, usize::MAX));
         let page_reads = pool("raftmap-read", (readers / 4).max(2));
         let (spare_readers, is_stopping) = (readers.saturating_sub(1).into(), false.into());
-        Self(Arc::new(Pools {
+        Self(Arc::new(TableThreadPools {
             apply,
             reads,
             page_reads,
@@ -83,10 +88,10 @@ impl TableThreads {
     }
 
     /// A thread for `job`, or for other work that reads the whole map. `None`: the process cannot have another, or the node stops.
-    pub(in crate::node) fn reserve(&self, job: Option<&TableJob>) -> Option<ReservedThread> {
+    pub(in crate::node) fn reserve(&self, job: Option<&TableJob>) -> Option<ReservedTableThread> {
         let pool = match job {
             Some(TableJob::Apply(_)) => &self.0.apply,
-            Some(TableJob::Read { query, .. }) if reads_page(query) => &self.0.page_reads,
+            Some(TableJob::Read { query, .. }) if is_scan_query(query) => &self.0.page_reads,
             Some(TableJob::Read { .. } | TableJob::MeasureGrowth { .. }) => &self.0.reads,
             Some(
                 TableJob::Merge { .. }
@@ -109,29 +114,29 @@ impl TableThreads {
     }
 }
 
-fn reads_page(query: &Query) -> bool {
+fn is_scan_query(query: &Query) -> bool {
     match query {
         Query::Snapshot(request) => request.keys_and_scan().1.is_some(),
-        Query::Select(select) => matches!(select.wanted, Wanted::Page(_)),
+        Query::Select(select) => matches!(select.wanted, SelectTarget::Page(_)),
         query => matches!(query, Query::Scan(_)),
     }
 }
 
-impl JobContext for TableThreads {
+impl TableJobContext for TableThreads {
     fn is_cancelled(&self) -> bool {
         self.0.is_stopping.load(Ordering::Relaxed)
     }
 
     fn merge_cancel_check(&self) -> impl Fn() -> bool {
         let (pace, records) =
-            (RefCell::new(WriteThrottle::new(&self.0.pause, Instant::now())), Cell::new(0_usize));
+            (RefCell::new(SnapshotWriteThrottle::new(&self.0.pause, Instant::now())), Cell::new(0_usize));
         move || {
             if records
                 .replace(records.get().wrapping_add(1))
-                .is_multiple_of(THROTTLE_STEP_RECORDS_AND_BYTES.0)
+                .is_multiple_of(MERGE_THROTTLE_STEP_RECORDS_AND_BYTES.0)
             {
                 std::thread::sleep(
-                    pace.borrow_mut().pause_after(THROTTLE_STEP_RECORDS_AND_BYTES.1, Instant::now()),
+                    pace.borrow_mut().pause_after(MERGE_THROTTLE_STEP_RECORDS_AND_BYTES.1, Instant::now()),
                 );
             }
             self.is_cancelled()
@@ -173,37 +178,37 @@ impl JobContext for TableThreads {
     }
 }
 
-impl ReservedThread {
+impl ReservedTableThread {
     /// Runs `work`, and passes its result to the replica.
-    pub(in crate::node) fn run(self, work: impl FnOnce() -> Option<Input> + Send + 'static) {
+    pub(in crate::node) fn run(self, work: impl FnOnce() -> Option<ReplicaInput> + Send + 'static) {
         self.0.send(Box::new(work));
     }
 }
 
-impl Pool {
-    fn reserve(&self, shared: &Arc<SharedState>) -> Option<ReservedThread> {
+impl TableThreadPool {
+    fn reserve(&self, shared: &Arc<SharedNodeState>) -> Option<ReservedTableThread> {
         let mut workers = lock(&self.workers);
         let workers = workers.as_mut()?;
-        let load = |worker: &&PoolWorker| worker.queued_tasks.load(Ordering::Acquire);
+        let load = |worker: &&TablePoolWorker| worker.queued_tasks.load(Ordering::Acquire);
         if workers.len() < self.threads_max && workers.iter().all(|worker| load(&worker) > 0) {
             workers.push(self.new_worker(shared.clone())?);
         }
         let worker = workers.iter().min_by_key(load).filter(|worker| worker.tasks.ensure_thread())?;
         worker.queued_tasks.fetch_add(1, Ordering::Relaxed);
-        Some(ReservedThread(worker.tasks.clone()))
+        Some(ReservedTableThread(worker.tasks.clone()))
     }
 
-    fn new_worker(&self, shared: Arc<SharedState>) -> Option<PoolWorker> {
+    fn new_worker(&self, shared: Arc<SharedNodeState>) -> Option<TablePoolWorker> {
         let queued_tasks = Arc::<AtomicUsize>::default();
         let count = queued_tasks.clone();
         let run = move |task: Task| {
-            let panicked = |_| Some(Input::Failed(StopReason::Thread("a job on the tables".into())));
+            let panicked = |_| Some(ReplicaInput::Failed(StopReason::Thread("a job on the tables".into())));
             let input = std::panic::catch_unwind(std::panic::AssertUnwindSafe(task)).unwrap_or_else(panicked);
             // First, so that the job that this result leads to finds the thread.
             count.fetch_sub(1, Ordering::Release);
-            let _stopping = input.map(|input| shared.inbox.push(Lane::Internal, input));
+            let _stopping = input.map(|input| shared.inbox.push(InboxLane::Internal, input));
         };
-        let (tasks, join_handle) = worker::start(self.name, ThreadPolicy::OnDemand, run).ok()?;
-        Some(PoolWorker { tasks: tasks.into(), queued_tasks, join_handle })
+        let (tasks, join_handle) = worker::start_worker(self.name, ThreadStartPolicy::OnDemand, run).ok()?;
+        Some(TablePoolWorker { tasks: tasks.into(), queued_tasks, join_handle })
     }
 }

@@ -183,11 +183,11 @@ fn a_replica_answers_many_expensive_reads_in_several_bounded_steps() {
     let scan = Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: 0 };
     for id in 0..8 {
         let request = Request { id, body: RequestBody::Stale(Query::Scan(scan.clone())) };
-        replica.step(now, Input::Client { client: CLIENT, owner: OWNER, request }, host);
+        replica.step(now, ReplicaInput::Client { client: CLIENT, owner: OWNER, request }, host);
     }
-    assert_eq!(replica.advance(now, host).expect("no disk"), AdvanceOutcome::MoreWork);
+    assert_eq!(replica.advance(now, host).expect("no disk"), ReplicaAdvanceOutcome::MoreWork);
     assert_eq!(host.replies.len(), 4);
-    assert_eq!(replica.advance(now, host).expect("no disk"), AdvanceOutcome::Done);
+    assert_eq!(replica.advance(now, host).expect("no disk"), ReplicaAdvanceOutcome::Done);
     assert_eq!(host.replies.len(), 8);
 }
 

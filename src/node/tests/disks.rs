@@ -11,10 +11,10 @@ fn on_a_full_disk_writes_are_refused_and_reads_are_served() {
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
     cluster.call(leader, append_request(session, 1, "a")).expect("there is space");
-    cluster.step(leader, Input::NoSpace(true));
+    cluster.step(leader, ReplicaInput::NoSpace(true));
     assert_eq!(cluster.call(leader, append_request(session, 2, "b")), Err(Refusal::NoSpace));
     assert_eq!(value_of(cluster.call(leader, RequestBody::Read(get_query()))), "a");
-    cluster.step(leader, Input::NoSpace(false));
+    cluster.step(leader, ReplicaInput::NoSpace(false));
     cluster.call(leader, append_request(session, 2, "b")).expect("space is back");
     assert_eq!(value_of(cluster.call(leader, RequestBody::Read(get_query()))), "ab");
 }
@@ -35,7 +35,7 @@ fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_void_w
     let session = cluster.open_session(leader);
     cluster.run_ticks(300);
     let first = cluster.call(leader, append_request(session, 1, "a"));
-    cluster.step(leader, Input::NoSpace(true));
+    cluster.step(leader, ReplicaInput::NoSpace(true));
     let (log_time, last) = (cluster.nodes[leader].0.map().log_time(), cluster.nodes[leader].0.status().last);
     assert_eq!(
         cluster.call(leader, void_request(session, 1)),
@@ -49,7 +49,7 @@ fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_void_w
     assert_eq!(cluster.call(leader, append_request(session, 2, "b")), Err(Refusal::NoSpace));
     assert!(is_unmet(&cluster.call(leader, void_request(session, 2))));
     assert_eq!(cluster.nodes[leader].0.map().log_time(), log_time);
-    cluster.step(leader, Input::NoSpace(false));
+    cluster.step(leader, ReplicaInput::NoSpace(false));
     assert!(cluster.call(leader, append_request(session, 2, "b")).is_err(), "an attempt that comes late");
     assert_eq!(value_of(cluster.call(leader, RequestBody::Read(get_query()))), "a");
 }
@@ -70,7 +70,7 @@ fn a_full_log_accepts_a_void_write_if_the_disk_has_no_space_for_a_snapshot() {
         Err(Refusal::Busy),
         "the snapshot is being written"
     );
-    cluster.step(leader, Input::SnapshotWritten(Err(no_space_error())));
+    cluster.step(leader, ReplicaInput::SnapshotWritten(Err(no_space_error())));
     assert_eq!(cluster.call(leader, append_request(session, 100, "x")), Err(Refusal::NoSpace));
     assert!(is_unmet(&cluster.call(leader, void_request(session, 100))));
 }
@@ -81,8 +81,8 @@ fn a_stopping_sole_node_waits_until_its_pending_writes_are_durable() {
     let session = cluster.open_session(0);
     cluster.stalled_disks = vec![0];
     let request = Request { id: 900, body: append_request(session, 1, "a") };
-    cluster.step(0, Input::Client { client: ClientId(1), owner: OWNER, request });
-    cluster.step(0, Input::BeginShutdown);
+    cluster.step(0, ReplicaInput::Client { client: ClientId(1), owner: OWNER, request });
+    cluster.step(0, ReplicaInput::BeginShutdown);
     cluster.run_ticks(200);
     assert!(!cluster.nodes[0].0.is_ready_to_stop());
     assert_eq!(cluster.call(0, append_request(session, 2, "b")), Err(Refusal::Stopping));
@@ -99,7 +99,7 @@ fn a_follower_without_space_takes_no_entries_and_still_votes() {
     let full = (first + 1) % 3;
     let session = cluster.open_session(first);
     cluster.run_ticks(10);
-    cluster.step(full, Input::NoSpace(true));
+    cluster.step(full, ReplicaInput::NoSpace(true));
     let before = cluster.nodes[full].0.status().last;
     for sequence in 1..=5 {
         cluster.call(first, append_request(session, sequence, "x")).expect("the other two have space");
@@ -111,7 +111,7 @@ fn a_follower_without_space_takes_no_entries_and_still_votes() {
     cluster.run_ticks(200);
     assert_ne!(cluster.leader(), first);
     cluster.partitioned.clear();
-    cluster.step(full, Input::NoSpace(false));
+    cluster.step(full, ReplicaInput::NoSpace(false));
     cluster.run_ticks(200);
     assert_eq!(
         cluster.nodes[full].0.map().digest().unwrap(),
@@ -126,9 +126,9 @@ fn sessions_do_not_expire_while_the_leaders_disk_is_full() {
     let mut cluster = TestCluster::new(3, limits, None);
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
-    cluster.step(leader, Input::NoSpace(true));
+    cluster.step(leader, ReplicaInput::NoSpace(true));
     cluster.run_ticks(700);
-    cluster.step(leader, Input::NoSpace(false));
+    cluster.step(leader, ReplicaInput::NoSpace(false));
     assert!(cluster.call(leader, append_request(session, 1, "x")).is_ok(), "after 7 s");
 }
 
@@ -141,8 +141,8 @@ fn a_full_disk_triggers_an_early_snapshot_to_free_a_segment() {
     }
     assert!((1_000..3_000).contains(&cluster.nodes[0].0.raft().raft_state_bytes()));
     assert!(cluster.nodes[0].1.jobs.is_empty());
-    cluster.step(0, Input::NoSpace(true));
-    assert!(matches!(cluster.nodes[0].1.jobs.as_slice(), [Job::WriteSnapshot { .. }]));
+    cluster.step(0, ReplicaInput::NoSpace(true));
+    assert!(matches!(cluster.nodes[0].1.jobs.as_slice(), [BackgroundJob::WriteSnapshot { .. }]));
 }
 
 fn no_space_error() -> SnapshotError {
@@ -161,7 +161,7 @@ fn a_snapshot_that_fails_is_tried_again_after_a_pause() {
         let _full = cluster.call(0, append_request(session, sequence, "0123456789"));
     }
     assert_eq!(cluster.nodes[0].1.jobs.len(), 1);
-    cluster.step(0, Input::SnapshotWritten(Err(no_space_error())));
+    cluster.step(0, ReplicaInput::SnapshotWritten(Err(no_space_error())));
     assert_eq!(cluster.nodes[0].1.jobs.len(), 1, "not at once");
     cluster.run_ticks(110);
     assert_eq!(cluster.nodes[0].1.jobs.len(), 2);
@@ -183,7 +183,7 @@ fn a_disk_without_space_for_a_snapshot_is_reported_as_full() {
     for (written, refusal) in
         [(Err(no_space_error()), Refusal::NoSpace), (Err(missing_file_error()), Refusal::Busy)]
     {
-        cluster.step(0, Input::SnapshotWritten(written));
+        cluster.step(0, ReplicaInput::SnapshotWritten(written));
         assert_eq!(cluster.nodes[0].0.status().no_space, refusal == Refusal::NoSpace);
         assert_eq!(cluster.call(0, append_request(session, 41, "0123456789")), Err(refusal));
     }
@@ -193,13 +193,13 @@ fn a_disk_without_space_for_a_snapshot_is_reported_as_full() {
 fn a_snapshot_that_found_no_space_is_retried_although_the_log_is_short() {
     let mut cluster = TestCluster::new(1, Limits::default(), Some(1_000));
     let session = cluster.open_session(0);
-    cluster.step(0, Input::NoSpace(true));
+    cluster.step(0, ReplicaInput::NoSpace(true));
     for sequence in 1..=6 {
         let _refused = cluster.call(0, append_request(session, sequence, "0123456789"));
     }
     assert_eq!(cluster.nodes[0].1.jobs.len(), 1, "a full disk makes a snapshot due early");
-    cluster.step(0, Input::SnapshotWritten(Err(no_space_error())));
-    cluster.step(0, Input::NoSpace(false));
+    cluster.step(0, ReplicaInput::SnapshotWritten(Err(no_space_error())));
+    cluster.step(0, ReplicaInput::NoSpace(false));
     assert!(cluster.nodes[0].0.status().no_space);
     cluster.run_ticks(110);
     assert_eq!(cluster.nodes[0].1.jobs.len(), 2, "though the log is far from its bound");
@@ -212,7 +212,7 @@ fn the_responses_that_a_follower_queues_behind_a_hanging_sync_are_bounded() {
     let follower = (leader + 1) % 3;
     cluster.stalled_disks = vec![follower];
     let term = cluster.nodes[leader].0.soft_state().term.next();
-    let heartbeat = |round| Input::Peer {
+    let heartbeat = |round| ReplicaInput::Peer {
         from: member_at(leader),
         message: Message { term, body: Body::Heartbeat { commit: Index(0), round } },
     };

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::*;
 use crate::node::io::driver::ReplicaDriver;
-use crate::node::io::inbox::{Lane, PushError};
-use crate::node::shared::SharedState;
+use crate::node::io::inbox::{InboxLane, InboxPushError};
+use crate::node::shared::SharedNodeState;
 
 #[test]
 fn a_stopping_replica_responds_to_all_pending_requests() {
@@ -17,7 +17,7 @@ fn a_stopping_replica_responds_to_all_pending_requests() {
     cluster.partitioned = vec![0, 1, 2];
     let read = cluster.send_request(leader, RequestBody::Read(get_query()));
     cluster.run_until_idle();
-    cluster.step(leader, Input::Stop);
+    cluster.step(leader, ReplicaInput::Stop);
     assert_eq!(cluster.take_response(leader, write), Some(Err(Refusal::Lost)));
     assert_eq!(cluster.take_response(leader, read), Some(Err(Refusal::Stopping)));
 }
@@ -27,19 +27,21 @@ async fn a_storage_fault_ends_the_replicas_task_and_refuses_all_queued_requests(
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let session = cluster.open_session(0);
     let (replica, host) = cluster.nodes.pop().expect("one node");
-    let shared = Arc::<SharedState>::default();
+    let shared = Arc::<SharedNodeState>::default();
     let inbox = &shared.inbox;
     let request = Request { id: 77, body: append_request(session, 1, "x") };
-    let body = Input::Client { client: CLIENT, owner: OWNER, request };
-    inbox.push(Lane::Internal, body).expect("open");
-    inbox.push(Lane::Internal, Input::Failed(StopReason::Storage("broken".into()))).expect("open");
+    let body = ReplicaInput::Client { client: CLIENT, owner: OWNER, request };
+    inbox.push(InboxLane::Internal, body).expect("open");
+    inbox
+        .push(InboxLane::Internal, ReplicaInput::Failed(StopReason::Storage("broken".into())))
+        .expect("open");
     let (ended, host) = ReplicaDriver::new(replica, host, shared.clone()).run().await;
     let host = host.expect("it has run once");
     let fault = ended.expect_err("it cannot go on");
     assert!(fault.to_string().contains("broken"));
     let result = host.replies.iter().find(|response| response.id == 77).expect("the request has a response");
     assert_eq!(result.body, Err(Refusal::Stopping), "it was never proposed");
-    assert_eq!(inbox.push(Lane::Internal, Input::Tick), Err(PushError::Closed));
+    assert_eq!(inbox.push(InboxLane::Internal, ReplicaInput::Tick), Err(InboxPushError::Closed));
 }
 
 /// The transport reports its failure, such as a panic: the replica's task responds to all requests, and ends.
@@ -48,9 +50,12 @@ async fn a_network_failure_ends_the_replicas_task_and_becomes_the_stop_reason() 
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let session = cluster.open_session(0);
     let (replica, host) = cluster.nodes.pop().expect("one node");
-    let shared = Arc::<SharedState>::default();
+    let shared = Arc::<SharedNodeState>::default();
     let request = Request { id: 77, body: append_request(session, 1, "x") };
-    shared.inbox.push(Lane::Internal, Input::Client { client: CLIENT, owner: OWNER, request }).expect("open");
+    shared
+        .inbox
+        .push(InboxLane::Internal, ReplicaInput::Client { client: CLIENT, owner: OWNER, request })
+        .expect("open");
     shared.stop_with_fault(StopReason::Network("a task panicked".into()));
     shared.stop_with_fault(StopReason::Network("another one did, for that".into()));
     let (ended, host) = ReplicaDriver::new(replica, host, shared.clone()).run().await;
@@ -59,7 +64,7 @@ async fn a_network_failure_ends_the_replicas_task_and_becomes_the_stop_reason() 
     assert!(host.replies.iter().any(|response| response.id == 77), "{:?}", host.replies);
     let fault = shared.fault().expect("it has a reason");
     assert!(matches!(&fault, StopReason::Network(why) if why == "a task panicked"), "{fault}");
-    assert_eq!(shared.inbox.push(Lane::Internal, Input::Tick), Err(PushError::Closed));
+    assert_eq!(shared.inbox.push(InboxLane::Internal, ReplicaInput::Tick), Err(InboxPushError::Closed));
 }
 
 /// The response is sent while the entry is applied, and this client's sink panics.
@@ -80,7 +85,10 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     node.with_deadline(deadline).append("k", "once").await.expect("it serves");
     let (client, request) =
         (node.shared.clients.add(Arc::new(Panics)), Request { id: 1, body: RequestBody::Open });
-    node.shared.inbox.push(Lane::Internal, Input::Client { client, owner: OWNER, request }).expect("open");
+    node.shared
+        .inbox
+        .push(InboxLane::Internal, ReplicaInput::Client { client, owner: OWNER, request })
+        .expect("open");
     assert!(node.put("behind", "it").await.is_err());
     let fault = node.stop_reason().await;
     assert!(matches!(&fault, Some(StopReason::Thread(name)) if &**name == "the replica"), "{fault:?}");

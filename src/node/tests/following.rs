@@ -1,11 +1,11 @@
 //! Watch requests, and reads on any member. The numbers refer to bug reports of other projects.
 
 use super::*;
-use crate::kv::{Keys, LoadedThrough, WatchRequest, WatchResponse};
+use crate::kv::{Keys, MirrorLoadProgress, WatchRequest, WatchResponse};
 
 pub(super) fn watch_request(prefix: &str, after: u64) -> RequestBody {
     let watch =
-        WatchRequest { keys: Keys::prefix(prefix), after, through: LoadedThrough::All, wait_ms: 5_000 };
+        WatchRequest { keys: Keys::prefix(prefix), after, through: MirrorLoadProgress::All, wait_ms: 5_000 };
     RequestBody::ReadAt { at_least: Index(after), query: Query::WatchRequest(watch.into()) }
 }
 
@@ -61,7 +61,7 @@ fn a_follower_with_a_full_disk_redirects_watch_requests_to_the_leader() {
     let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);
     let after = cluster.open_session(leader).0;
     cluster.run_ticks(10);
-    cluster.step(follower, Input::NoSpace(true));
+    cluster.step(follower, ReplicaInput::NoSpace(true));
     let id = cluster.send_request(follower, watch_request("k", after));
     cluster.run_until_idle();
     assert!(matches!(cluster.take_response(follower, id), Some(Err(Refusal::NotLeader { leader: Some(_) }))));

@@ -6,9 +6,9 @@ use super::*;
 use crate::node::log::evicted::SegmentJob;
 use crate::raft::{Append, ReadError};
 
-fn stale_read_input(id: u64) -> Input {
+fn stale_read_input(id: u64) -> ReplicaInput {
     let request = Request { id, body: RequestBody::Stale(Query::Len) };
-    Input::Client { client: CLIENT, owner: OWNER, request }
+    ReplicaInput::Client { client: CLIENT, owner: OWNER, request }
 }
 
 /// Only a leader can say which entries on the disk are committed. Without them some writes are missing.
@@ -44,7 +44,7 @@ fn a_stale_read_after_a_restart_is_refused_if_no_leader_appears() {
     while replica.soft_state().role == RoleKind::Follower {
         assert_eq!(host.replies, []);
         now += TICK;
-        replica.step(now, Input::Tick, &mut host);
+        replica.step(now, ReplicaInput::Tick, &mut host);
         let _wholly = replica.advance(now, &mut host).expect("no disk");
     }
     replica.step(now, stale_read_input(2), &mut host);
@@ -62,7 +62,7 @@ fn a_stale_read_after_a_restart_is_refused_if_a_hanging_disk_prevents_an_electio
     let _wholly = replica.advance(now, &mut host).expect("no disk");
     replica.step(now, stale_read_input(1), &mut host);
     for _ in 0..100 {
-        replica.step(now, Input::Tick, &mut host);
+        replica.step(now, ReplicaInput::Tick, &mut host);
         let _wholly = replica.advance(now, &mut host).expect("no disk");
     }
     replica.step(now, stale_read_input(2), &mut host);
@@ -90,9 +90,9 @@ fn leader_of_a_sealed_log() -> TestCluster {
 #[track_caller]
 fn finish_evicted_read(cluster: &mut TestCluster, entries: Result<std::ops::RangeInclusive<u64>, ReadError>) {
     let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
-    assert!(matches!(jobs.as_slice(), [Job::ReadEvicted(SegmentJob::Read(_))]), "{jobs:?}");
+    assert!(matches!(jobs.as_slice(), [BackgroundJob::ReadEvicted(SegmentJob::Read(_))]), "{jobs:?}");
     let entry = |index| Entry::new(Position::new(index, 1), no_op());
-    cluster.step(0, Input::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
+    cluster.step(0, ReplicaInput::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
     cluster.run_until_idle();
 }
 
@@ -104,20 +104,23 @@ fn a_follower_that_needs_an_unreadable_old_entry_is_sent_the_snapshot() {
     let position = cluster.nodes[0].0.map().applied();
     assert_eq!(position.index, Index(6));
     let snapshot = SnapshotId { position, length: 1 << 20, digest: [0; 32] };
-    cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+    cluster.step(0, ReplicaInput::SnapshotWritten(Ok(snapshot)));
     cluster.run_until_idle();
     cluster.partitioned.clear();
     cluster.run_ticks(10);
     finish_evicted_read(&mut cluster, Err(ReadError::store("a bad sector")));
     let jobs = cluster.nodes[0].1.jobs.as_slice();
-    assert!(matches!(jobs, [Job::SendSnapshot { peer: Incarnation { id: NodeId(3), .. }, .. }]), "{jobs:?}");
+    assert!(
+        matches!(jobs, [BackgroundJob::SendSnapshot { peer: Incarnation { id: NodeId(3), .. }, .. }]),
+        "{jobs:?}"
+    );
 }
 
 #[test]
 fn an_unreadable_entry_that_no_snapshot_covers_stops_the_node() {
     let mut cluster = leader_of_a_sealed_log();
     let (replica, host) = &mut cluster.nodes[0];
-    replica.step(cluster.now, Input::EvictedRead(Err(ReadError::store("a bad sector"))), host);
+    replica.step(cluster.now, ReplicaInput::EvictedRead(Err(ReadError::store("a bad sector"))), host);
     let fault = replica.advance(cluster.now, host).expect_err("it has no other copy");
     assert!(fault.to_string().contains("a bad sector"), "{fault}");
 }

@@ -42,7 +42,7 @@ impl TestCluster {
 
     /// Stops a node in order. Returns the ticks that it took.
     fn shut_down_node(&mut self, at: usize, mut meanwhile: impl FnMut(&mut Self)) -> u32 {
-        self.step(at, Input::BeginShutdown);
+        self.step(at, ReplicaInput::BeginShutdown);
         let mut ticks = 0;
         while !self.nodes[at].0.is_ready_to_stop() {
             meanwhile(self);

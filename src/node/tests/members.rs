@@ -4,7 +4,8 @@ use raftmap_storage::types::SnapshotId;
 
 use super::*;
 use crate::kv::{
-    Image, Select, Selected, SnapshotDecoder, Transact, Transacted, Transaction, Wanted, WantedKey,
+    ConditionalSelect, SelectResult, SelectTarget, SelectedKey, SnapshotDecoder, SnapshotImage, Transact,
+    Transacted, Transaction,
 };
 use crate::node::replica::ReceivedSnapshot;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
@@ -53,7 +54,7 @@ impl TestCluster {
     pub(super) fn run_snapshot_jobs(&mut self, at: usize) {
         for job in std::mem::take(&mut self.nodes[at].1.jobs) {
             match job {
-                Job::WriteSnapshot { image, configuration } => {
+                BackgroundJob::WriteSnapshot { image, configuration } => {
                     assert_eq!(
                         configuration.cluster_version,
                         Version::V2,
@@ -61,9 +62,9 @@ impl TestCluster {
                     );
                     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
                     self.nodes[at].1.last_snapshot = Some((image, configuration));
-                    self.step(at, Input::SnapshotWritten(Ok(snapshot)));
+                    self.step(at, ReplicaInput::SnapshotWritten(Ok(snapshot)));
                 }
-                Job::SendSnapshot { peer, term, snapshot, .. } => {
+                BackgroundJob::SendSnapshot { peer, term, snapshot, .. } => {
                     let (image, configuration) =
                         self.nodes[at].1.last_snapshot.as_ref().expect("it was written");
                     let (map, configuration) = (map_from_image(image), configuration.clone());
@@ -75,8 +76,8 @@ impl TestCluster {
                         map,
                         streamed_bytes: None,
                     };
-                    self.step(at, Input::SnapshotSent { peer, result: Ok(snapshot) });
-                    self.step(peer.id.0 as usize - 1, Input::SnapshotArrived(Box::new(arrived)));
+                    self.step(at, ReplicaInput::SnapshotSent { peer, result: Ok(snapshot) });
+                    self.step(peer.id.0 as usize - 1, ReplicaInput::SnapshotArrived(Box::new(arrived)));
                 }
                 other => panic!("{other:?}"),
             }
@@ -84,7 +85,7 @@ impl TestCluster {
     }
 }
 
-fn map_from_image(image: &Image) -> StateMachine {
+fn map_from_image(image: &SnapshotImage) -> StateMachine {
     let mut restore = SnapshotDecoder::new();
     image.chunks().map(Result::unwrap).for_each(|chunk| restore.feed(&chunk).expect("sound"));
     restore.finish().expect("whole")
@@ -175,9 +176,11 @@ fn a_transaction_is_executed_once_on_all_members_at_cluster_version_2() {
     let digests =
         cluster.nodes.iter().map(|(replica, _)| replica.map().digest().unwrap()).collect::<Vec<_>>();
     assert!(digests.iter().all(|digest| *digest == digests[0]));
-    let wanted = Wanted::Keys(["n", "k"].map(|key| WantedKey(Bytes::from(key))).into());
-    match cluster.call(leader, RequestBody::Read(Query::Select(Select { conditions: Vec::new(), wanted }))) {
-        Ok(ResponseBody::Selected { selected: Selected::Values(values), .. }) => {
+    let wanted = SelectTarget::Keys(["n", "k"].map(|key| SelectedKey(Bytes::from(key))).into());
+    match cluster
+        .call(leader, RequestBody::Read(Query::Select(ConditionalSelect { conditions: Vec::new(), wanted })))
+    {
+        Ok(ResponseBody::Selected { selected: SelectResult::Values(values), .. }) => {
             assert_eq!(values.into_iter().flatten().map(|found| found.value).collect::<Vec<_>>(), ["3", "a"]);
         }
         other => panic!("{other:?}"),
@@ -237,7 +240,9 @@ fn an_image_of_the_map_has_no_uncommitted_configuration() {
     cluster.send_request(leader, RequestBody::AdminRequest(AdminRequest::Revoke([1; 32])));
     cluster.send_request(leader, RequestBody::Image { at_least: Index(0) });
     let (replica, host) = &cluster.nodes[leader];
-    let Some(Job::HoldImage { configuration, .. }) = host.jobs.last() else { panic!("{:?}", host.jobs) };
+    let Some(BackgroundJob::HoldImage { configuration, .. }) = host.jobs.last() else {
+        panic!("{:?}", host.jobs)
+    };
     assert_eq!((replica.raft().configuration().revoked.len(), configuration.revoked.len()), (1, 0));
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kv::{LogTime, Transact, Transaction};
-use crate::node::replica::WallClock;
+use crate::node::replica::WallClockMapping;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -29,7 +29,7 @@ impl TestCluster {
     fn begin_next_run(&mut self, wall_ms: Option<u64>) {
         let (replica, host) = &mut self.nodes[0];
         host.wall_ms = wall_ms;
-        replica.begin_private_run(wall_ms.map(|_| WallClock::new(host.anchors.last().copied())));
+        replica.start_as_private_map(wall_ms.map(|_| WallClockMapping::new(host.anchors.last().copied())));
         self.run_ticks(1);
     }
 
@@ -53,7 +53,7 @@ impl TestCluster {
             let slept = asked.min(end - self.now);
             self.nodes[0].1.wall_ms.iter_mut().for_each(|ms| *ms += slept.as_millis() as u64);
             self.now += slept;
-            self.step(0, Input::Tick);
+            self.step(0, ReplicaInput::Tick);
             self.run_until_idle();
             woken += 1;
         }
@@ -73,14 +73,15 @@ fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() 
             let request = Request { id, body: RequestBody::Open };
             replica.step(
                 cluster.now,
-                Input::Client { client: CLIENT, owner: Owner([id as u8; 16]), request },
+                ReplicaInput::Client { client: CLIENT, owner: SessionOwner([id as u8; 16]), request },
                 host,
             );
         }
-        while replica.advance(cluster.now, host).unwrap() == AdvanceOutcome::MoreWork {}
-        let durable = SyncReport { through: host.submitted.drain(..).next_back(), ..SyncReport::default() };
-        replica.step(cluster.now, Input::Durable(durable), host);
-        while replica.advance(cluster.now, host).unwrap() == AdvanceOutcome::MoreWork {}
+        while replica.advance(cluster.now, host).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
+        let durable =
+            LogSyncReport { through: host.submitted.drain(..).next_back(), ..LogSyncReport::default() };
+        replica.step(cluster.now, ReplicaInput::Durable(durable), host);
+        while replica.advance(cluster.now, host).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
         host.replies.clear();
     }
     cluster.begin_next_run(None);
@@ -94,7 +95,7 @@ fn a_private_map_without_old_sessions_or_leases_writes_no_entry_at_its_open() {
     let before = cluster.map().applied();
     cluster.begin_next_run(None);
     assert_eq!(cluster.map().applied(), before);
-    assert!(!cluster.nodes[0].0.awaits_cleanup());
+    assert!(!cluster.nodes[0].0.awaits_startup_cleanup());
 }
 
 #[test]
@@ -102,13 +103,13 @@ fn requests_wait_for_a_private_maps_startup_cleanup_except_reads_on_a_full_disk(
     let mut cluster = sole_voter(Limits::default());
     let session = cluster.open_session(0);
     cluster.commit(session, Transaction::new().put_for("k", "held", HOUR).with_lease_mark());
-    cluster.step(0, Input::NoSpace(true));
+    cluster.step(0, ReplicaInput::NoSpace(true));
     cluster.begin_next_run(None);
     assert_eq!(value_of(cluster.call(0, RequestBody::Read(get_query()))), "held");
     assert_eq!(cluster.call(0, RequestBody::Open), Err(Refusal::NoSpace));
 
     cluster.stalled_disks = vec![0];
-    cluster.step(0, Input::NoSpace(false));
+    cluster.step(0, ReplicaInput::NoSpace(false));
     let read = cluster.send_request(0, RequestBody::Read(get_query()));
     assert_eq!(
         (cluster.call(0, RequestBody::Open), cluster.take_response(0, read)),
@@ -182,7 +183,7 @@ fn log_time_follows_the_wall_clock_forwards_and_never_backwards() {
     check((1 << 40) + 5 * hour + 7, 5 * hour + 7, 1);
     check(0, 5 * hour + 7, 2);
     check(3, 5 * hour + 10, 2);
-    let ClockAnchor { log_time, wall_ms, .. } = cluster.nodes[0].1.anchors[1];
+    let WallClockAnchor { log_time, wall_ms, .. } = cluster.nodes[0].1.anchors[1];
     assert_eq!((log_time, wall_ms), (LogTime(start + 5 * hour + 7), 0));
 }
 

@@ -4,10 +4,10 @@ use super::members::{cluster_with_config, cluster_with_protocols};
 use super::*;
 use crate::kv::{Condition, Keys, Transact, Transaction};
 use crate::node::replica::automatic_quota;
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::wire::quota::QuotaSource;
-use crate::wire::table_report::TableReport;
+use crate::wire::table_report::MemberTableReport;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -35,7 +35,10 @@ impl TestCluster {
         self.run_ticks(300);
         for at in 0..3 {
             for (to, note) in std::mem::take(&mut self.nodes[at].1.notes) {
-                self.step(to.0 as usize - 1, Input::Connection(PeerEvent::Note(member_at(at).id, note)));
+                self.step(
+                    to.0 as usize - 1,
+                    ReplicaInput::Connection(PeerEvent::Note(member_at(at).id, note)),
+                );
             }
         }
         self.run_ticks(1);
@@ -317,7 +320,7 @@ const MIB: u64 = 1 << 20;
 
 /// Members with 96 MiB of memory each, which allow a map of 16 MiB, and with these disks.
 fn cluster_with_disks(protocols: [Version; 3], disks: [u64; 3]) -> QuotaFixture {
-    let adjust = |config| ReplicaConfig { tables: TableSizes::for_memory(Some(96 * MIB)), ..config };
+    let adjust = |config| ReplicaConfig { tables: TableSizeLimits::for_memory(Some(96 * MIB)), ..config };
     let mut cluster = cluster_with_config(Some(MIB), protocols, adjust);
     cluster
         .nodes
@@ -371,10 +374,11 @@ fn the_disk_quota_is_not_doubled_when_the_map_outgrows_a_voters_memory() {
     writer.put("beyond the memory of the followers", 1_200).unwrap();
     writer.world.run_ticks(2);
     let follower = (writer.leader + 1) % 3;
-    let report = TableReport { map_bytes: Some(0), disk_space: Some(6_144), ..TableReport::default() };
+    let report =
+        MemberTableReport { map_bytes: Some(0), disk_space: Some(6_144), ..MemberTableReport::default() };
     writer.world.step(
         writer.leader,
-        Input::Connection(PeerEvent::Note(member_at(follower).id, PeerNote::Tables(report))),
+        ReplicaInput::Connection(PeerEvent::Note(member_at(follower).id, PeerNote::Tables(report))),
     );
     writer.world.run_ticks(2);
     let set_by = QuotaSource::Disk { id: Some(member_at(follower).id.0), space: 6_144 };
@@ -416,7 +420,7 @@ fn puts_are_refused_and_deletes_accepted_while_no_quorum_has_space_for_merges() 
     memory[writer.leader] = 15 * MIB;
     writer.world.set_memory_limits(memory);
     writer.put("key", 2_000).expect("it fits");
-    let report = TableReport {
+    let report = MemberTableReport {
         base: 1,
         map_bytes: Some(0),
         disk_space: Some(4_000),
@@ -425,7 +429,9 @@ fn puts_are_refused_and_deletes_accepted_while_no_quorum_has_space_for_merges() 
     };
     for (short, expected) in [(1, None), (2, Some(Refusal::NoSpace))] {
         let from = member_at((writer.leader + short) % 3).id;
-        writer.world.step(writer.leader, Input::Connection(PeerEvent::Note(from, PeerNote::Tables(report))));
+        writer
+            .world
+            .step(writer.leader, ReplicaInput::Connection(PeerEvent::Note(from, PeerNote::Tables(report))));
         assert_eq!(writer.put("key", 2_000).err(), expected);
     }
     let delete = writer.write_request(Command::Delete { key: "key".into() });

@@ -91,6 +91,6 @@ fn replication_rounds_overlap_while_all_rounds_are_slow() {
 fn a_write_that_waits_for_its_round_is_refused_when_the_node_stops() {
     let (mut cluster, leader, session, _) = cluster_with_round_in_progress();
     let id = cluster.send_request(leader, append_request(session, 2, "b"));
-    cluster.step(leader, Input::Stop);
+    cluster.step(leader, ReplicaInput::Stop);
     assert_eq!(cluster.take_response(leader, id), Some(Err(Refusal::Stopping)));
 }

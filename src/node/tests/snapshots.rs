@@ -25,9 +25,9 @@ fn a_snapshot_starts_near_the_log_bound_and_writes_are_refused_until_it_compacts
     let status = cluster.nodes[0].0.status();
     assert!((1_900..2_300).contains(&status.raft_state_bytes), "{status:?}");
     let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
-    let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
+    let [BackgroundJob::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
-    cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+    cluster.step(0, ReplicaInput::SnapshotWritten(Ok(snapshot)));
     cluster.run_until_idle();
     let status = cluster.nodes[0].0.status();
     assert_eq!(status.snapshot, snapshot.position.index);
@@ -94,9 +94,9 @@ fn a_log_bound_that_grows_with_the_map_makes_snapshots_less_frequent() {
             cluster.call(0, RequestBody::Write(write)).expect("there is room");
             logged += cluster.nodes[0].0.raft().raft_state_bytes() - before;
             for job in std::mem::take(&mut cluster.nodes[0].1.jobs) {
-                let Job::WriteSnapshot { image, .. } = job else { continue };
+                let BackgroundJob::WriteSnapshot { image, .. } = job else { continue };
                 let snapshot = SnapshotId { position: image.applied(), length: MAP, digest: [0; 32] };
-                cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+                cluster.step(0, ReplicaInput::SnapshotWritten(Ok(snapshot)));
                 cluster.run_until_idle();
                 snapshots += 1;
             }
@@ -106,27 +106,27 @@ fn a_log_bound_that_grows_with_the_map_makes_snapshots_less_frequent() {
         }
         snapshots
     };
-    let kept_to_the_letter = snapshots_in_ten_maps_of_log(LogGrowth::Fixed, u64::MAX);
+    let kept_to_the_letter = snapshots_in_ten_maps_of_log(LogGrowthPolicy::Fixed, u64::MAX);
     assert!(kept_to_the_letter > 200, "{kept_to_the_letter}");
     assert_eq!(
-        snapshots_in_ten_maps_of_log(LogGrowth::WithinMap, u64::MAX),
+        snapshots_in_ten_maps_of_log(LogGrowthPolicy::WithinMap, u64::MAX),
         27,
         "one at the bound, then one for 3/8 of the map"
     );
     // Else the log would take the room that the next snapshot needs.
-    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowth::WithinMap, 2 * MAP), kept_to_the_letter);
-    let long = snapshots_in_ten_maps_of_log(LogGrowth::Long, u64::MAX);
+    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowthPolicy::WithinMap, 2 * MAP), kept_to_the_letter);
+    let long = snapshots_in_ten_maps_of_log(LogGrowthPolicy::Long, u64::MAX);
     assert_eq!(long, 2, "one at the bound, then one for six times a map as small as this");
-    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowth::Long, 9 * MAP), kept_to_the_letter);
+    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowthPolicy::Long, 9 * MAP), kept_to_the_letter);
 }
 
 #[test]
 fn log_growth_without_new_entries_also_triggers_a_snapshot() {
     let mut cluster = TestCluster::new(1, Limits::default(), Some(1 << 20));
     cluster.open_session(0);
-    let grown = SyncReport { log_bytes: 1 << 20, ..SyncReport::default() };
-    cluster.step(0, Input::Durable(grown));
-    assert!(matches!(cluster.nodes[0].1.jobs.as_slice(), [Job::WriteSnapshot { .. }]));
+    let grown = LogSyncReport { log_bytes: 1 << 20, ..LogSyncReport::default() };
+    cluster.step(0, ReplicaInput::Durable(grown));
+    assert!(matches!(cluster.nodes[0].1.jobs.as_slice(), [BackgroundJob::WriteSnapshot { .. }]));
 }
 
 /// Entries that the followers' disks have committed are applied before this disk has them. Under load it may never have
@@ -149,7 +149,7 @@ fn a_snapshot_is_taken_at_once_and_written_once_its_entries_are_durable_locally(
         cluster.call(leader, append_request(session, sequence, "more")).expect("all have it");
         sequence += 1;
     }
-    let [Job::WriteSnapshot { image, .. }] = cluster.nodes[leader].1.jobs.as_slice() else {
+    let [BackgroundJob::WriteSnapshot { image, .. }] = cluster.nodes[leader].1.jobs.as_slice() else {
         panic!("one job")
     };
     assert!(image.applied().index <= taken, "{} was taken when the disk had caught up", image.applied());
@@ -163,7 +163,7 @@ fn a_snapshot_begins_while_there_is_still_more_to_apply() {
     let follower = (leader + 1) % 3;
     let Status { term, last, committed, .. } = cluster.nodes[follower].0.raft().status();
     let entry = |index| Entry::new(Position { index: Index(index), term }, no_op());
-    let from_leader = |body| Input::Peer { from: member_at(leader), message: Message { term, body } };
+    let from_leader = |body| ReplicaInput::Peer { from: member_at(leader), message: Message { term, body } };
     for (number, first) in (1..).zip([last.index.0 + 1, last.index.0 + 3_001]) {
         let prev = Position { index: Index(first - 1), term };
         let entries = (first..first + 3_000).map(entry).collect();
@@ -173,9 +173,9 @@ fn a_snapshot_begins_while_there_is_still_more_to_apply() {
     cluster.run_until_idle();
     let (now, (replica, host)) = (cluster.now, &mut cluster.nodes[follower]);
     replica.step(now, from_leader(Body::Heartbeat { commit: Index(last.index.0 + 6_000), round: 0 }), host);
-    assert_eq!(replica.advance(now, host).expect("no disk"), AdvanceOutcome::MoreWork);
-    assert!(matches!(host.jobs.as_slice(), [Job::WriteSnapshot { .. }]), "{:?}", host.jobs);
-    while replica.advance(now, host).expect("no disk") == AdvanceOutcome::MoreWork {}
+    assert_eq!(replica.advance(now, host).expect("no disk"), ReplicaAdvanceOutcome::MoreWork);
+    assert!(matches!(host.jobs.as_slice(), [BackgroundJob::WriteSnapshot { .. }]), "{:?}", host.jobs);
+    while replica.advance(now, host).expect("no disk") == ReplicaAdvanceOutcome::MoreWork {}
     assert_eq!(replica.map().applied().index.0, last.index.0 + 6_000);
 }
 
@@ -188,9 +188,9 @@ fn no_second_snapshot_begins_before_the_first_has_compacted_the_log() {
         sequence += 1;
     }
     let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
-    let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
+    let [BackgroundJob::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
-    cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+    cluster.step(0, ReplicaInput::SnapshotWritten(Ok(snapshot)));
     assert!(cluster.nodes[0].1.jobs.is_empty(), "its mark is not durable yet");
 }
 
@@ -211,9 +211,9 @@ fn the_next_snapshot_is_postponed_during_a_transfer_while_the_log_has_room() {
     };
     let publish = |cluster: &mut TestCluster, at: usize| {
         let jobs = std::mem::take(&mut cluster.nodes[at].1.jobs);
-        let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
+        let [BackgroundJob::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
         let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
-        cluster.step(at, Input::SnapshotWritten(Ok(snapshot)));
+        cluster.step(at, ReplicaInput::SnapshotWritten(Ok(snapshot)));
         cluster.run_until_idle();
     };
     write_up_to(&mut cluster, 6_000);
@@ -222,7 +222,7 @@ fn the_next_snapshot_is_postponed_during_a_transfer_while_the_log_has_room() {
     cluster.partitioned.clear();
     cluster.run_ticks(10);
     let jobs = std::mem::take(&mut cluster.nodes[leader].1.jobs);
-    assert!(matches!(jobs.as_slice(), [Job::SendSnapshot { .. }]), "{jobs:?}");
+    assert!(matches!(jobs.as_slice(), [BackgroundJob::SendSnapshot { .. }]), "{jobs:?}");
     cluster.partitioned = vec![away];
     write_up_to(&mut cluster, 11_000);
     assert!(cluster.nodes[leader].1.jobs.is_empty(), "the follower will go on behind the one that is sent");
@@ -233,7 +233,7 @@ fn the_next_snapshot_is_postponed_during_a_transfer_while_the_log_has_room() {
 /// A follower that lags by more than a multiple of the log's bound gets a snapshot.
 #[test]
 fn the_in_memory_log_tail_is_bounded_in_proportion_to_the_log_bound() {
-    let tail = |bound| crate::node::start::sizes::NodeSizes::new(bound, 1_000).tail_bytes;
+    let tail = |bound| crate::node::start::sizes::NodeSizeLimits::new(bound, 1_000).tail_bytes;
     assert_eq!(
         [Some(1_000), Some(1 << 30), Some(u64::MAX), None].map(tail),
         [64_000, 8 << 20, 8 << 20, 8 << 20]
@@ -241,10 +241,10 @@ fn the_in_memory_log_tail_is_bounded_in_proportion_to_the_log_bound() {
 }
 
 /// A leader's snapshot of everything up to `index`, which is of its own term, read into a map.
-fn received_snapshot_input(from: usize, term: Term, index: u64, limits: Limits) -> Input {
+fn received_snapshot_input(from: usize, term: Term, index: u64, limits: Limits) -> ReplicaInput {
     let mut map = StateMachine::new(limits);
     (1..=index).for_each(|at| map.skip_entry(Position::new(at, term.0)));
-    Input::SnapshotArrived(Box::new(ReceivedSnapshot {
+    ReplicaInput::SnapshotArrived(Box::new(ReceivedSnapshot {
         streamed_bytes: None,
         from: NodeId(from as u64 + 1),
         term,
@@ -264,10 +264,17 @@ fn of_two_snapshots_received_together_the_newer_is_installed() {
     let (replica, host) = &mut cluster.nodes[follower];
     replica.step(now, received_snapshot_input(leader, term, 120, Limits::default()), host);
     replica.step(now, received_snapshot_input(leader, term, 100, Limits::default()), host);
-    assert_eq!(replica.advance(now, host).expect("the older snapshot is discarded"), AdvanceOutcome::Done);
+    assert_eq!(
+        replica.advance(now, host).expect("the older snapshot is discarded"),
+        ReplicaAdvanceOutcome::Done
+    );
     assert_eq!(replica.map().applied().index, Index(120));
     // Dropping a large map is slow, so a job does it.
-    assert!(matches!(host.jobs.as_slice(), [Job::DropMap { .. }, Job::DropMap { .. }]), "{:?}", host.jobs);
+    assert!(
+        matches!(host.jobs.as_slice(), [BackgroundJob::DropMap { .. }, BackgroundJob::DropMap { .. }]),
+        "{:?}",
+        host.jobs
+    );
 }
 
 /// A snapshot holds only committed entries, which no election undoes. A large one is costly to send again.
@@ -347,17 +354,17 @@ fn a_damaged_snapshot_file_is_rewritten_even_without_new_entries() {
     let mut written = Vec::new();
     for _ in 0..3 {
         let jobs = std::mem::take(&mut cluster.nodes[leader].1.jobs);
-        let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
+        let [BackgroundJob::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
         let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
         written.push(snapshot);
-        cluster.step(leader, Input::SnapshotWritten(Ok(snapshot)));
+        cluster.step(leader, ReplicaInput::SnapshotWritten(Ok(snapshot)));
         cluster.run_until_idle();
         cluster.partitioned.clear();
         cluster.run_ticks(10);
         let jobs = std::mem::take(&mut cluster.nodes[leader].1.jobs);
-        let [Job::SendSnapshot { peer, .. }] = jobs[..] else { panic!("{jobs:?}") };
-        cluster.step(leader, Input::SnapshotDamaged(snapshot));
-        cluster.step(leader, Input::SnapshotSent { peer, result: Err(()) });
+        let [BackgroundJob::SendSnapshot { peer, .. }] = jobs[..] else { panic!("{jobs:?}") };
+        cluster.step(leader, ReplicaInput::SnapshotDamaged(snapshot));
+        cluster.step(leader, ReplicaInput::SnapshotSent { peer, result: Err(()) });
         cluster.run_ticks(100);
     }
     assert_eq!(written[1], written[2]);

@@ -13,16 +13,16 @@ use raftmap_storage::table::{BlockCache, Part, TableDir, TableName};
 
 use super::*;
 use crate::kv::{Transact, Transaction, WriteBatch};
-use crate::node::replica::{ReceivedSnapshot, SLEEP_TICKS_MAX};
+use crate::node::replica::{IDLE_SLEEP_TICKS_MAX, ReceivedSnapshot};
 use crate::node::snapshot::load;
 use crate::node::snapshot::receive::SnapshotReceiver;
 use crate::node::snapshot::save::{self, SnapshotTarget};
 use crate::node::snapshot::tables::snapshot_with_all_pairs;
-use crate::node::tables::jobs::{JobContext, TableEvent, TableJob};
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::raft::membership::request::AdminRequest;
 use crate::raft::{Append, entry};
-use crate::wire::peer::{SnapshotAnnouncement, TransferOffer};
+use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
 const DIR: &str = "/d";
 const CLUSTER: ClusterId = ClusterId([9; 16]);
@@ -35,20 +35,20 @@ const CACHED_KEY: &str = "k00";
 const UNCACHED_KEY: &str = "k15";
 
 /// Only a full tree starts a snapshot, and only superseded records start a merge.
-fn small_table_sizes() -> TableSizes {
-    TableSizes {
+fn small_table_sizes() -> TableSizeLimits {
+    TableSizeLimits {
         map_bytes: TREE_BYTES as u64,
         tree_bytes: TREE_BYTES as u64,
         trailing_bytes: 0,
         block_bytes: 64,
         slack_bytes: 1 << 20,
-        ..TableSizes::for_memory(None)
+        ..TableSizeLimits::for_memory(None)
     }
 }
 
 struct NoReadAhead;
 
-impl JobContext for NoReadAhead {
+impl TableJobContext for NoReadAhead {
     fn is_cancelled(&self) -> bool {
         false
     }
@@ -66,7 +66,7 @@ struct TableCluster {
 }
 
 impl TableCluster {
-    fn sole_node(tables: TableSizes) -> Self {
+    fn sole_node(tables: TableSizeLimits) -> Self {
         Self::sole_node_with(|config| ReplicaConfig { tables, ..config })
     }
 
@@ -158,7 +158,7 @@ impl TableCluster {
         self.write(put(&format!("z{:04}", self.sequence), &"x".repeat(TREE_BYTES)));
     }
 
-    fn take_job(&mut self, at: usize, is_it: fn(&Job) -> bool) -> Option<Job> {
+    fn take_job(&mut self, at: usize, is_it: fn(&BackgroundJob) -> bool) -> Option<BackgroundJob> {
         let jobs = &mut self.cluster.nodes[at].1.jobs;
         Some(jobs.remove(jobs.iter().position(is_it)?))
     }
@@ -190,7 +190,8 @@ impl TableCluster {
                     if let (PeerNote::Tables(_), false) =
                         (&note, self.cluster.partitioned.iter().any(|it| [at, to].contains(it)))
                     {
-                        self.cluster.step(to, Input::Connection(PeerEvent::Note(member_at(at).id, note)));
+                        self.cluster
+                            .step(to, ReplicaInput::Connection(PeerEvent::Note(member_at(at).id, note)));
                     }
                 }
                 while let Some(job) = self.take_job(at, |job| !is_transfer_job(job)) {
@@ -201,7 +202,7 @@ impl TableCluster {
     }
 
     #[track_caller]
-    fn take_transfer(&mut self) -> Job {
+    fn take_transfer(&mut self) -> BackgroundJob {
         let leader = self.cluster.leader();
         self.take_job(leader, is_transfer_job).expect("a member is being sent a snapshot")
     }
@@ -210,20 +211,20 @@ impl TableCluster {
         [1, 2].map(|after| (self.leader + after) % 3)
     }
 
-    fn run_job(&mut self, at: usize, job: Job) {
+    fn run_job(&mut self, at: usize, job: BackgroundJob) {
         let ((fs, tables), dir, mut inputs) = (self.disks[at].clone(), Path::new(DIR), Vec::new());
         match job {
-            Job::WriteSnapshot { image, configuration } => {
+            BackgroundJob::WriteSnapshot { image, configuration } => {
                 let target = SnapshotTarget { fs: &fs, dir, cluster: CLUSTER, guard: None };
                 save::run_snapshot_job(target, &tables, (image, &configuration), drop, |input| {
                     inputs.push(input)
                 });
             }
-            Job::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
-            Job::SendSnapshot { peer, term, snapshot, tables, stream: None, configuration } => {
+            BackgroundJob::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
+            BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream: None, configuration } => {
                 let own = Reader::open(&fs, dir, &snapshot).unwrap();
                 let sent = snapshot_with_all_pairs((&fs, dir), own, tables, || false).unwrap().unwrap();
-                let (from, map) = (member_at(at).id, load::read_map(&sent).unwrap());
+                let (from, map) = (member_at(at).id, load::read_map_from_snapshot(&sent).unwrap());
                 let arrived = ReceivedSnapshot {
                     from,
                     term,
@@ -232,24 +233,26 @@ impl TableCluster {
                     map,
                     streamed_bytes: None,
                 };
-                self.cluster.step(peer.id.0 as usize - 1, Input::SnapshotArrived(arrived.into()));
-                inputs.push(Input::SnapshotSent { peer, result: Ok(snapshot) });
+                self.cluster.step(peer.id.0 as usize - 1, ReplicaInput::SnapshotArrived(arrived.into()));
+                inputs.push(ReplicaInput::SnapshotSent { peer, result: Ok(snapshot) });
             }
-            Job::SendSnapshot { peer, term, snapshot, stream: Some(stream), configuration, .. } => {
+            BackgroundJob::SendSnapshot {
+                peer, term, snapshot, stream: Some(stream), configuration, ..
+            } => {
                 let length = stream.open(Reader::open(&fs, dir, &snapshot).unwrap(), || false).unwrap();
                 let announcement =
                     SnapshotAnnouncement { term, snapshot, membership: configuration.membership() };
-                let offer = TransferOffer { announcement, changes_after: Some(stream.base_index()) }
+                let offer = SnapshotTransferOffer { announcement, changes_after: Some(stream.base_index()) }
                     .encode()
                     .unwrap();
                 let (to, (fs, tables)) = (peer.id.0 as usize - 1, self.disks[peer.id.0 as usize - 1].clone());
                 let arrivals = SnapshotReceiver::new(fs, dir.into(), CLUSTER).with_tables(tables.into(), 0);
                 let mut arriving = arrivals.accept(member_at(at).id, &offer, length).unwrap();
                 arriving.write_chunk(&stream.read(0, length as usize, || false).unwrap()).unwrap();
-                self.cluster.step(to, Input::SnapshotArrived(arriving.finish().unwrap().into()));
-                inputs.push(Input::SnapshotSent { peer, result: Ok(snapshot) });
+                self.cluster.step(to, ReplicaInput::SnapshotArrived(arriving.finish().unwrap().into()));
+                inputs.push(ReplicaInput::SnapshotSent { peer, result: Ok(snapshot) });
             }
-            Job::DropMap { .. } => {}
+            BackgroundJob::DropMap { .. } => {}
             other => panic!("{other:?}"),
         }
         inputs.into_iter().for_each(|input| self.cluster.step(at, input));
@@ -261,24 +264,24 @@ fn put(key: &str, value: &str) -> Command {
     Command::Put { key: key.to_owned().into(), value: value.to_owned().into() }
 }
 
-fn is_apply_job(job: &Job) -> bool {
-    matches!(job, Job::Tables(TableJob::Apply(_)))
+fn is_apply_job(job: &BackgroundJob) -> bool {
+    matches!(job, BackgroundJob::Tables(TableJob::Apply(_)))
 }
 
-fn is_read_job(job: &Job) -> bool {
-    matches!(job, Job::Tables(TableJob::Read { .. }))
+fn is_read_job(job: &BackgroundJob) -> bool {
+    matches!(job, BackgroundJob::Tables(TableJob::Read { .. }))
 }
 
-fn is_merge_job(job: &Job) -> bool {
-    matches!(job, Job::Tables(TableJob::Merge { .. }))
+fn is_merge_job(job: &BackgroundJob) -> bool {
+    matches!(job, BackgroundJob::Tables(TableJob::Merge { .. }))
 }
 
-fn is_transfer_job(job: &Job) -> bool {
-    matches!(job, Job::SendSnapshot { .. })
+fn is_transfer_job(job: &BackgroundJob) -> bool {
+    matches!(job, BackgroundJob::SendSnapshot { .. })
 }
 
-fn is_snapshot_job(job: &Job) -> bool {
-    matches!(job, Job::WriteSnapshot { .. })
+fn is_snapshot_job(job: &BackgroundJob) -> bool {
+    matches!(job, BackgroundJob::WriteSnapshot { .. })
 }
 
 #[test]
@@ -387,7 +390,7 @@ fn a_failed_apply_job_leaves_the_map_unchanged_and_is_retried() {
 
 #[test]
 fn the_metrics_show_reads_merges_and_the_writes_that_wait_for_them() {
-    let mut cluster = TableCluster::sole_node(TableSizes { tables_max: 2, ..small_table_sizes() });
+    let mut cluster = TableCluster::sole_node(TableSizeLimits { tables_max: 2, ..small_table_sizes() });
     let status = |cluster: &mut TableCluster| match cluster.cluster.call(0, RequestBody::Metrics) {
         Ok(ResponseBody::Metrics(metrics)) => metrics.tables().expect("the map has tables"),
         other => panic!("{other:?}"),
@@ -426,13 +429,13 @@ fn the_metrics_show_reads_merges_and_the_writes_that_wait_for_them() {
 
 #[test]
 fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
-    let mut cluster = TableCluster::sole_node(TableSizes { tables_max: 2, ..small_table_sizes() });
+    let mut cluster = TableCluster::sole_node(TableSizeLimits { tables_max: 2, ..small_table_sizes() });
     cluster.fill_tree();
     let snapshot = cluster.take_job(0, is_snapshot_job).expect("the tree is full");
     cluster.cluster.stalled_disks = vec![0];
     cluster.run_job(0, snapshot);
     // The result of a sweep makes the replica look at its tables again.
-    cluster.cluster.step(0, Input::Tables(TableEvent::Swept { disk_space: None, is_complete: true }));
+    cluster.cluster.step(0, ReplicaInput::Tables(TableEvent::Swept { disk_space: None, is_complete: true }));
     assert_eq!(cluster.replica(0).map().tables().len(), 2);
     assert!(cluster.take_job(0, is_merge_job).is_none());
     cluster.cluster.stalled_disks.clear();
@@ -447,7 +450,7 @@ fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
 #[test]
 fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
     for (on, effect) in [(Op::List, Effect::Eio), (Op::Remove, Effect::Enospc)] {
-        let mut cluster = TableCluster::sole_node(TableSizes { tables_max: 2, ..small_table_sizes() });
+        let mut cluster = TableCluster::sole_node(TableSizeLimits { tables_max: 2, ..small_table_sizes() });
         cluster.disks[0].0.fail(Fault { on: Some(on), after: 0, effect, lasting: true });
         cluster.fill_tree();
         cluster.run_ticks_and_jobs(10);
@@ -457,8 +460,8 @@ fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
             "{on:?}"
         );
         cluster.disks[0].0.heal();
-        assert!(cluster.replica(0).ticks_until_next_action() <= SLEEP_TICKS_MAX);
-        cluster.run_ticks_and_jobs(SLEEP_TICKS_MAX);
+        assert!(cluster.replica(0).ticks_until_next_action() <= IDLE_SLEEP_TICKS_MAX);
+        cluster.run_ticks_and_jobs(IDLE_SLEEP_TICKS_MAX);
         assert_eq!(cluster.disks[0].1.list().unwrap().len(), 1, "{on:?}");
         assert_eq!(
             cluster.replica(0).ticks_until_next_action(),
@@ -470,7 +473,7 @@ fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
 
 #[test]
 fn an_idle_node_merges_once_its_disk_has_room_again() {
-    let mut cluster = TableCluster::sole_node(TableSizes { slack_bytes: 0, ..small_table_sizes() });
+    let mut cluster = TableCluster::sole_node(TableSizeLimits { slack_bytes: 0, ..small_table_sizes() });
     let filler = cluster.replica(0).map().tables()[0].key_range(Part::Pairs).unwrap().1.clone();
     cluster.write(Command::Delete { key: filler });
     let snapshot = cluster.take_job(0, is_snapshot_job).expect("the map has shrunk");
@@ -482,7 +485,7 @@ fn an_idle_node_merges_once_its_disk_has_room_again() {
     cluster.run_ticks_and_jobs(200);
     assert_eq!(cluster.replica(0).map().tables().len(), 2);
     fs.set_quota(None);
-    cluster.run_ticks_and_jobs(SLEEP_TICKS_MAX);
+    cluster.run_ticks_and_jobs(IDLE_SLEEP_TICKS_MAX);
     assert_eq!(cluster.replica(0).map().tables().len(), 1);
 }
 
@@ -511,11 +514,11 @@ fn the_result_of_an_apply_job_is_discarded_after_a_snapshot_has_replaced_the_map
 
 #[test]
 fn a_stopping_node_refuses_its_running_and_queued_cold_reads() {
-    let mut cluster = TableCluster::sole_node(TableSizes { readers: 1, ..small_table_sizes() });
+    let mut cluster = TableCluster::sole_node(TableSizeLimits { readers: 1, ..small_table_sizes() });
     let reads = [cluster.send_get(UNCACHED_KEY), cluster.send_get("k07")];
     let out = cluster.take_job(0, is_read_job).expect("the value is not in the cache");
     assert!(cluster.take_job(0, is_read_job).is_none(), "there is one reader");
-    cluster.cluster.step(0, Input::Stop);
+    cluster.cluster.step(0, ReplicaInput::Stop);
     assert_eq!(reads.map(|read| cluster.take_response(read)), [const { Some(Err(Refusal::Stopping)) }; 2]);
     cluster.run_job(0, out);
     assert_eq!(cluster.cluster.nodes[0].1.replies, []);
@@ -544,7 +547,10 @@ fn sent_spans(cluster: &TableCluster) -> Vec<u64> {
 }
 
 /// After how many of these commands a snapshot begins.
-fn writes_until_snapshot(sizes: TableSizes, commands: impl IntoIterator<Item = Command>) -> Option<usize> {
+fn writes_until_snapshot(
+    sizes: TableSizeLimits,
+    commands: impl IntoIterator<Item = Command>,
+) -> Option<usize> {
     let mut cluster = TableCluster::sole_node(sizes);
     let begins = |command| {
         cluster.write(command);
@@ -562,24 +568,25 @@ fn a_snapshot_is_due_early_for_a_full_tree_many_lookups_a_shrunk_map_or_a_long_l
     let one_key = || vec![put("zz", &quarter); 8];
     assert_eq!(writes_until_snapshot(small_table_sizes(), one_key()), None);
     assert_eq!(
-        writes_until_snapshot(TableSizes { log_bytes: 8_000, ..small_table_sizes() }, one_key()),
+        writes_until_snapshot(TableSizeLimits { log_bytes: 8_000, ..small_table_sizes() }, one_key()),
         Some(6)
     );
 
     let overwrites = || (0..16).map(|number| put(&format!("k{number:02}"), OLD_VALUE));
     assert_eq!(writes_until_snapshot(small_table_sizes(), overwrites()), None);
     assert_eq!(
-        writes_until_snapshot(TableSizes { lookups_max: 12, ..small_table_sizes() }, overwrites()),
+        writes_until_snapshot(TableSizeLimits { lookups_max: 12, ..small_table_sizes() }, overwrites()),
         Some(12)
     );
-    let early = writes_until_snapshot(TableSizes { lookups_max: 1, ..small_table_sizes() }, overwrites());
+    let early =
+        writes_until_snapshot(TableSizeLimits { lookups_max: 1, ..small_table_sizes() }, overwrites());
     assert!(early.is_some_and(|writes| writes > 1), "the log is shorter than the snapshot file: {early:?}");
 
     // Each has 55 of the map's 4,897 bytes.
     let deletes = || (0..16).map(|number| Command::Delete { key: format!("k{number:02}").into() });
     assert_eq!(writes_until_snapshot(small_table_sizes(), deletes()), None);
     assert_eq!(
-        writes_until_snapshot(TableSizes { slack_bytes: 0, ..small_table_sizes() }, deletes()),
+        writes_until_snapshot(TableSizeLimits { slack_bytes: 0, ..small_table_sizes() }, deletes()),
         Some(12)
     );
 }
@@ -589,7 +596,9 @@ fn a_snapshot_file_that_finds_no_room_is_tried_again_without_another_table() {
     let mut cluster = TableCluster::sole_node(small_table_sizes());
     cluster.fill_tree();
     for attempt in 0..3 {
-        let Some(Job::WriteSnapshot { image, configuration }) = cluster.take_job(0, is_snapshot_job) else {
+        let Some(BackgroundJob::WriteSnapshot { image, configuration }) =
+            cluster.take_job(0, is_snapshot_job)
+        else {
             panic!("attempt {attempt} has not begun")
         };
         // Only the snapshot file goes to this disk, which is full.
@@ -614,7 +623,7 @@ fn a_stopping_node_does_not_wait_for_a_failing_apply_job() {
     let mut cluster = TableCluster::sole_node(small_table_sizes());
     cluster.send_write(put(UNCACHED_KEY, "new"));
     let batch = cluster.take_job(0, is_apply_job).expect("the key's block is not in the cache");
-    cluster.cluster.step(0, Input::BeginShutdown);
+    cluster.cluster.step(0, ReplicaInput::BeginShutdown);
     cluster.cluster.run_until_idle();
     assert!(!cluster.replica(0).is_ready_to_stop(), "the write may still get its result");
     cluster.disks[0].0.fail(Fault { on: Some(Op::ReadAt), after: 0, effect: Effect::Eio, lasting: false });
@@ -636,7 +645,7 @@ fn with_tables_a_log_entry_holds_at_most_16_range_deletes() {
 
 #[test]
 fn a_small_write_throttles_a_running_merge_and_a_large_write_does_not() {
-    let mut cluster = TableCluster::sole_node(TableSizes {
+    let mut cluster = TableCluster::sole_node(TableSizeLimits {
         tables_max: 2,
         tree_bytes: 3 * TREE_BYTES as u64,
         ..small_table_sizes()
@@ -654,8 +663,10 @@ fn a_small_write_throttles_a_running_merge_and_a_large_write_does_not() {
 
 #[test]
 fn a_map_with_tables_that_would_fit_in_memory_may_have_ttls_on_most_keys() {
-    let adjust =
-        |config| ReplicaConfig { tables: TableSizes { ttl_bytes: 20_000, ..small_table_sizes() }, ..config };
+    let adjust = |config| ReplicaConfig {
+        tables: TableSizeLimits { ttl_bytes: 20_000, ..small_table_sizes() },
+        ..config
+    };
     let mut cluster =
         TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
     let is_taken = |number: &u64| {

@@ -117,8 +117,9 @@ fn each_member_list_request_gets_one_response_when_the_leader_steps_down_or_stop
             cluster.send_request(leader, RequestBody::Members),
         ];
         let body = Body::Heartbeat { commit: Index(0), round: 0 };
-        let deposed = Input::Peer { from: member_at(follower), message: Message { term: Term(9), body } };
-        cluster.step(leader, if stops { Input::Stop } else { deposed });
+        let deposed =
+            ReplicaInput::Peer { from: member_at(follower), message: Message { term: Term(9), body } };
+        cluster.step(leader, if stops { ReplicaInput::Stop } else { deposed });
         cluster.run_ticks(TIMEOUT_TICKS + 1);
         for id in running_and_queued {
             match stops {

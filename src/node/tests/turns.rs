@@ -2,9 +2,9 @@
 
 use super::members::cluster_with_protocols;
 use super::*;
-use crate::kv::{Condition, Keys, Selected, Transact, Transacted, Transaction, WantedKey, WriteBatch};
+use crate::kv::{Condition, Keys, SelectResult, SelectedKey, Transact, Transacted, Transaction, WriteBatch};
 use crate::raft::membership::request::AdminRequest;
-use crate::wire::turn::{TurnId, TurnKeys, TurnRequest};
+use crate::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
 
 struct LeaderFixture {
     world: TestCluster,
@@ -33,12 +33,13 @@ impl LeaderFixture {
     }
 
     fn request_turn(&mut self, ticket: u64, keys: &[&'static str], ranges: &[Keys]) -> u64 {
-        let cover = TurnKeys {
-            keys: keys.iter().map(|key| WantedKey((*key).into())).collect(),
+        let cover = TransactionTurnKeys {
+            keys: keys.iter().map(|key| SelectedKey((*key).into())).collect(),
             ranges: ranges.to_vec(),
         };
         self.send_request(RequestBody::Turn(
-            TurnRequest::Take { turn_id: TurnId(ticket), keys: cover, length_ms: 0 }.into(),
+            TransactionTurnRequest::Take { turn_id: TransactionTurnId(ticket), keys: cover, length_ms: 0 }
+                .into(),
         ))
     }
 
@@ -54,7 +55,7 @@ impl LeaderFixture {
             transaction: Transaction::new().when(Condition::at("n", version)).add("n", 1),
         };
         let id = self.send_request(RequestBody::Turn(
-            TurnRequest::Commit { turn_id: TurnId(ticket), transact }.into(),
+            TransactionTurnRequest::Commit { turn_id: TransactionTurnId(ticket), transact }.into(),
         ));
         matches!(
             self.take_response(id),
@@ -73,7 +74,7 @@ impl LeaderFixture {
     /// The version of the turn's first key, if the turn has begun.
     fn granted_version(&mut self, id: u64) -> Option<u64> {
         match self.take_response(id)? {
-            Ok(ResponseBody::Selected { selected: Selected::Ttls(found), .. }) => {
+            Ok(ResponseBody::Selected { selected: SelectResult::Ttls(found), .. }) => {
                 Some(found.into_iter().flatten().next().map_or(0, |found| found.found.version))
             }
             other => panic!("{other:?}"),
@@ -150,7 +151,7 @@ fn a_queued_turn_on_two_keys_is_not_overtaken_by_a_later_turn_on_one_of_the_keys
     leader.request_turn(1, &["m"], &[]);
     let (both, later) = (leader.request_turn(2, &["n", "m"], &[]), leader.request_turn(3, &["n"], &[]));
     assert_eq!([both, later].map(|id| leader.granted_version(id)), [None, None]);
-    leader.send_request(RequestBody::Turn(TurnRequest::End(TurnId(1)).into()));
+    leader.send_request(RequestBody::Turn(TransactionTurnRequest::End(TransactionTurnId(1)).into()));
     assert_eq!([both, later].map(|id| leader.granted_version(id)), [Some(0), None]);
 }
 

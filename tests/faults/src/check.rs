@@ -98,7 +98,9 @@ fn recover(dir: &Path, node: u64) -> Result<RecoveredNode, String> {
         return Err(format!("opened as {opened:?}, and then verify sees {after:?}"));
     }
     let snapshot = recovered.snapshot.as_ref();
-    let map = snapshot.map(|snapshot| load::read_map(&Reader::open(&OsFs, &dir, snapshot)?)).transpose();
+    let map = snapshot
+        .map(|snapshot| load::read_map_from_snapshot(&Reader::open(&OsFs, &dir, snapshot)?))
+        .transpose();
     let map = map.map_err(|error| raftmap::chain(&error))?;
     Ok(RecoveredNode { node, recovered, map })
 }

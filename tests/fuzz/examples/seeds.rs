@@ -7,8 +7,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Keys, Limits, LogTime, Owner, PAGE_PAIRS, Page, Pair, Proposal, ReadSnapshotId, Reply, Request,
-    RequestId, Scan, SessionId, SnapshotRead, SnapshotRequest, SnapshotResponse, Versioned, WantedKey, Write,
+    Command, Keys, Limits, LogTime, Page, Pair, Proposal, ReadSnapshotId, ReadSnapshotQuery,
+    ReadSnapshotRequest, ReadSnapshotResponse, Reply, Request, RequestId, SCAN_PAGE_PAIRS_MAX, Scan,
+    SelectedKey, SessionId, SessionOwner, Versioned, Write,
 };
 use raftmap::raft::Version;
 use raftmap::raft::entry::{LIMITS_BYTES_MAX, VOTERS_MAX};
@@ -17,8 +18,8 @@ use raftmap::wire::client::{
     ClientHello, Query, Refusal, RequestBody, Response, ResponseBody, ServerHello, encode_request,
     encode_response,
 };
-use raftmap::wire::hello::Hello;
-use raftmap::wire::peer::{self, ENTRIES_MAX, SnapshotAnnouncement};
+use raftmap::wire::hello::MemberHello;
+use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
 use raftmap_net::frame::header;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
@@ -169,7 +170,7 @@ fn messages() {
     let snapshot = SnapshotId { position: Position::new(8, 2), length: 1000, digest: [9; 32] };
     let announcement = SnapshotAnnouncement { term: Term(3), snapshot, membership: membership.clone() };
     save("message", "announcement", &[&[1], &announcement.encode().unwrap()]);
-    let hello = Hello {
+    let hello = MemberHello {
         protocol_min: Version::V1,
         protocol_max: Version::V1,
         features: 0,
@@ -196,14 +197,14 @@ fn messages() {
 /// Messages at each limit on a count, and one above it: a fuzzer rarely gets that far by itself. Those that no encoder writes are
 /// derived from the longest valid ones.
 fn longest_messages() {
-    for count in [ENTRIES_MAX, ENTRIES_MAX + 1] {
+    for count in [ENTRIES_PER_MESSAGE_MAX, ENTRIES_PER_MESSAGE_MAX + 1] {
         let entries =
             (1..=count as u64).map(|index| Entry::new(Position::new(index, 1), Bytes::new())).collect();
         let body = Body::Append(Append { number: 1, prev: Position::ZERO, commit: Index(0), entries });
         let bytes = peer::encode(&Message { term: Term(1), body }).unwrap().unwrap();
         save("message", &format!("entries_{count}"), &[&[0], &bytes]);
     }
-    for count in [PAGE_PAIRS as usize, PAGE_PAIRS as usize + 1] {
+    for count in [SCAN_PAGE_PAIRS_MAX as usize, SCAN_PAGE_PAIRS_MAX as usize + 1] {
         let pairs = vec![Pair { key: Bytes::new(), value: Bytes::new(), version: 1 }; count];
         let body = Ok(ResponseBody::Page { index: Index(1), page: Page { pairs, more: false } });
         save(
@@ -289,7 +290,7 @@ fn answers() {
             &[&[6], &encode_response(&Response { id: 5, body }).unwrap()],
         );
     }
-    let owner = Owner([3; 16]);
+    let owner = SessionOwner([3; 16]);
     let request =
         Request::Write { owner, write: Write { id: RequestId { session, sequence, acked_below }, command } };
     let mut proposal = Vec::new();
@@ -302,17 +303,20 @@ fn read_snapshots() {
     let id = ReadSnapshotId { index, token: 7 };
     let scan = Scan { keys: Keys::prefix("c"), after: Some(key.clone()), limit: 9 };
     let requests = [
-        ("keys", SnapshotRead::Keys(vec![WantedKey(key.clone()); 2])),
-        ("page_back", SnapshotRead::PageBack(scan)),
+        ("keys", ReadSnapshotQuery::Keys(vec![SelectedKey(key.clone()); 2])),
+        ("page_back", ReadSnapshotQuery::PageBack(scan)),
     ];
     for (name, read) in requests {
-        let body = RequestBody::Read(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
+        let body = RequestBody::Read(Query::Snapshot(ReadSnapshotRequest::Read(id, read).into()));
         let bytes = encode_request(&raftmap::wire::client::Request { id: 5, body }).unwrap();
         save("message", &format!("ask_snapshot_{name}"), &[&[5], &bytes]);
     }
     let responses = [
-        ("values", SnapshotResponse::Values(vec![Some(Versioned { value: key.clone(), version: 9 }), None])),
-        ("counted", SnapshotResponse::Counted { pairs: 3, last: Some(key) }),
+        (
+            "values",
+            ReadSnapshotResponse::Values(vec![Some(Versioned { value: key.clone(), version: 9 }), None]),
+        ),
+        ("counted", ReadSnapshotResponse::Counted { pairs: 3, last: Some(key) }),
     ];
     for (name, response) in responses {
         let bytes =

@@ -7,14 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
-use raftmap::node::membership::{Admission, LocalNode, Membership, MembershipSettings, RecoveredMembership};
+use raftmap::node::membership::{
+    LocalNodeFacts, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
+};
 use raftmap::raft::Version;
 use raftmap::raft::entry::Bootstrap;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
 use raftmap::raft::membership::request::WantedRole;
 use raftmap::raft::{Raft, Restored};
-use raftmap::wire::handshake::{Handshake, ProcessInfo};
-use raftmap::wire::hello::Hello;
+use raftmap::wire::handshake::{Handshake, NodeProcessInfo};
+use raftmap::wire::hello::MemberHello;
 use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
 use raftmap_net::identity::read_certificate;
 use raftmap_net::{Name, Role};
@@ -167,7 +169,7 @@ fn item(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 
 /// Two members exchange hellos. Input: the fields of the first, and how the second differs.
 fn hellos(mut input: Input<'_>) {
-    let ours = Hello {
+    let ours = MemberHello {
         protocol_min: Version(input.below(4) as u32),
         protocol_max: Version(input.below(4) as u32),
         features: input.number(),
@@ -199,10 +201,10 @@ fn hellos(mut input: Input<'_>) {
     }
     theirs.features = input.number();
     let bytes = theirs.encode().unwrap();
-    assert_eq!(Hello::decode(&bytes).as_ref(), Ok(&theirs));
+    assert_eq!(MemberHello::decode(&bytes).as_ref(), Ok(&theirs));
     let admission = admission(&ours, authenticated);
     let ours = admission.hello_for(authenticated);
-    let only_joins = |hello: &Hello| !hello.has_log() && hello.protocol_min > Version::V1;
+    let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min > Version::V1;
     let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
     // Logs that name their origins are told apart by those; the others by the entry that they began with.
     let same_log = match (ours.origin_bits(), theirs.origin_bits()) {
@@ -222,7 +224,7 @@ fn hellos(mut input: Input<'_>) {
 }
 
 /// The admission of a node with this hello. Its log is empty, or has the hello's origin and `peer` among its voters.
-fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
+fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
     let configuration = hello.origin_bits().map(|mark| {
         let mut origin = [0; 32];
         origin[..4].copy_from_slice(&(mark as u32).to_be_bytes());
@@ -237,10 +239,10 @@ fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
     });
     let restored = Restored { configurations: configuration.into_iter().collect(), ..Restored::default() };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
-    let process = ProcessInfo { id: 1, address: "a:1".parse().unwrap() };
+    let process = NodeProcessInfo { id: 1, address: "a:1".parse().unwrap() };
     let settings = MembershipSettings {
         listen: None,
-        local: LocalNode { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
+        local: LocalNodeFacts { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
         dir: String::new(),
         wanted_role: WantedRole::Copy,
         bootstrap: Bootstrap {

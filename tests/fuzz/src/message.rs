@@ -4,20 +4,22 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use raftmap::kv::{BATCH_WRITES_MAX, Limits, LogTime, Owner, PAGE_PAIRS, Proposal, StateMachine};
+use raftmap::kv::{
+    Limits, LogTime, Proposal, SCAN_PAGE_PAIRS_MAX, SessionOwner, StateMachine, WRITES_PER_BATCH_MAX,
+};
 use raftmap::node::membership::files::{self, ClusterRecord};
 use raftmap::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::membership::configuration::MEMBERS_MAX;
 use raftmap::raft::{Append, Body, Message};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{
-    ClientHello, RequestBody, ResponseBody, ServerHello, Welcome, decode_request, decode_response,
+    ClientHello, RequestBody, ResponseBody, ServerHello, ServerWelcome, decode_request, decode_response,
     encode_request, encode_response,
 };
 use raftmap::wire::handshake::{Handshake, PeerNote};
-use raftmap::wire::hello::Hello;
+use raftmap::wire::hello::MemberHello;
 use raftmap::wire::pack;
-use raftmap::wire::peer::{self, ENTRIES_MAX, SnapshotAnnouncement};
+use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
 use raftmap_storage::types::{DiskId, Membership, NodeId, Position, SnapshotId, Term};
 
 use crate::input::Input;
@@ -44,7 +46,7 @@ pub(crate) fn message(data: &[u8]) {
 
 /// What follows the start of a pack: its messages are all of its bytes, unless the last one is an error.
 fn packed(content: &[u8]) {
-    let frame = [pack::PACK_PREFIX, content].concat();
+    let frame = [pack::PACKED_FRAME_PREFIX, content].concat();
     let messages: Vec<_> = pack::split_messages(&frame).expect("it has the prefix of a pack").collect();
     let length: usize = messages.iter().flatten().map(|message| 2 + message.len()).sum();
     assert_eq!(length == content.len(), messages.last().is_none_or(Result::is_ok));
@@ -59,12 +61,12 @@ fn read(kind: u8, bytes: &[u8]) {
         0 => check_peer_message(bytes),
         1 => check(bytes, 2, SnapshotAnnouncement::decode, SnapshotAnnouncement::encode, announcement_limits),
         2 => {
-            check(bytes, 2, Hello::decode, Hello::encode, |hello| {
+            check(bytes, 2, MemberHello::decode, MemberHello::encode, |hello| {
                 assert!(hello.settings_text.len() < bytes.len())
             });
             check(bytes, 2, Handshake::decode, Handshake::encode, |handshake| {
                 // Released versions read exactly those without an extension.
-                assert_eq!(Hello::decode(bytes).is_ok(), handshake.extension.is_none());
+                assert_eq!(MemberHello::decode(bytes).is_ok(), handshake.extension.is_none());
             });
         }
         3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
@@ -73,14 +75,14 @@ fn read(kind: u8, bytes: &[u8]) {
             check_non_canonical(
                 bytes,
                 2,
-                Welcome::decode,
+                ServerWelcome::decode,
                 |welcome| welcome.encode(&ClientHello::CURRENT),
                 |_| (),
             );
-            if let Some(notice) = Welcome::decode_notice(bytes) {
+            if let Some(notice) = ServerWelcome::decode_notice(bytes) {
                 assert!(decode_response(bytes).is_err(), "a notice is no response");
                 assert_eq!(
-                    Welcome::decode_notice(
+                    ServerWelcome::decode_notice(
                         &notice.encode_notice(&ClientHello::CURRENT).expect("it is within the size limit")
                     ),
                     Some(notice)
@@ -102,8 +104,9 @@ fn read(kind: u8, bytes: &[u8]) {
             assert!(request.approximate_len() <= factor * bytes.len() + 64);
             if let RequestBody::WriteBatch(batch) = &request.body {
                 // Serde and the decoder without copies agree on each write.
-                let commands =
-                    batch.requests(Owner::default()).map(|request| Proposal { at: LogTime(0), request });
+                let commands = batch
+                    .requests(SessionOwner::default())
+                    .map(|request| Proposal { at: LogTime(0), request });
                 let mut count = 0;
                 for written in commands {
                     let mut entry = Vec::new();
@@ -111,13 +114,13 @@ fn read(kind: u8, bytes: &[u8]) {
                     proposal(&entry);
                     count += 1;
                 }
-                assert!(count == batch.count() && (1..=BATCH_WRITES_MAX).contains(&count));
+                assert!(count == batch.count() && (1..=WRITES_PER_BATCH_MAX).contains(&count));
             }
         }),
         // An absent value of 1 byte takes 56 in memory, and twice as much again while the list grows.
         6 => check_non_canonical(bytes, 170, decode_response, encode_response, |response| {
             if let Ok(ResponseBody::Page { page, .. }) = &response.body {
-                assert!(page.pairs.len() <= PAGE_PAIRS as usize, "{} pairs", page.pairs.len());
+                assert!(page.pairs.len() <= SCAN_PAGE_PAIRS_MAX as usize, "{} pairs", page.pairs.len());
             }
         }),
         7 => check(bytes, 2, Limits::decode, Limits::encode, |_| ()),
@@ -142,16 +145,16 @@ fn state_file(content: &[u8]) {
                 assert!(record.init.as_ref().is_none_or(|init| init.members.len() <= MEMBERS_MAX));
             },
         );
-        if let Some((disk, mark)) = files::decode_commit(bytes) {
-            assert!(bytes.starts_with(&files::encode_commit(disk, mark)));
+        if let Some((disk, mark)) = files::decode_commit_file(bytes) {
+            assert!(bytes.starts_with(&files::encode_commit_file(disk, mark)));
         }
-        if let Some(peers) = files::decode_peers(bytes) {
-            assert_eq!(files::decode_peers(&files::encode_peers(&peers)), Some(peers));
+        if let Some(peers) = files::decode_peers_file(bytes) {
+            assert_eq!(files::decode_peers_file(&files::encode_peers_file(&peers)), Some(peers));
         }
     }
     let disk = DiskId([0xD1; 16]);
-    if let Some(why) = files::decode_fenced(content, disk) {
-        assert_eq!(files::decode_fenced(&files::encode_fenced(disk, &why), disk), Some(why));
+    if let Some(why) = files::decode_fenced_file(content, disk) {
+        assert_eq!(files::decode_fenced_file(&files::encode_fenced_file(disk, &why), disk), Some(why));
     }
 }
 
@@ -195,7 +198,7 @@ fn check_peer_message(bytes: &[u8]) {
     let encode = |message: &Message| peer::encode(message).map(|sent| sent.expect("it was sent"));
     check(&bytes, 40, decode, encode, |message| {
         if let Body::Append(Append { entries, .. }) = &message.body {
-            assert!(entries.len() <= ENTRIES_MAX, "{} entries", entries.len());
+            assert!(entries.len() <= ENTRIES_PER_MESSAGE_MAX, "{} entries", entries.len());
             assert!(entries.iter().all(|entry| entry.is_intact()));
         }
     });

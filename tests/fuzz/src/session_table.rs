@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use raftmap::kv::{
-    AbortReason, Aborted, Command, Condition, Keys, LimitError, Limits, LogTime, Outcome, Owner, PAGE_PAIRS,
-    Proposal, Reply, Request, RequestId, Scan, SessionError, SessionId, SnapshotDecoder, StateMachine, Step,
-    Transact, Transacted, Transaction, Write,
+    AbortReason, Aborted, ApplyOutcome, Command, Condition, Keys, LimitError, Limits, LogTime, Proposal,
+    Reply, Request, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner,
+    SnapshotDecoder, StateMachine, Transact, Transacted, Transaction, TransactionStep, Write,
 };
 use raftmap_storage::types::{Index, Position};
 
@@ -74,7 +74,7 @@ fn log_time(input: &mut Input<'_>, clock: &mut u64) -> LogTime {
 
 fn request(input: &mut Input<'_>, model: &Model) -> Request {
     let kind = input.byte();
-    let owner = Owner([kind & 1; 16]);
+    let owner = SessionOwner([kind & 1; 16]);
     let session = match input.byte() {
         any @ 240.. => SessionId(u64::from(any - 240)),
         nth => {
@@ -90,7 +90,7 @@ fn request(input: &mut Input<'_>, model: &Model) -> Request {
             let (acked, owner) =
                 model.sessions.get(&session.0).map_or((1, owner), |found| (found.acked_below, found.owner));
             // Sometimes the request comes from another certificate.
-            let owner = if kind >= 250 { Owner([9; 16]) } else { owner };
+            let owner = if kind >= 250 { SessionOwner([9; 16]) } else { owner };
             let sequence = match input.byte() {
                 250.. => input.number(),
                 near => acked.saturating_add(u64::from(near % 10)).saturating_sub(1),
@@ -145,14 +145,14 @@ fn restored(map: &StateMachine, piece: usize) -> StateMachine {
 
 // Constructors of outcomes, under the names that the model uses.
 
-fn refused(reason: SessionError) -> Outcome {
-    Outcome::Refused { reason }
+fn refused(reason: SessionError) -> ApplyOutcome {
+    ApplyOutcome::Refused { reason }
 }
 
-fn executed(at: u64, reply: Reply) -> Outcome {
-    Outcome::Executed { at: Index(at), reply }
+fn executed(at: u64, reply: Reply) -> ApplyOutcome {
+    ApplyOutcome::Executed { at: Index(at), reply }
 }
 
-fn duplicate(at: u64, reply: Reply) -> Outcome {
-    Outcome::Duplicate { at: Index(at), reply }
+fn duplicate(at: u64, reply: Reply) -> ApplyOutcome {
+    ApplyOutcome::Duplicate { at: Index(at), reply }
 }

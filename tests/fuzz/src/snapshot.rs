@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use raftmap::kv::{
-    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, SnapshotDecoder, StateMachine,
-    Write,
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, SnapshotDecoder,
+    StateMachine, Write,
 };
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{ModelFs, SECTOR};
@@ -138,7 +138,7 @@ fn restore(mut input: Input<'_>) {
     }
 }
 
-fn restore_in_pieces(content: &[u8], piece: usize) -> Result<StateMachine, raftmap::kv::RestoreError> {
+fn restore_in_pieces(content: &[u8], piece: usize) -> Result<StateMachine, raftmap::kv::SnapshotDecodeError> {
     let mut restore = SnapshotDecoder::new();
     content.chunks(piece).try_for_each(|bytes| restore.feed(bytes))?;
     restore.finish()
@@ -249,7 +249,7 @@ fn contents() -> &'static [Vec<u8>] {
             session_ttl_ms: 1_000,
         });
         let empty = content(&map);
-        let owner = Owner([3; 16]);
+        let owner = SessionOwner([3; 16]);
         for index in 1..=20 {
             let request = match index {
                 1..=3 => Request::Open { owner },

@@ -1,6 +1,6 @@
 //! The payload of a span entry: refused, or applied exactly as an entry for each of its writes would be.
 
-use raftmap::kv::{Limits, LogTime, Proposal, Request, Span, StateMachine};
+use raftmap::kv::{Limits, LogTime, MultiWriteSpan, Proposal, Request, StateMachine};
 use raftmap::raft::entry::{self, Kind};
 use raftmap_storage::types::Position;
 
@@ -12,7 +12,8 @@ pub(crate) fn span(data: &[u8]) {
     let payload = entry::span_of(usize::from(earlier) + 1, body);
     assert_eq!(entry::kind(&payload) == Ok(Kind::Span), earlier > 0);
     let (count, body) = entry::span_body(&payload);
-    let decoded = memory::within(8 * payload.len() + memory::SLACK, "a span", || Span::decode(count, body));
+    let decoded =
+        memory::within(8 * payload.len() + memory::SLACK, "a span", || MultiWriteSpan::decode(count, body));
     let Ok(span) = decoded else { return };
     assert_eq!(span.proposals().count(), count);
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::clerk::machine::{
-    CallId, CallOutcome, ClientMachine, Output, Reads, ServerAddress, ServerId, ServerInfo,
+    CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerId, ServerInfo,
 };
-use raftmap::kv::{Command, Owner, Reply};
+use raftmap::kv::{Command, Reply, SessionOwner};
 use raftmap::wire::client::{
     Query, ReportedClusterId, Request, RequestBody, Response, ResponseBody, ServerTiming, decode_request,
     encode_request,
@@ -171,10 +171,10 @@ impl World {
             }
             for output in outputs {
                 match output {
-                    Output::Connect(server) => self.start_client_connect(client_index, server),
-                    Output::Disconnect(server) => self.close_client_connection(client_index, server),
-                    Output::Send(server, request) => self.send_request(client_index, server, &request),
-                    Output::Finish(call, ending) => self.on_call_finished(client_index, call, ending),
+                    ClientAction::Connect(server) => self.start_client_connect(client_index, server),
+                    ClientAction::Disconnect(server) => self.close_client_connection(client_index, server),
+                    ClientAction::Send(server, request) => self.send_request(client_index, server, &request),
+                    ClientAction::Finish(call, ending) => self.on_call_finished(client_index, call, ending),
                 }
             }
         }
@@ -285,20 +285,22 @@ impl World {
         }
         let (wait, mut message) =
             (self.setup.pack_delay.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
-        let Some(wait) = wait.filter(|_| pack::encode(request, &mut message)) else {
+        let Some(wait) = wait.filter(|_| pack::append_to_packed_frame(request, &mut message)) else {
             self.send_pack(client, number);
             return self.send_frame(client, number, encode_request(request).expect("within its limit"));
         };
         if self.clients[client]
             .open_packs
             .get(&number)
-            .is_some_and(|open| open.len() + message.len() > pack::BYTES_MAX)
+            .is_some_and(|open| open.len() + message.len() > pack::PACKED_FRAME_BYTES_MAX)
         {
             self.send_pack(client, number);
         }
-        let open =
-            self.clients[client].open_packs.entry(number).or_insert_with(|| pack::PACK_PREFIX.to_vec());
-        let is_first = open.len() == pack::PACK_PREFIX.len();
+        let open = self.clients[client]
+            .open_packs
+            .entry(number)
+            .or_insert_with(|| pack::PACKED_FRAME_PREFIX.to_vec());
+        let is_first = open.len() == pack::PACKED_FRAME_PREFIX.len();
         open.extend(message);
         if is_first {
             self.schedule_after(wait, Event::Pack { client, connection: number });
@@ -525,4 +527,4 @@ fn draw_write(
 }
 
 /// Whose sessions all simulated clients use.
-pub const SESSION_OWNER: Owner = Owner([3; 16]);
+pub const SESSION_OWNER: SessionOwner = SessionOwner([3; 16]);

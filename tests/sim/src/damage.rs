@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::node::replica::Input;
+use raftmap::node::replica::ReplicaInput;
 use raftmap::node::start::open;
 use raftmap::raft::ReadError;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
@@ -81,13 +81,15 @@ impl World {
 
     /// Until the faults end, a damaged disk fails every read of entries that its snapshot covers. A single flipped bit is hit
     /// too seldom for a soak run.
-    pub fn maybe_fail_evicted_read(&self, node_index: usize, input: Input) -> Input {
+    pub fn maybe_fail_evicted_read(&self, node_index: usize, input: ReplicaInput) -> ReplicaInput {
         let node = &self.nodes[node_index];
-        let (Input::EvictedRead(Ok(entries)), Some(process)) = (&input, &node.process) else { return input };
+        let (ReplicaInput::EvictedRead(Ok(entries)), Some(process)) = (&input, &node.process) else {
+            return input;
+        };
         let snapshot = process.replica.raft().snapshot_index();
         let trails = entries.first().is_some_and(|entry| entry.position.index <= snapshot);
         match trails && node.allowance.is_disk_damaged && self.faults_ended_at.is_none() {
-            true => Input::EvictedRead(Err(ReadError::store("a sector cannot be read"))),
+            true => ReplicaInput::EvictedRead(Err(ReadError::store("a sector cannot be read"))),
             false => input,
         }
     }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use raftmap::kv::Image;
+use raftmap::kv::SnapshotImage;
 use raftmap::node::log::evicted::SegmentJob;
-use raftmap::node::replica::{Input, Job, SyncReport};
+use raftmap::node::replica::{BackgroundJob, LogSyncReport, ReplicaInput};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::Recovered;
 use raftmap::storage::model::Cut;
@@ -117,16 +117,16 @@ impl World {
         }
     }
 
-    fn report_writer_result(&mut self, node_index: usize, tell: Option<Input>) {
+    fn report_writer_result(&mut self, node_index: usize, tell: Option<ReplicaInput>) {
         if let Some(input) = tell {
             self.check_durability_report(node_index, &input);
             self.push_input(node_index, input);
         }
     }
 
-    fn check_durability_report(&mut self, node_index: usize, input: &Input) {
+    fn check_durability_report(&mut self, node_index: usize, input: &ReplicaInput) {
         match input {
-            Input::Durable(SyncReport { through, sealed, .. }) => {
+            ReplicaInput::Durable(LogSyncReport { through, sealed, .. }) => {
                 if sealed.is_some() {
                     self.trace.sometimes("a segment was sealed");
                 }
@@ -150,8 +150,8 @@ impl World {
                     }
                 }
             }
-            Input::NoSpace(true) => self.trace.sometimes("a log ran out of space"),
-            Input::NoSpace(false) => self.trace.sometimes("a log found space again without a restart"),
+            ReplicaInput::NoSpace(true) => self.trace.sometimes("a log ran out of space"),
+            ReplicaInput::NoSpace(false) => self.trace.sometimes("a log found space again without a restart"),
             _ => {}
         }
     }
@@ -239,10 +239,10 @@ impl World {
 
     // ---- The jobs' thread ----
 
-    pub fn start_job(&mut self, node_index: usize, job: Job) {
+    pub fn start_job(&mut self, node_index: usize, job: BackgroundJob) {
         let Some(process) = &mut self.nodes[node_index].process else { return };
         let job = match job {
-            Job::ReadEvicted(read_job) => {
+            BackgroundJob::ReadEvicted(read_job) => {
                 process.read_jobs.push_back(read_job);
                 return if process.read_jobs.len() == 1 {
                     self.schedule_evicted_read(node_index)
@@ -251,7 +251,7 @@ impl World {
             job if is_table_job(&job) => return self.start_table_job(node_index, job),
             job => job,
         };
-        let writes = matches!(job, Job::WriteSnapshot { .. });
+        let writes = matches!(job, BackgroundJob::WriteSnapshot { .. });
         process.jobs.push_back(job);
         if process.jobs.len() == 1 {
             self.schedule_next_job(node_index);
@@ -289,7 +289,7 @@ impl World {
     pub fn run_next_job(&mut self, node_index: usize) {
         let Some(process) = &mut self.nodes[node_index].process else { return };
         let Some(job) = process.jobs.pop_front() else { return };
-        if matches!(job, Job::WriteSnapshot { .. })
+        if matches!(job, BackgroundJob::WriteSnapshot { .. })
             && process.disk_call_starts.last_completed_sync > process.disk_call_starts.job
         {
             self.trace.sometimes("a later sync ended before a snapshot was written");
@@ -300,15 +300,19 @@ impl World {
         self.run_job(node_index, job);
     }
 
-    pub(crate) fn run_job(&mut self, node_index: usize, job: Job) {
+    pub(crate) fn run_job(&mut self, node_index: usize, job: BackgroundJob) {
         match job {
-            Job::WriteSnapshot { image, configuration } => {
+            BackgroundJob::WriteSnapshot { image, configuration } => {
                 self.write_snapshot(node_index, image, &configuration)
             }
-            Job::DropMap { map } => drop(map),
-            Job::ReadEvicted(_) | Job::Tables(_) => unreachable!("it has a thread of its own"),
-            Job::HoldImage { .. } | Job::SendImagePart { .. } => unreachable!("no client here takes backups"),
-            Job::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
+            BackgroundJob::DropMap { map } => drop(map),
+            BackgroundJob::ReadEvicted(_) | BackgroundJob::Tables(_) => {
+                unreachable!("it has a thread of its own")
+            }
+            BackgroundJob::HoldImage { .. } | BackgroundJob::SendImagePart { .. } => {
+                unreachable!("no client here takes backups")
+            }
+            BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
                 self.send_snapshot(
                     node_index,
                     peer,
@@ -317,7 +321,7 @@ impl World {
                     configuration.membership(),
                 );
             }
-            Job::Digest { client, id, image } => {
+            BackgroundJob::Digest { client, id, image } => {
                 let digest = self.nodes[node_index]
                     .ok_unless_damaged(self.nodes[node_index].without_disk_faults(|| image.digest()));
                 let answer =
@@ -331,7 +335,7 @@ impl World {
         }
     }
 
-    fn write_snapshot(&mut self, node_index: usize, image: Image, configuration: &Configuration) {
+    fn write_snapshot(&mut self, node_index: usize, image: SnapshotImage, configuration: &Configuration) {
         let (fault, node) = (self.draw_job_fault(true), &self.nodes[node_index]);
         let (id, Some(process)) = (node.id(), &node.process) else { return };
         let (index, has_tables) = (image.applied().index, image.has_tables());
@@ -346,26 +350,27 @@ impl World {
         for input in inputs {
             let is_excused = self.nodes[node_index].allowance.allows_failure();
             match &input {
-                Input::SnapshotWritten(Ok(snapshot)) if self.setup.checks_invariants => {
+                ReplicaInput::SnapshotWritten(Ok(snapshot)) if self.setup.checks_invariants => {
                     let checked = self.checker.check_snapshot_id(id, *snapshot, has_tables);
                     let checked = checked.and_then(|()| {
                         digest.map_or(Ok(()), |it| self.checker.check_map_digest(id, index, it))
                     });
                     self.expect_check(checked);
                 }
-                Input::SnapshotWritten(Err(error)) if fault.is_some() => {
+                ReplicaInput::SnapshotWritten(Err(error)) if fault.is_some() => {
                     self.nodes[node_index].was_full |= matches!(error, SnapshotError::NoSpace { .. });
                     self.trace.sometimes("a snapshot could not be written");
                 }
-                Input::SnapshotWritten(Err(SnapshotError::Exists { .. })) if self.setup.tables.is_some() => {}
-                Input::SnapshotWritten(Err(_)) | Input::Failed(_) => {
+                ReplicaInput::SnapshotWritten(Err(SnapshotError::Exists { .. }))
+                    if self.setup.tables.is_some() => {}
+                ReplicaInput::SnapshotWritten(Err(_)) | ReplicaInput::Failed(_) => {
                     assert!(is_excused, "{id}: {input:?}");
                     self.trace.sometimes("a snapshot could not be written");
                 }
                 _ => {}
             }
             // The replica runs between a table and its snapshot file.
-            if has_tables && matches!(input, Input::SnapshotWritten(_)) {
+            if has_tables && matches!(input, ReplicaInput::SnapshotWritten(_)) {
                 let time = self.draw_sync_duration(node_index) * 2;
                 self.deliver_job_result_later(node_index, time, input);
             } else {

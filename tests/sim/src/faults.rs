@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::replica::Input;
+use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::RoleKind;
 use raftmap::storage::model::{Cut, Effect, Fault, Op};
 
@@ -275,7 +275,7 @@ impl World {
         let at = self.leader().unwrap_or_else(|| self.fault_rng.index_below(self.nodes.len()));
         if self.nodes[at].process.is_some() {
             self.trace.sometimes("a node was asked to stop");
-            self.push_input(at, Input::BeginShutdown);
+            self.push_input(at, ReplicaInput::BeginShutdown);
         }
     }
 

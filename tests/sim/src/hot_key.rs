@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmap::clerk::machine::{CallId, CallOutcome};
-use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey};
+use raftmap::kv::{ApplyOutcome, ConditionalSelect, SelectResult, SelectTarget, SelectedKey};
 use raftmap::wire::client::{Query, RequestBody, ResponseBody};
-use raftmap::wire::turn::{TurnId, TurnKeys, TurnRequest};
+use raftmap::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
 use raftmap::{Condition, Transacted, Transaction, Turn, Versioned};
 
 use crate::recipes::Recipe;
@@ -28,8 +28,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
 enum IncrementStep {
     #[default]
     Read,
-    TakeTurn(TurnId),
-    Commit(Option<Versioned>, Option<TurnId>),
+    TakeTurn(TransactionTurnId),
+    Commit(Option<Versioned>, Option<TransactionTurnId>),
 }
 
 #[derive(Debug, Default)]
@@ -82,7 +82,7 @@ impl World {
     pub fn issue_increment_step(&mut self, client_index: usize, number: u8) {
         let (now, client) = (self.now, &mut self.clients[client_index]);
         let (task, machine) = (client.recipes.hot_key.tasks.entry(number).or_default(), &mut client.machine);
-        let (keys, deadline) = (vec![WantedKey(HOT_KEY.into())], now + DEADLINE);
+        let (keys, deadline) = (vec![SelectedKey(HOT_KEY.into())], now + DEADLINE);
         let call = match task.next.clone() {
             IncrementStep::Read if client.stopped => return,
             IncrementStep::Read if number == TASKS_PER_CLIENT - 1 => {
@@ -93,16 +93,21 @@ impl World {
                 machine.start_unconfirmed_read(
                     now,
                     deadline,
-                    Query::Select(Select { conditions: Vec::new(), wanted: Wanted::Ttls(keys) }),
+                    Query::Select(ConditionalSelect {
+                        conditions: Vec::new(),
+                        wanted: SelectTarget::Ttls(keys),
+                    }),
                 )
             }
             IncrementStep::TakeTurn(ticket) => {
                 let (cover, length_ms) =
-                    (TurnKeys { keys, ranges: Vec::new() }, task.turn_length.as_millis() as u32);
+                    (TransactionTurnKeys { keys, ranges: Vec::new() }, task.turn_length.as_millis() as u32);
                 machine.start_request(
                     now,
                     deadline,
-                    RequestBody::Turn(TurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into()),
+                    RequestBody::Turn(
+                        TransactionTurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into(),
+                    ),
                 )
             }
             IncrementStep::Commit(found, ticket) => {
@@ -135,7 +140,10 @@ impl World {
         let task = client.recipes.hot_key.tasks.entry(number).or_default();
         let mut pause = Duration::ZERO;
         task.next = match (std::mem::take(&mut task.next), ending) {
-            (next, CallOutcome::Done(ResponseBody::Selected { index, selected: Selected::Ttls(found) })) => {
+            (
+                next,
+                CallOutcome::Done(ResponseBody::Selected { index, selected: SelectResult::Ttls(found) }),
+            ) => {
                 let found = found[0].clone().map(|found| found.found);
                 assert_eq!(found.as_ref(), model.value_at(HOT_KEY.as_bytes(), index.0));
                 match (next, client.rng.below(24)) {
@@ -157,7 +165,7 @@ impl World {
             (_, CallOutcome::Done(ResponseBody::Transacted { index, result })) => {
                 assert_eq!(
                     model.applied_entry(index.0).outcome,
-                    Some(Outcome::Transacted { at: *index, result: *result })
+                    Some(ApplyOutcome::Transacted { at: *index, result: *result })
                 );
                 *self.checked.entry("answers on a hot key").or_default() += 1;
                 if matches!(result, Ok(Transacted::Unmet { .. })) {
@@ -167,7 +175,7 @@ impl World {
                         "client {client_index} starves on a hot key: {task:?}"
                     );
                     task.turn_length = Turn::length_after_conflict(task.turn_length, now - task.started_at);
-                    IncrementStep::TakeTurn(TurnId(client.rng.below(u64::MAX)))
+                    IncrementStep::TakeTurn(TransactionTurnId(client.rng.below(u64::MAX)))
                 } else {
                     pause = client.rng.duration_between(Duration::ZERO, Duration::from_millis(20));
                     IncrementStep::Read

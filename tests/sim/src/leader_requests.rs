@@ -1,7 +1,7 @@
 //! A node's own questions to the leader, as its clerk carries them: to a member that it knows of, and on where that points.
 
-use raftmap::node::membership::{LeaderRequest, LeaderResponse};
-use raftmap::node::replica::Input;
+use raftmap::node::membership::{LeaderResponse, RequestToLeader};
+use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::membership::request::{AdminError, AdminRequest};
 use raftmap::wire::client::{Refusal, RequestBody, Response, ResponseBody};
 
@@ -14,7 +14,7 @@ use crate::world::World;
 const REDIRECTS_MAX: u32 = 2;
 
 impl World {
-    pub fn send_request_to_leader(&mut self, node_index: usize, question: LeaderRequest) {
+    pub fn send_request_to_leader(&mut self, node_index: usize, question: RequestToLeader) {
         let (Some(admission), node) = (self.admission(node_index), &self.nodes[node_index]) else { return };
         let logged =
             admission.addresses_to_dial().into_values().flatten().filter_map(|address| address.socket());
@@ -52,7 +52,7 @@ impl World {
             && !self.links.is_cut(LinkEnd::Node(node_index), LinkEnd::Node(to))
     }
 
-    fn forward_leader_request(&mut self, node_index: usize, to: usize, question: LeaderRequest, hops: u32) {
+    fn forward_leader_request(&mut self, node_index: usize, to: usize, question: RequestToLeader, hops: u32) {
         let serves = |to: usize| {
             let replica = self.nodes[to].process.as_ref().map(|process| &process.replica);
             self.is_leader(to)
@@ -84,7 +84,7 @@ impl World {
     pub fn on_leader_response(
         &mut self,
         node_index: usize,
-        question: LeaderRequest,
+        question: RequestToLeader,
         hops: u32,
         response: &Response,
     ) {
@@ -124,6 +124,6 @@ impl World {
             LeaderResponse::Refused(_) | LeaderResponse::Members(_) => false,
         };
         self.nodes[node_index].process.iter_mut().for_each(|process| process.is_dismissed |= is_out);
-        self.push_input(node_index, Input::LeaderResponded(answer));
+        self.push_input(node_index, ReplicaInput::LeaderResponded(answer));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::clerk::machine::{LentMap, ReadFloor, Reads};
+use raftmap::clerk::machine::{LentMap, ReadFreshnessFloor, Reads};
 use raftmap::raft::{Append, Body, Outbound};
 use raftmap::storage::types::Index;
 
@@ -15,7 +15,7 @@ const STALENESS_BOUNDS: [Duration; 2] = [Duration::from_millis(20), Duration::fr
 
 /// The index of the state that a linearizable read finds in this loan, if the loan serves one.
 pub fn linearizable_read_index(lent: &LentMap) -> Option<Index> {
-    lent.is_fresh_enough(Reads::Newest, ReadFloor::default(), Duration::default)
+    lent.is_fresh_enough(Reads::Newest, ReadFreshnessFloor::default(), Duration::default)
         .then(|| lent.map.applied_index())
 }
 

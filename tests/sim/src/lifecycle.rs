@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::replica::Job;
+use raftmap::node::replica::BackgroundJob;
 use raftmap::storage::StoreError;
 use raftmap::storage::model::{Cut, Effect, ModelFs, Op, Step};
 use raftmap::storage::snapshot::file_name;
@@ -222,7 +222,9 @@ impl World {
         midst.extend(process.writer.is_syncing().then_some(InterruptedWork::Sync));
         midst.extend(process.writer.chore.is_some().then_some(InterruptedWork::Chore));
         let job = process.jobs.pop_front();
-        midst.extend(matches!(job, Some(Job::WriteSnapshot { .. })).then_some(InterruptedWork::Snapshot));
+        midst.extend(
+            matches!(job, Some(BackgroundJob::WriteSnapshot { .. })).then_some(InterruptedWork::Snapshot),
+        );
         midst.extend(process.table_jobs.is_changing_files().then_some(InterruptedWork::Tables));
         if midst.is_empty() || self.disk_rng.below(4) == 0 {
             self.adopt_crashed_disk(node_index, disk_after_crash(&disk, crash), disk.kill(), crash);
@@ -234,7 +236,7 @@ impl World {
                 (InterruptedWork::Sync, _) => {
                     let _unheard = process.writer.complete_sync(Duration::ZERO);
                 }
-                (InterruptedWork::Snapshot, Some(Job::WriteSnapshot { image, configuration })) => {
+                (InterruptedWork::Snapshot, Some(BackgroundJob::WriteSnapshot { image, configuration })) => {
                     flushed = image.frozen().map(|frozen| (frozen.name(), image.applied()));
                     let _unheard =
                         process.table_jobs.write_snapshot(&self.nodes[node_index], image, &configuration);

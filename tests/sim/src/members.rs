@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use raftmap::node::io::serve::submit_request;
-use raftmap::node::membership::LeaderRequest;
+use raftmap::node::membership::RequestToLeader;
 use raftmap::node::replica::{ClientId, automatic_quota};
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::{Address, Configuration, Role};
@@ -53,7 +53,7 @@ enum MembershipFault {
 #[derive(Clone, Debug)]
 pub enum AdminRequester {
     /// A process of this node, whose request may follow a limited number of redirects.
-    Node { node_index: usize, process_number: u64, question: LeaderRequest, redirects_left: u32 },
+    Node { node_index: usize, process_number: u64, question: RequestToLeader, redirects_left: u32 },
     /// A command of the operator.
     Operator(OperatorCommand),
     /// An administrator, with the number of the request.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    AbortReason, Aborted, Command, Condition, Keys, LimitError, Limits, LogTime, Outcome, Owner, PAGE_PAIRS,
-    Proposal, Reply, Request, RequestId, Scan, SessionError, SessionId, StateMachine, Step, Transact,
-    Transacted, Transaction, Versioned, Write,
+    AbortReason, Aborted, ApplyOutcome, Command, Condition, Keys, LimitError, Limits, LogTime, Proposal,
+    Reply, Request, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner,
+    StateMachine, Transact, Transacted, Transaction, TransactionStep, Versioned, Write,
 };
 use raftmap::storage::types::{Entry, Index};
 
@@ -21,7 +21,7 @@ mod naive;
 /// The result of applying one entry.
 #[derive(Debug)]
 pub struct AppliedEntry {
-    pub outcome: Option<Outcome>,
+    pub outcome: Option<ApplyOutcome>,
     /// The keys that it changed, with their new values.
     pub changes: BTreeMap<Bytes, Option<Versioned>>,
 }
@@ -137,14 +137,14 @@ impl Model {
     }
 }
 
-fn refused(reason: SessionError) -> Outcome {
-    Outcome::Refused { reason }
+fn refused(reason: SessionError) -> ApplyOutcome {
+    ApplyOutcome::Refused { reason }
 }
 
-fn executed(at: u64, reply: Reply) -> Outcome {
-    Outcome::Executed { at: Index(at), reply }
+fn executed(at: u64, reply: Reply) -> ApplyOutcome {
+    ApplyOutcome::Executed { at: Index(at), reply }
 }
 
-fn duplicate(at: u64, reply: Reply) -> Outcome {
-    Outcome::Duplicate { at: Index(at), reply }
+fn duplicate(at: u64, reply: Reply) -> ApplyOutcome {
+    ApplyOutcome::Duplicate { at: Index(at), reply }
 }

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::clerk::machine::LentMap;
-use raftmap::node::host::{Effects, MembershipEffects, Observation};
+use raftmap::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
 use raftmap::node::io::inbox::{Inbox, InboxLimits};
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::io::ticker::Ticker;
 use raftmap::node::log::evicted::SegmentJob;
 use raftmap::node::membership::files::{StateFile, StateFileError};
-use raftmap::node::membership::{Admission, LeaderRequest};
+use raftmap::node::membership::{PeerAdmission, RequestToLeader};
 use raftmap::node::monitor::ClusterView;
-use raftmap::node::replica::{ClientId, ClockAnchor, Job, Replica};
+use raftmap::node::replica::{BackgroundJob, ClientId, Replica, WallClockAnchor};
 use raftmap::node::snapshot::receive::SnapshotReceiver;
 use raftmap::node::start::open::{self, OpenedNode};
-use raftmap::node::start::sizes::NodeSizes;
+use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::node::stop::StopReason;
 use raftmap::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use raftmap::raft::membership::request::WantedRole;
@@ -49,7 +49,7 @@ pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// See the module's description.
 pub struct SimNode {
     pub config: NodeConfig,
-    pub sizes: NodeSizes,
+    pub sizes: NodeSizeLimits,
     pub disk: ModelFs,
     /// The id of its disk; `None` before its first start.
     pub disk_id: Option<DiskId>,
@@ -163,7 +163,7 @@ pub struct SimProcess {
     pub waits_for_disk: bool,
     /// The replica's thread was woken and has not run yet.
     pub is_wake_scheduled: bool,
-    pub jobs: VecDeque<Job>,
+    pub jobs: VecDeque<BackgroundJob>,
     /// For the thread that reads older entries.
     pub read_jobs: VecDeque<SegmentJob>,
     pub table_jobs: TableJobs,
@@ -234,12 +234,12 @@ impl SimProcess {
 pub enum Effect {
     Send(Outbound),
     Reply(ClientId, Response),
-    Start(Job),
+    Start(BackgroundJob),
     SoftStateChanged(SoftState),
     Note(NodeId, PeerNote),
     Disconnect(NodeId),
     Reconnect,
-    AskLeader(LeaderRequest),
+    AskLeader(RequestToLeader),
     Probe(Address),
     DeleteQuarantine,
     Reclaim(raftmap::storage::Reclaim),
@@ -262,7 +262,7 @@ pub struct EffectBuffer {
     pub lent: Option<LentMap>,
 }
 
-impl Effects for EffectBuffer {
+impl ReplicaEffects for EffectBuffer {
     fn send(&mut self, outbound: Outbound) {
         self.others.push(Effect::Send(outbound));
     }
@@ -295,7 +295,7 @@ impl Effects for EffectBuffer {
         self.lent = lent;
     }
 
-    fn start_job(&mut self, job: Job) {
+    fn start_job(&mut self, job: BackgroundJob) {
         self.others.push(Effect::Start(job));
     }
 
@@ -310,7 +310,7 @@ impl Effects for EffectBuffer {
     fn pause_snapshot(&mut self) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_view(&mut self, _view: ClusterView) {}
-    fn store_clock_anchor(&mut self, _anchor: ClockAnchor) -> Result<bool, StopReason> {
+    fn store_clock_anchor(&mut self, _anchor: WallClockAnchor) -> Result<bool, StopReason> {
         Ok(true)
     }
 }
@@ -328,7 +328,7 @@ impl MembershipEffects for EffectBuffer {
         self.others.push(Effect::Reconnect);
     }
 
-    fn send_to_leader(&mut self, question: LeaderRequest) {
+    fn send_to_leader(&mut self, question: RequestToLeader) {
         self.others.push(Effect::AskLeader(question));
     }
 
@@ -344,10 +344,10 @@ impl MembershipEffects for EffectBuffer {
         self.others.push(Effect::DeleteQuarantine);
     }
 
-    fn publish_admission(&mut self, _admission: &Arc<Admission>) {}
+    fn publish_admission(&mut self, _admission: &Arc<PeerAdmission>) {}
 }
 
-impl Observation for EffectBuffer {
+impl HostMeasurements for EffectBuffer {
     fn free_bytes(&self) -> Option<u64> {
         self.files.as_ref()?.free_bytes()
     }
@@ -358,7 +358,7 @@ impl Observation for EffectBuffer {
 }
 
 impl SimNode {
-    pub fn new(config: NodeConfig, sizes: NodeSizes, disk: ModelFs, clock: u64, sync: Duration) -> Self {
+    pub fn new(config: NodeConfig, sizes: NodeSizeLimits, disk: ModelFs, clock: u64, sync: Duration) -> Self {
         Self {
             config,
             sizes,

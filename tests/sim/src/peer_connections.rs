@@ -1,4 +1,4 @@
-//! Connections between members, as the transport makes them. The product's [`Admission`] decides dials, handshakes and
+//! Connections between members, as the transport makes them. The product's [`PeerAdmission`] decides dials, handshakes and
 //! admission. This file has only the delays, the timeouts and the order of the frames.
 //!
 //! If all nodes speak protocol 1, there are no handshakes: the node with id `n` has index `n - 1`.
@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::node::io::inbox::Lane;
-use raftmap::node::membership::{Admission, PeerEvent, PeerHandshake, RestoreWait};
-use raftmap::node::replica::Input;
+use raftmap::node::io::inbox::InboxLane;
+use raftmap::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, RestoredNodeWaitReason};
+use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::membership::configuration::Address;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::handshake::{Handshake, PeerNote};
@@ -111,7 +111,7 @@ impl World {
         self.connected_node(node_index, id).and(self.peer_link(node_index, id)).map(|link| link.number)
     }
 
-    pub fn admission(&self, node_index: usize) -> Option<&Arc<Admission>> {
+    pub fn admission(&self, node_index: usize) -> Option<&Arc<PeerAdmission>> {
         self.nodes[node_index].process.as_ref().map(|process| process.replica.membership().admission())
     }
 
@@ -160,11 +160,11 @@ impl World {
     fn report_address_answered(&mut self, node_index: usize, other: usize) {
         if self
             .admission(node_index)
-            .is_some_and(|admission| admission.restore_wait() != RestoreWait::Nothing)
+            .is_some_and(|admission| admission.restore_wait() != RestoredNodeWaitReason::Nothing)
         {
             self.push_input(
                 node_index,
-                Input::Connection(PeerEvent::SeedAnswered(node_address(other).into())),
+                ReplicaInput::Connection(PeerEvent::SeedAnswered(node_address(other).into())),
             );
         }
     }
@@ -205,7 +205,7 @@ impl World {
             admission.seed_addresses().iter().filter_map(|address| address.socket()).map(node_index_of);
         let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.peer_index != *to));
         let sought = sought.map(|to| Dial { target: DialTarget::JoinAddress(to), remaining_nodes: vec![to] });
-        let is_patient = admission.restore_wait() == RestoreWait::Nothing;
+        let is_patient = admission.restore_wait() == RestoredNodeWaitReason::Nothing;
         let first = |target| {
             if matches!(target, DialTarget::JoinAddress(_)) && is_patient {
                 process.started_at + REDIAL_DELAY
@@ -248,7 +248,8 @@ impl World {
         let is_needed = match dial.target {
             DialTarget::Member(id) => self.peer_link(from, id).is_none(),
             DialTarget::JoinAddress(_) => self.peer_link(from, self.nodes[to].id()).is_none_or(|link| {
-                link.peer_index != to && self.admission(from).is_some_and(|it| it.checks_every_address())
+                link.peer_index != to
+                    && self.admission(from).is_some_and(|it| it.must_identify_every_dialled_peer())
             }),
         };
         let is_through =
@@ -299,7 +300,10 @@ impl World {
             self.peer_connections_mut(at).links.insert(contact.id, link);
             self.push_input(
                 at,
-                Input::Connection(PeerEvent::Connected(PeerHandshake { dialled_address: None, ..contact })),
+                ReplicaInput::Connection(PeerEvent::Connected(PeerHandshake {
+                    dialled_address: None,
+                    ..contact
+                })),
             );
         }
         self.trace.record_event(self.now, from, "meets", to as u64, self.nodes[from].process_number);
@@ -341,17 +345,20 @@ impl World {
             peer.has_bootstrapped_again |=
                 peer.was_emptied && refusal.message.contains(SECOND_BOOTSTRAP_MESSAGE);
             self.trace.record_event(self.now, node_index, "refuses", other as u64, 0);
-            self.push_input(node_index, Input::Connection(PeerEvent::Refused(contact.clone(), refusal)));
+            self.push_input(
+                node_index,
+                ReplicaInput::Connection(PeerEvent::Refused(contact.clone(), refusal)),
+            );
             return false;
         }
         if let Some(process) = self.nodes[node_index]
             .process
             .as_ref()
-            .filter(|_| contact.dialled_address.is_some() && admission.checks_every_address())
+            .filter(|_| contact.dialled_address.is_some() && admission.must_identify_every_dialled_peer())
         {
             // The next input or tick wakes the replica.
-            let dialled = Input::Connection(PeerEvent::Dialled(contact.clone()));
-            process.inbox.push(Lane::Internal, dialled).expect("it has no bound");
+            let dialled = ReplicaInput::Connection(PeerEvent::Dialled(contact.clone()));
+            process.inbox.push(InboxLane::Internal, dialled).expect("it has no bound");
         }
         self.peer_link(node_index, contact.id)
             .is_none_or(|standing| admission.replaces_connection(&standing.contact, contact).is_ok())
@@ -393,7 +400,7 @@ impl World {
         {
             *next = self.now + pause;
         }
-        self.push_input(node_index, Input::Connection(PeerEvent::Disconnected(id)));
+        self.push_input(node_index, ReplicaInput::Connection(PeerEvent::Disconnected(id)));
     }
 
     /// A note sets out. Notes arrive in order, or their connection ends.
@@ -421,6 +428,7 @@ impl World {
             return self.schedule_after(CONNECTION_POLL_INTERVAL, Event::Note { to, from, number });
         }
         let note = self.peer_connections_mut(to).links.get_mut(&from).and_then(|link| link.notes.pop_front());
-        note.into_iter().for_each(|note| self.push_input(to, Input::Connection(PeerEvent::Note(from, note))));
+        note.into_iter()
+            .for_each(|note| self.push_input(to, ReplicaInput::Connection(PeerEvent::Note(from, note))));
     }
 }

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use raftmap::Address;
-use raftmap::node::io::inbox::Lane;
-use raftmap::node::membership::ProbeResult;
-use raftmap::node::replica::Input;
+use raftmap::node::io::inbox::InboxLane;
+use raftmap::node::membership::AddressProbeResult;
+use raftmap::node::replica::ReplicaInput;
 
 use crate::net::LinkEnd;
 use crate::setup::node_index_of;
@@ -64,14 +64,14 @@ impl World {
     fn report_probe(&self, node_index: usize, address: Address, there: Option<usize>) {
         let responder = match there.and_then(|there| self.admission(there)) {
             Some(found) => {
-                ProbeResult::Node { incarnation: found.incarnation(), cluster_id: found.cluster_id() }
+                AddressProbeResult::Node { incarnation: found.incarnation(), cluster_id: found.cluster_id() }
             }
-            None => ProbeResult::Unreachable("no answer".into()),
+            None => AddressProbeResult::Unreachable("no answer".into()),
         };
         let Some(process) = &self.nodes[node_index].process else { return };
         process
             .inbox
-            .push(Lane::Internal, Input::ProbeFinished(address, responder))
+            .push(InboxLane::Internal, ReplicaInput::ProbeFinished(address, responder))
             .expect("it has no bound");
     }
 }

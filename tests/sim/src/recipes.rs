@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::clerk::lease::queue::{LeasedKey, QueueState, WaitQueue, lease_valid_until};
+use raftmap::clerk::lease::queue::{LeasedKey, LockContenderState, LockWaitQueue, lease_valid_until};
 use raftmap::clerk::machine::{CallId, CallOutcome};
-use raftmap::clerk::watch::cursor::{Cursor, MirrorState};
-use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey, WatchRequest};
+use raftmap::clerk::watch::cursor::{MirrorState, WatchCursor};
+use raftmap::kv::{ApplyOutcome, ConditionalSelect, SelectResult, SelectTarget, SelectedKey, WatchRequest};
 use raftmap::wire::client::{Query, ResponseBody};
 use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
@@ -78,7 +78,7 @@ pub struct RecipeState {
     mirror: MirrorState,
     /// The map that results from replaying the updates of `mirror`.
     replayed_updates: Option<BTreeMap<Bytes, Versioned>>,
-    cursor: Cursor,
+    cursor: WatchCursor,
     /// The next transaction to commit, based on the last read.
     transfer: Option<Transaction>,
     candidacy: Option<LockCandidacy>,
@@ -98,14 +98,14 @@ fn try_lock_transaction(permits: u32) -> Transaction {
     lock_queue().join_transaction(b"", TTL).when(lock_queue().free_permit_condition(permits))
 }
 
-fn lock_queue() -> WaitQueue {
-    WaitQueue::for_lock(b"r/lock")
+fn lock_queue() -> LockWaitQueue {
+    LockWaitQueue::for_lock(b"r/lock")
 }
 
 impl Default for RecipeState {
     fn default() -> Self {
         let (mirror, cursor) =
-            (MirrorState::new(mirrored_keys()), Cursor { keys: Keys::prefix("r/"), after: 0 });
+            (MirrorState::new(mirrored_keys()), WatchCursor { keys: Keys::prefix("r/"), after: 0 });
         Self {
             calls_in_flight: BTreeMap::new(),
             mirror,
@@ -132,8 +132,11 @@ impl RecipeState {
             Recipe::Mirror => follow(self.mirror.next_request(WATCH_WAIT_MS)),
             Recipe::Watch => follow(self.cursor.next_request(WATCH_WAIT_MS)),
             Recipe::Transfer => self.transfer.take().map(RecipeRequest::Commit).unwrap_or_else(|| {
-                let wanted = Wanted::Keys(ACCOUNTS.map(|key| WantedKey(key.into())).into());
-                RecipeRequest::Read(Query::Select(Select { conditions: Vec::new(), wanted }), reads)
+                let wanted = SelectTarget::Keys(ACCOUNTS.map(|key| SelectedKey(key.into())).into());
+                RecipeRequest::Read(
+                    Query::Select(ConditionalSelect { conditions: Vec::new(), wanted }),
+                    reads,
+                )
             }),
             Recipe::Cache => RecipeRequest::Commit(
                 (0..rng.between(1, 3)).fold(Transaction::new(), |all, _| add_random_cache_step(all, rng)),
@@ -218,7 +221,7 @@ fn fill_cache_transaction() -> Transaction {
 }
 
 /// The events equal the log's changes between two indexes, except for a reported gap.
-fn check_watch_events(model: &Model, before: &Cursor, until: u64, events: Vec<raftmap::Event>) {
+fn check_watch_events(model: &Model, before: &WatchCursor, until: u64, events: Vec<raftmap::Event>) {
     let (mut after, mut reported) = (before.after, Vec::new());
     for event in events {
         match event {
@@ -350,7 +353,7 @@ impl World {
                 let (before, until) = (own.cursor.clone(), followed.index);
                 check_watch_events(model, &before, until, own.cursor.apply_response(*followed));
             }
-            (ResponseBody::Selected { index, selected: Selected::Values(found) }, _) => {
+            (ResponseBody::Selected { index, selected: SelectResult::Values(found) }, _) => {
                 assert_eq!(found, ACCOUNTS.map(|key| model.value_at(key.as_bytes(), index.0).cloned()));
                 own.plan_bank_transfer(&found, &mut client.rng);
             }
@@ -367,15 +370,15 @@ impl World {
             (ResponseBody::Page { page, .. }, _) => {
                 own.candidacy = own.candidacy.take().and_then(|standing| {
                     match standing.place.queue_state(&page, permits) {
-                        QueueState::Gone => None,
-                        turn => Some(LockCandidacy { holds: turn == QueueState::Holds, ..standing }),
+                        LockContenderState::Gone => None,
+                        turn => Some(LockCandidacy { holds: turn == LockContenderState::Holds, ..standing }),
                     }
                 });
             }
             (ResponseBody::Transacted { index, result }, RecipeRequest::Commit(asked)) => {
                 assert_eq!(
                     model.applied_entry(index.0).outcome,
-                    Some(Outcome::Transacted { at: index, result })
+                    Some(ApplyOutcome::Transacted { at: index, result })
                 );
                 match result {
                     _ if open.recipe != Recipe::Lock => {}

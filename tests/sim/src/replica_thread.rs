@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use raftmap::QuotaSource;
-use raftmap::node::io::inbox::Lane;
+use raftmap::node::io::inbox::InboxLane;
 use raftmap::node::io::serve::submit_request;
 use raftmap::node::io::state_files::StateFiles;
-use raftmap::node::replica::{AdvanceOutcome, ClientId, Input, SyncReport, automatic_quota};
+use raftmap::node::replica::{ClientId, LogSyncReport, ReplicaAdvanceOutcome, ReplicaInput, automatic_quota};
 use raftmap::raft::{BatchNumber, Body, Incarnation, Message, Outbound, Regression, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId};
@@ -76,11 +76,11 @@ impl World {
     }
 
     /// Something that the node itself, or a test, puts into the inbox.
-    pub fn push_input(&mut self, node_index: usize, input: Input) {
+    pub fn push_input(&mut self, node_index: usize, input: ReplicaInput) {
         let Some(process) = &self.nodes[node_index].process else { return };
         process
             .inbox
-            .push(Lane::Internal, input)
+            .push(InboxLane::Internal, input)
             .expect("this lane has no bound, and the process is running");
         self.schedule_wake_for_input(node_index);
     }
@@ -124,7 +124,7 @@ impl World {
             &mut buffer,
         );
         let advanced = process.replica.advance(clock, &mut buffer);
-        if self.setup.coalesces_ticks && matches!(advanced, Ok(AdvanceOutcome::Done)) {
+        if self.setup.coalesces_ticks && matches!(advanced, Ok(ReplicaAdvanceOutcome::Done)) {
             process.ticker.defer_idle_ticks(&process.replica);
         }
         if buffer.inline_sync_batch.take().is_some()
@@ -157,8 +157,8 @@ impl World {
         }
         self.check_node_may_lend_map(node_index, advanced.is_err());
         match advanced {
-            Ok(AdvanceOutcome::Done) => {}
-            Ok(AdvanceOutcome::MoreWork) => self.schedule_wake_for_input(node_index),
+            Ok(ReplicaAdvanceOutcome::Done) => {}
+            Ok(ReplicaAdvanceOutcome::MoreWork) => self.schedule_wake_for_input(node_index),
             Err(fault) => return self.on_node_stopped_itself(node_index, &fault.to_string()),
         }
         if self.nodes[node_index].process.as_ref().is_some_and(|process| process.replica.is_ready_to_stop()) {
@@ -171,7 +171,7 @@ impl World {
     }
 
     /// The replica handles one last input, whose effects are discarded.
-    pub fn step_replica_discarding_effects(&mut self, node_index: usize, input: Input) {
+    pub fn step_replica_discarding_effects(&mut self, node_index: usize, input: ReplicaInput) {
         let clock = self.nodes[node_index].monotonic_time(self.now);
         let Some(process) = &mut self.nodes[node_index].process else { return };
         process.replica.step(
@@ -333,8 +333,8 @@ impl World {
         };
         process.writer.submit(number, batch);
         if early {
-            let durable = SyncReport { through: Some(number), ..SyncReport::default() };
-            self.push_input(node_index, Input::Durable(durable));
+            let durable = LogSyncReport { through: Some(number), ..LogSyncReport::default() };
+            self.push_input(node_index, ReplicaInput::Durable(durable));
         }
     }
 
@@ -468,10 +468,10 @@ impl World {
             *newest = (*newest).max((message.term, *began));
         }
         let Some(process) = &self.nodes[to].process else { return };
-        let lane = Lane::for_message(&message, bytes.len());
-        match process.inbox.push(lane, Input::Peer { from: sender, message }) {
+        let lane = InboxLane::for_message(&message, bytes.len());
+        match process.inbox.push(lane, ReplicaInput::Peer { from: sender, message }) {
             Ok(()) => self.schedule_wake_for_input(to),
-            Err(_) if matches!(lane, Lane::Peer(_)) => {
+            Err(_) if matches!(lane, InboxLane::Peer(_)) => {
                 self.trace.sometimes("an inbox had no room for entries")
             }
             Err(_) => self.trace.sometimes("an inbox had no room for what is urgent"),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftmap::node::io::inbox::InboxLimits;
-use raftmap::node::start::sizes::NodeSizes;
+use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::storage::Options;
 use raftmap::{Limits, NodeConfig, Timing};
 
@@ -60,7 +60,7 @@ pub struct Setup {
     /// `Some` if maps outgrow memory. Each member then draws its own bounds for its tables.
     pub tables: Option<TableFaultRates>,
     pub limits: Limits,
-    pub sizes: NodeSizes,
+    pub sizes: NodeSizeLimits,
     /// The bounds of a replica's inbox.
     pub inbox: InboxLimits,
     pub load: Load,
@@ -503,9 +503,9 @@ fn draw_sizes(
     max_raft_state: Option<u64>,
     limits: &Limits,
     segment_bytes: u64,
-) -> NodeSizes {
+) -> NodeSizeLimits {
     let payload_max = limits.proposal_bytes() as u32 + 1;
-    let usual = NodeSizes::new(max_raft_state, payload_max);
+    let usual = NodeSizeLimits::new(max_raft_state, payload_max);
     let log = Options {
         segment_bytes,
         payload_max,
@@ -513,9 +513,9 @@ fn draw_sizes(
         batch_bytes: rng.pick(&[4_096, 65_536, 4 << 20]),
     };
     if rng.below(2) == 0 {
-        return NodeSizes { log, ..usual };
+        return NodeSizeLimits { log, ..usual };
     }
-    NodeSizes {
+    NodeSizeLimits {
         log,
         tail_bytes: rng.pick(&[0, 1_000, 100_000]),
         append_bytes: rng.pick(&[200, 2_000, 100_000]),

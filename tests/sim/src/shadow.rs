@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use raftmap::kv::{Limits, Proposal, Span};
+use raftmap::kv::{Limits, MultiWriteSpan, Proposal};
 use raftmap::raft::entry::{Kind, command_body, kind, positions, span_body};
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{Recovered, find};
@@ -21,14 +21,14 @@ pub fn fingerprints(entry: &Entry) -> impl Iterator<Item = (Index, EntryFingerpr
 pub fn is_span_with_transaction(entry: &Entry) -> bool {
     let (count, body) = span_body(&entry.payload);
     kind(&entry.payload) == Ok(Kind::Span)
-        && Span::decode(count, body).is_ok_and(|span| span.transaction_count() > 0)
+        && MultiWriteSpan::decode(count, body).is_ok_and(|span| span.transaction_count() > 0)
 }
 
 /// The proposal at each index of an entry; none for an entry of Raft's own.
 pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
     if kind(&entry.payload) == Ok(Kind::Span) {
         let (count, body) = span_body(&entry.payload);
-        return Span::decode(count, body).expect("a leader wrote it").proposals().collect();
+        return MultiWriteSpan::decode(count, body).expect("a leader wrote it").proposals().collect();
     }
     Vec::from_iter(
         command_body(&entry.payload).map(|body| Proposal::decode(&body, limits).expect("a leader wrote it")),

@@ -1,6 +1,8 @@
 //! A client's reads from read snapshots. Each answer is held against the model at the snapshot's index.
 
-use raftmap::kv::{ReadSnapshotId, SnapshotRead, SnapshotRequest, SnapshotResponse, WantedKey};
+use raftmap::kv::{
+    ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse, SelectedKey,
+};
 use raftmap::storage::types::Index;
 use raftmap::{Keys, Page, Pair, Scan};
 
@@ -14,8 +16,8 @@ const KEYS: [&str; 6] = ["r", "r/bank/a", "r/bank/c", "r/cache/2", "reg-0", "s"]
 pub(crate) struct SnapshotReader(Option<ReadSnapshotId>);
 
 impl SnapshotReader {
-    pub(crate) fn draw_next_request(&mut self, rng: &mut SimRng) -> SnapshotRequest {
-        let Some(id) = self.0 else { return SnapshotRequest::Open { token: rng.below(1 << 40) } };
+    pub(crate) fn draw_next_request(&mut self, rng: &mut SimRng) -> ReadSnapshotRequest {
+        let Some(id) = self.0 else { return ReadSnapshotRequest::Open { token: rng.below(1 << 40) } };
         let keys = match rng.below(3) {
             0 => Keys::prefix(rng.pick(&["r", "r/", "r/bank/"])),
             1 => Keys::range(rng.pick(&KEYS)..rng.pick(&KEYS)),
@@ -24,34 +26,34 @@ impl SnapshotReader {
         let after = (rng.below(2) == 0).then(|| rng.pick(&KEYS).into());
         let scan = Scan { keys, after, limit: rng.between(1, 6) as u32 };
         let read = match rng.below(9) {
-            0 => return SnapshotRequest::Close(id),
-            1 | 2 => SnapshotRead::Keys(KEYS.map(|key| WantedKey(key.into())).into()),
-            3 | 4 => SnapshotRead::Page(scan),
-            5 | 6 => SnapshotRead::PageBack(scan),
-            _ => SnapshotRead::Count(scan),
+            0 => return ReadSnapshotRequest::Close(id),
+            1 | 2 => ReadSnapshotQuery::Keys(KEYS.map(|key| SelectedKey(key.into())).into()),
+            3 | 4 => ReadSnapshotQuery::Page(scan),
+            5 | 6 => ReadSnapshotQuery::PageBack(scan),
+            _ => ReadSnapshotQuery::Count(scan),
         };
-        SnapshotRequest::Read(id, read)
+        ReadSnapshotRequest::Read(id, read)
     }
 
     /// Returns the mark that the answer has reached, if any.
     pub(crate) fn check_response(
         &mut self,
         model: &Model,
-        request: &SnapshotRequest,
+        request: &ReadSnapshotRequest,
         index: Index,
-        response: SnapshotResponse,
+        response: ReadSnapshotResponse,
     ) -> Option<&'static str> {
         match (request, response) {
-            (SnapshotRequest::Open { token }, SnapshotResponse::Opened) => {
+            (ReadSnapshotRequest::Open { token }, ReadSnapshotResponse::Opened) => {
                 self.0 = Some(ReadSnapshotId { index, token: *token });
                 None
             }
-            (SnapshotRequest::Open { .. }, SnapshotResponse::TooMany) => None,
-            (_, SnapshotResponse::Gone) => {
+            (ReadSnapshotRequest::Open { .. }, ReadSnapshotResponse::TooMany) => None,
+            (_, ReadSnapshotResponse::Gone) => {
                 self.0 = None;
-                matches!(request, SnapshotRequest::Read(..)).then_some("a read snapshot was gone")
+                matches!(request, ReadSnapshotRequest::Read(..)).then_some("a read snapshot was gone")
             }
-            (SnapshotRequest::Read(id, read), response) => {
+            (ReadSnapshotRequest::Read(id, read), response) => {
                 assert_eq!(response, expected_response(model, read, id.index.0), "{request:?}");
                 (response != expected_response(model, read, model.last_index()))
                     .then_some("a read snapshot showed what had changed since")
@@ -61,7 +63,7 @@ impl SnapshotReader {
     }
 }
 
-fn expected_response(model: &Model, read: &SnapshotRead, index: u64) -> SnapshotResponse {
+fn expected_response(model: &Model, read: &ReadSnapshotQuery, index: u64) -> ReadSnapshotResponse {
     let page = |scan: &Scan, is_back: bool| {
         let mut pairs = model.pairs_at(&scan.keys, index);
         pairs.retain(|(key, _)| {
@@ -81,14 +83,14 @@ fn expected_response(model: &Model, read: &SnapshotRead, index: u64) -> Snapshot
         }
     };
     match read {
-        SnapshotRead::Keys(keys) => {
-            SnapshotResponse::Values(keys.iter().map(|key| model.value_at(&key.0, index).cloned()).collect())
-        }
-        SnapshotRead::Page(scan) => SnapshotResponse::Page(page(scan, false)),
-        SnapshotRead::PageBack(scan) => SnapshotResponse::Page(page(scan, true)),
-        SnapshotRead::Count(scan) => {
+        ReadSnapshotQuery::Keys(keys) => ReadSnapshotResponse::Values(
+            keys.iter().map(|key| model.value_at(&key.0, index).cloned()).collect(),
+        ),
+        ReadSnapshotQuery::Page(scan) => ReadSnapshotResponse::Page(page(scan, false)),
+        ReadSnapshotQuery::PageBack(scan) => ReadSnapshotResponse::Page(page(scan, true)),
+        ReadSnapshotQuery::Count(scan) => {
             let Page { pairs, more } = page(scan, false);
-            SnapshotResponse::Counted {
+            ReadSnapshotResponse::Counted {
                 pairs: pairs.len() as u64,
                 last: pairs.last().filter(|_| more).map(|pair| pair.key.clone()),
             }

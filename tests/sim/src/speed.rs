@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::Timing;
 use raftmap::node::io::inbox::InboxLimits;
-use raftmap::node::start::sizes::NodeSizes;
+use raftmap::node::start::sizes::NodeSizeLimits;
 
 use crate::setup::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX};
 use crate::world::{World, WorldReport};
@@ -30,7 +30,7 @@ pub fn benchmark_setup(seed: u64, length: Duration) -> Setup {
     let limits = setup.limits;
     (setup.nodes, setup.timing, setup.max_raft_state) = (3, Timing::default(), Some(1 << 20));
     (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![millis(1); 3]);
-    setup.sizes = NodeSizes::new(setup.max_raft_state, limits.proposal_bytes() as u32 + 1);
+    setup.sizes = NodeSizeLimits::new(setup.max_raft_state, limits.proposal_bytes() as u32 + 1);
     setup.limits.sessions = 1_024;
     (setup.wake_delay_max, setup.inbox) = (WAKE_DELAY_MAX, InboxLimits::default());
     (setup.faults, setup.checks_disks_often, setup.varies_log_bound) = (EnabledFaults::none(), false, false);

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::kv::{Image, StateMachine};
-use raftmap::node::replica::{Input, Job};
+use raftmap::kv::{SnapshotImage, StateMachine};
+use raftmap::node::replica::{BackgroundJob, ReplicaInput};
 use raftmap::node::snapshot::save::{self, SnapshotTarget};
-use raftmap::node::tables::jobs::{JobContext, TableEvent, TableJob};
+use raftmap::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap::storage::table::TableDir;
@@ -31,8 +31,8 @@ pub struct TableJobs {
 }
 
 enum JobStage {
-    Started(Job),
-    Done(Input),
+    Started(BackgroundJob),
+    Done(ReplicaInput),
 }
 
 /// A thread that may read ahead for its batch.
@@ -40,7 +40,7 @@ struct SimRunner {
     reads_ahead: bool,
 }
 
-impl JobContext for SimRunner {
+impl TableJobContext for SimRunner {
     fn is_cancelled(&self) -> bool {
         false
     }
@@ -60,8 +60,8 @@ impl TableJobs {
         let scrubs = |stage: &&JobStage| {
             matches!(
                 stage,
-                JobStage::Started(Job::Tables(TableJob::Scrub { .. }))
-                    | JobStage::Done(Input::Tables(TableEvent::Scrubbed(_)))
+                JobStage::Started(BackgroundJob::Tables(TableJob::Scrub { .. }))
+                    | JobStage::Done(ReplicaInput::Tables(TableEvent::Scrubbed(_)))
             )
         };
         self.in_flight.len() - self.in_flight.values().filter(scrubs).count()
@@ -85,8 +85,9 @@ impl TableJobs {
     /// Does that work, for a node that dies in the midst of it.
     pub fn run_merges_and_sweeps(&mut self) {
         for stage in std::mem::take(&mut self.in_flight).into_values() {
-            if let JobStage::Started(Job::Tables(job @ (TableJob::Merge { .. } | TableJob::Sweep { .. }))) =
-                stage
+            if let JobStage::Started(BackgroundJob::Tables(
+                job @ (TableJob::Merge { .. } | TableJob::Sweep { .. }),
+            )) = stage
             {
                 let _unheard = job.run(&self.dir, &SimRunner { reads_ahead: false });
             }
@@ -94,7 +95,12 @@ impl TableJobs {
     }
 
     /// Writes a snapshot, and returns what the replica is to learn.
-    pub fn write_snapshot(&self, node: &SimNode, image: Image, configuration: &Configuration) -> Vec<Input> {
+    pub fn write_snapshot(
+        &self,
+        node: &SimNode,
+        image: SnapshotImage,
+        configuration: &Configuration,
+    ) -> Vec<ReplicaInput> {
         let target = SnapshotTarget { fs: &node.disk, dir: node.dir(), cluster: CLUSTER, guard: None };
         let mut inputs = Vec::new();
         save::run_snapshot_job(target, &self.dir, (image, configuration), drop, |input| inputs.push(input));
@@ -102,14 +108,14 @@ impl TableJobs {
     }
 }
 
-fn changes_files(job: &Job) -> bool {
-    matches!(job, Job::Tables(TableJob::Merge { .. } | TableJob::Sweep { .. }))
+fn changes_files(job: &BackgroundJob) -> bool {
+    matches!(job, BackgroundJob::Tables(TableJob::Merge { .. } | TableJob::Sweep { .. }))
 }
 
 /// Whether the node gives this job a thread of its own.
-pub fn is_table_job(job: &Job) -> bool {
-    matches!(job, Job::Tables(_))
-        || matches!(job, Job::SendSnapshot { tables, stream, .. } if !tables.is_empty() || stream.is_some())
+pub fn is_table_job(job: &BackgroundJob) -> bool {
+    matches!(job, BackgroundJob::Tables(_))
+        || matches!(job, BackgroundJob::SendSnapshot { tables, stream, .. } if !tables.is_empty() || stream.is_some())
 }
 
 /// Runs `work` on a disk that has this fault in place of its others, if there is one.
@@ -121,8 +127,8 @@ pub fn with_fault<T>(disk: &ModelFs, fault: Option<Fault>, work: impl FnOnce() -
 }
 
 impl World {
-    pub fn start_table_job(&mut self, node_index: usize, job: Job) {
-        let is_long = changes_files(&job) || matches!(job, Job::SendSnapshot { .. });
+    pub fn start_table_job(&mut self, node_index: usize, job: BackgroundJob) {
+        let is_long = changes_files(&job) || matches!(job, BackgroundJob::SendSnapshot { .. });
         let is_fatal = changes_files(&job) && self.nodes[node_index].crashes_in_next_job;
         let syncs = if is_long { self.table_rng.pick(&[1, 4, 20]) } else { 1 };
         let time = self.draw_long_disk_duration(node_index, syncs) + self.draw_job_delay();
@@ -130,7 +136,7 @@ impl World {
         else {
             return;
         };
-        let hangs = matches!(job, Job::Tables(TableJob::Read { .. })) && jobs.reads_to_hang > 0;
+        let hangs = matches!(job, BackgroundJob::Tables(TableJob::Read { .. })) && jobs.reads_to_hang > 0;
         let number = jobs.add(JobStage::Started(job));
         if hangs {
             jobs.reads_to_hang -= 1;
@@ -153,7 +159,7 @@ impl World {
     }
 
     /// The replica learns of a job's result after this time, or late.
-    pub fn deliver_job_result_later(&mut self, node_index: usize, time: Duration, input: Input) {
+    pub fn deliver_job_result_later(&mut self, node_index: usize, time: Duration, input: ReplicaInput) {
         let time = time + self.draw_job_delay();
         let Some(process) = &mut self.nodes[node_index].process else { return };
         let number = process.table_jobs.add(JobStage::Done(input));
@@ -188,13 +194,16 @@ impl World {
             self.trace.sometimes("a job on the tables overtook another");
         }
         let has_changed_files = changes_files(&job);
-        let fault = self.draw_job_fault(has_changed_files || matches!(job, Job::SendSnapshot { .. }));
+        let fault =
+            self.draw_job_fault(has_changed_files || matches!(job, BackgroundJob::SendSnapshot { .. }));
         let disk = self.nodes[node_index].disk.clone();
-        let Job::Tables(job) = job else { return with_fault(&disk, fault, || self.run_job(node_index, job)) };
+        let BackgroundJob::Tables(job) = job else {
+            return with_fault(&disk, fault, || self.run_job(node_index, job));
+        };
         let thread = SimRunner { reads_ahead: self.table_rng.below(2) == 0 };
         match with_fault(&disk, fault, || job.run(&dir, &thread)) {
             // Before its failure allowance ends.
-            Some(failed @ Input::Failed(_)) => return self.push_input(node_index, failed),
+            Some(failed @ ReplicaInput::Failed(_)) => return self.push_input(node_index, failed),
             Some(input) => {
                 let time = self.draw_sync_duration(node_index) * u32::from(has_changed_files);
                 self.deliver_job_result_later(node_index, time, input);

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
-use raftmap::node::snapshot::tables::{needs_tables, read_map_on_tables};
-use raftmap::node::tables::sizes::TableSizes;
+use raftmap::node::snapshot::tables::{read_map_on_tables, snapshot_needs_tables};
+use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::storage::model::{Cut, ModelFs};
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, cover};
@@ -76,11 +76,11 @@ impl Setup {
 }
 
 /// The bounds of one member. One of five has no limit on its memory.
-pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizes {
+pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizeLimits {
     if rng.below(5) == 0 {
-        return TableSizes::for_memory(None);
+        return TableSizeLimits::for_memory(None);
     }
-    TableSizes {
+    TableSizeLimits {
         map_bytes: rng.pick(&[0, 300, 300, 3_000]),
         tree_bytes: rng.pick(&[300, 1_500, 10_000]),
         lookups_max: rng.pick(&[4, 16_384]),
@@ -156,7 +156,8 @@ impl SimNode {
             return Err(format!("node {id} keeps {listed:?}, and needs {needed:?}"));
         }
         // A map may shrink by an eighth before that starts a snapshot, whose tables may have half as much again.
-        let (tables, TableSizes { slack_bytes, tables_max: most, .. }) = (map.tables(), self.sizes.tables);
+        let (tables, TableSizeLimits { slack_bytes, tables_max: most, .. }) =
+            (map.tables(), self.sizes.tables);
         let (live, bytes) = (map.live_record_bytes(), tables.iter().map(Table::record_bytes).sum::<u64>());
         if bytes > (live * 8 / 7 + slack_bytes + 1) * 3 / 2 + slack_bytes || tables.len() > most {
             return Err(format!("node {id} has {bytes} bytes of records for {live}, in {tables:?}"));
@@ -183,7 +184,7 @@ impl World {
         let disk = node.disk.cut(Cut::Some(self.table_rng.next_u64()));
         let Some(snapshot) = self.expect_check(node.recover_copy(&disk)).snapshot else { return };
         let reader = Reader::open(&disk, node.dir(), &snapshot).expect("the log has opened");
-        if !needs_tables(&reader).expect("it was verified") {
+        if !snapshot_needs_tables(&reader).expect("it was verified") {
             return;
         }
         let (id, index) = (node.id(), snapshot.position.index);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::node::replica::Input;
+use raftmap::node::replica::ReplicaInput;
 use raftmap::node::snapshot::load::SnapshotLoadError;
-use raftmap::node::snapshot::receive::{IncomingSnapshot, ReceiveError};
-use raftmap::node::snapshot::stream::{OutgoingStream, StreamSendError};
+use raftmap::node::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError};
+use raftmap::node::snapshot::stream::{OutgoingSnapshotStream, SnapshotStreamSendError};
 use raftmap::node::snapshot::tables::snapshot_with_all_pairs;
 use raftmap::node::tables::jobs::input_for_read_error;
 use raftmap::raft::Incarnation;
@@ -17,7 +17,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::table::Table;
 use raftmap::storage::types::{Membership, SnapshotId, Term};
-use raftmap::wire::peer::{SnapshotAnnouncement, TransferOffer};
+use raftmap::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
 use crate::net::LinkEnd;
 use crate::world::{Event, World};
@@ -44,7 +44,7 @@ pub struct SimTransfer {
 
 enum TransferBody {
     File(Bytes),
-    Stream(Arc<OutgoingStream>),
+    Stream(Arc<OutgoingSnapshotStream>),
 }
 
 impl SimTransfer {
@@ -60,11 +60,11 @@ impl World {
         from: usize,
         peer: Incarnation,
         term: Term,
-        (snapshot, tables, stream): (SnapshotId, Vec<Table>, Option<Arc<OutgoingStream>>),
+        (snapshot, tables, stream): (SnapshotId, Vec<Table>, Option<Arc<OutgoingSnapshotStream>>),
         membership: Membership,
     ) {
         let Some((sent, body, length)) = self.open_body(from, snapshot, tables, stream) else {
-            return self.push_input(from, Input::SnapshotSent { peer, result: Err(()) });
+            return self.push_input(from, ReplicaInput::SnapshotSent { peer, result: Err(()) });
         };
         let changes_after =
             if let TransferBody::Stream(stream) = &body { Some(stream.base_index()) } else { None };
@@ -77,9 +77,9 @@ impl World {
         let from_life = node.process_number;
         let is_it = |to: &usize| peer.disk == ANY_DISK || self.nodes[*to].incarnation() == peer;
         let Some(to) = self.node_reached_as(from, peer.id).filter(is_it) else {
-            return self.push_input(from, Input::SnapshotSent { peer, result: Err(()) });
+            return self.push_input(from, ReplicaInput::SnapshotSent { peer, result: Err(()) });
         };
-        let announcement = TransferOffer {
+        let announcement = SnapshotTransferOffer {
             announcement: SnapshotAnnouncement { term, snapshot: sent, membership },
             changes_after,
         }
@@ -109,7 +109,7 @@ impl World {
         from: usize,
         snapshot: SnapshotId,
         tables: Vec<Table>,
-        stream: Option<Arc<OutgoingStream>>,
+        stream: Option<Arc<OutgoingSnapshotStream>>,
     ) -> Option<(SnapshotId, TransferBody, usize)> {
         if let Some((stream, length)) = stream.clone().and_then(|it| it.length().map(|length| (it, length))) {
             return Some((snapshot, TransferBody::Stream(stream), length as usize));
@@ -118,10 +118,10 @@ impl World {
         let Ok(own) = Reader::open(&node.disk, node.dir(), &snapshot) else {
             // A purge may have come first; the leader tries again with its newest one.
             self.trace.sometimes("a snapshot to be sent was gone");
-            self.push_input(from, Input::SnapshotDamaged(snapshot));
+            self.push_input(from, ReplicaInput::SnapshotDamaged(snapshot));
             return None;
         };
-        let Some(stream) = stream.filter(|_| OutgoingStream::can_begin_with(&own)) else {
+        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::can_begin_with(&own)) else {
             let whole = self.self_contained_snapshot(from, own, tables)?;
             return Some((*whole.id(), TransferBody::File(whole.raw()), whole.id().length as usize));
         };
@@ -130,12 +130,14 @@ impl World {
         Some((snapshot, TransferBody::Stream(stream), length as usize))
     }
 
-    fn on_snapshot_send_error(&mut self, node_index: usize, error: StreamSendError) {
+    fn on_snapshot_send_error(&mut self, node_index: usize, error: SnapshotStreamSendError) {
         match error {
-            StreamSendError::Load(SnapshotLoadError::File(error)) => match input_for_read_error(&error) {
-                Some(input) => self.push_input(node_index, input),
-                None => self.trace.sometimes("a snapshot for a member could not be written"),
-            },
+            SnapshotStreamSendError::Load(SnapshotLoadError::File(error)) => {
+                match input_for_read_error(&error) {
+                    Some(input) => self.push_input(node_index, input),
+                    None => self.trace.sometimes("a snapshot for a member could not be written"),
+                }
+            }
             error => panic!("{}: its tables do not fit its snapshot: {error}", self.nodes[node_index].id()),
         }
     }
@@ -201,7 +203,7 @@ impl World {
 
     fn report_transfer_result(&mut self, transfer: &SimTransfer, result: Result<SnapshotId, ()>) {
         if self.nodes[transfer.from].process_number == transfer.from_process_number {
-            self.push_input(transfer.from, Input::SnapshotSent { peer: transfer.peer, result });
+            self.push_input(transfer.from, ReplicaInput::SnapshotSent { peer: transfer.peer, result });
         }
     }
 
@@ -248,7 +250,7 @@ impl World {
             TransferBody::Stream(_) => self.trace.sometimes("a whole map arrived as a stream"),
             TransferBody::File(_) => {}
         }
-        self.push_input(transfer.to, Input::SnapshotArrived(Box::new(arrived)));
+        self.push_input(transfer.to, ReplicaInput::SnapshotArrived(Box::new(arrived)));
         Ok(true)
     }
 
@@ -276,8 +278,8 @@ impl World {
         Ok((number, arriving))
     }
 
-    fn on_snapshot_refused(&mut self, node_index: usize, refused: ReceiveError) {
+    fn on_snapshot_refused(&mut self, node_index: usize, refused: SnapshotReceiveError) {
         self.trace.sometimes("a snapshot could not be received");
-        refused.fault.into_iter().for_each(|fault| self.push_input(node_index, Input::Failed(fault)));
+        refused.fault.into_iter().for_each(|fault| self.push_input(node_index, ReplicaInput::Failed(fault)));
     }
 }

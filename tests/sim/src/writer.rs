@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raftmap::node::log::writer::{LogWriter, WriterAction, WriterCommand, WriterOutput};
-use raftmap::node::replica::Input;
+use raftmap::node::log::writer::{LogWriter, LogWriterAction, LogWriterCommand, LogWriterOutput};
+use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::BatchNumber;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::Batch;
@@ -14,7 +14,7 @@ use raftmap::storage::{Chore, Reclaim, StoreError, Wal};
 /// See the module's description.
 pub struct SimLogWriter {
     log: LogWriter<ModelFs>,
-    orders: VecDeque<WriterCommand<ModelFs>>,
+    orders: VecDeque<LogWriterCommand<ModelFs>>,
     /// A sync was begun and has not ended.
     syncing: Option<SyncKind>,
     /// The maintenance in progress, which a crash may leave half done.
@@ -32,7 +32,7 @@ enum SyncKind {
 /// The result of one step.
 #[derive(Default)]
 pub struct WriterStep {
-    pub input: Option<Input>,
+    pub input: Option<ReplicaInput>,
     /// A chore was handed out.
     pub started_maintenance: bool,
     /// A sync was begun.
@@ -47,11 +47,11 @@ impl SimLogWriter {
     }
 
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
-        self.orders.push_back(WriterCommand::Write(number, batch));
+        self.orders.push_back(LogWriterCommand::Write(number, batch));
     }
 
     pub fn reclaim(&mut self, step: Reclaim) {
-        self.orders.push_back(WriterCommand::Reclaim(step));
+        self.orders.push_back(LogWriterCommand::Reclaim(step));
     }
 
     /// Whether the thread would be woken.
@@ -61,7 +61,7 @@ impl SimLogWriter {
 
     /// A chore has failed, and the thread does not know it yet: it waits for a sync that was begun before.
     pub fn has_unseen_failure(&self) -> bool {
-        self.orders.iter().any(|order| matches!(order, WriterCommand::ChoreDone(Err(_))))
+        self.orders.iter().any(|order| matches!(order, LogWriterCommand::ChoreDone(Err(_))))
     }
 
     pub fn can_sync_inline(&self) -> bool {
@@ -80,22 +80,22 @@ impl SimLogWriter {
         while let Some(order) = self.orders.pop_front() {
             self.log.handle_command(order, clock)?;
         }
-        let WriterOutput { report: tell, chore, step } = self.log.poll(clock);
+        let LogWriterOutput { report: tell, chore, step } = self.log.poll(clock);
         let mut done =
             WriterStep { input: tell, started_maintenance: chore.is_some(), ..WriterStep::default() };
         self.chore = chore.or(self.chore.take());
         match step {
-            WriterAction::Sync => self.syncing = Some(SyncKind::Batches),
-            WriterAction::SyncWitness => self.syncing = Some(SyncKind::Witness),
-            WriterAction::Wait(until) => done.wait_until = until,
-            WriterAction::End => unreachable!("simulated processes are killed, not stopped"),
+            LogWriterAction::Sync => self.syncing = Some(SyncKind::Batches),
+            LogWriterAction::SyncWitness => self.syncing = Some(SyncKind::Witness),
+            LogWriterAction::Wait(until) => done.wait_until = until,
+            LogWriterAction::End => unreachable!("simulated processes are killed, not stopped"),
         }
         done.started_sync = self.is_syncing();
         Ok(done)
     }
 
     /// The sync that was begun ends.
-    pub fn complete_sync(&mut self, clock: Duration) -> Result<Option<Input>, StoreError> {
+    pub fn complete_sync(&mut self, clock: Duration) -> Result<Option<ReplicaInput>, StoreError> {
         match self.syncing.take() {
             Some(SyncKind::Batches) => self.log.sync().map(|synced| self.log.on_synced(synced, clock)),
             Some(SyncKind::Witness) => self.log.sync_witness().map(|()| None),
@@ -106,7 +106,7 @@ impl SimLogWriter {
     /// The chore that was handed out is done.
     pub fn run_maintenance(&mut self) {
         if let Some(chore) = self.chore.take() {
-            self.orders.push_back(WriterCommand::ChoreDone(chore.run()));
+            self.orders.push_back(LogWriterCommand::ChoreDone(chore.run()));
         }
     }
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::{ConnectFailure, ConnectFailureKind, LinkState, Server, ServerId, Servers};
+use super::{ConnectFailure, ConnectFailureKind, KnownServer, LinkState, ServerId, ServerList};
 use crate::wire::client::ReportedClusterId;
 
 /// How long a failed connection attempt counts as evidence that a server is down. Longer than the longest handshake.
-const FAILURE_REMEMBERED_FOR: Duration = Duration::from_secs(5);
+const CONNECT_FAILURE_REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
-impl Servers {
+impl ServerList {
     /// What the server reported about its cluster.
     pub fn cluster(&self, server: ServerId) -> ReportedClusterId {
         self.list.get(server.0).map_or(ReportedClusterId::NotReported, |server| server.cluster)
@@ -63,16 +63,16 @@ impl Servers {
 
     /// Whether any connected server counts as part of this client's cluster.
     pub fn any_is_up_in_our_cluster(&self) -> bool {
-        self.list.iter().any(Server::is_up_in_our_cluster)
+        self.list.iter().any(KnownServer::is_up_in_our_cluster)
     }
 
     /// Whether a server other than `than` may still respond for this client's cluster: it is connected, it has not been tried
     /// recently, or it refused the connection without reporting its cluster.
     pub fn another_server_may_respond(&self, now: Duration, than: ServerId) -> bool {
         let has_failed = |(at, failure): &(Duration, ConnectFailure)| {
-            now < *at + FAILURE_REMEMBERED_FOR && failure.cause != ConnectFailureKind::Refusal
+            now < *at + CONNECT_FAILURE_REMEMBERED_FOR && failure.cause != ConnectFailureKind::Refusal
         };
-        let may_answer = |server: &Server| match server.link {
+        let may_answer = |server: &KnownServer| match server.link {
             LinkState::Up | LinkState::Gone => server.is_up_in_our_cluster(),
             LinkState::Down { .. } | LinkState::Connecting { .. } => {
                 !server.unreached.as_ref().is_some_and(has_failed)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::wire::client::ServerTiming;
 
 /// No server can make a client poll faster than this.
-const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
+const ASSUMED_HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// The pauses of a client. None is longer than with servers that report no timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,8 @@ impl RetryTiming {
         timings: impl Iterator<Item = ServerTiming>,
     ) -> Self {
         timings.fold(Self::default(), |retry_timing, timing| {
-            let heartbeat = Duration::from_millis(timing.heartbeat_ms.into()).max(HEARTBEAT_MIN);
+            let heartbeat =
+                Duration::from_millis(timing.heartbeat_ms.into()).max(ASSUMED_HEARTBEAT_INTERVAL_MIN);
             // A follower's timer may have run for one heartbeat when the leader dies.
             let election = Duration::from_millis(timing.election_min_ms.into()).saturating_sub(heartbeat);
             let election = election.max(heartbeat);

@@ -5,10 +5,10 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::pace::RetryTiming;
-use super::{LinkState, SILENCE_TIMEOUT, SUSPECT_DURATION, ServerId, Servers};
+use super::{LinkState, SERVER_SILENCE_TIMEOUT, SERVER_SUSPECT_DURATION, ServerId, ServerList};
 use crate::wire::client::ServerTiming;
 
-impl Servers {
+impl ServerList {
     /// Records what a server's welcome says of its node.
     pub fn record_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
         if let Some(found) = self.list.get_mut(server.0) {
@@ -24,8 +24,10 @@ impl Servers {
 
     /// A request was sent `now`. There is no search if the calls leave a silent server sooner than it can have a successor.
     pub(in crate::clerk::machine) fn schedule_search_after_request(&mut self, now: Duration) {
-        if let Some(after) =
-            self.retry_timing.search_after.filter(|after| *after < SILENCE_TIMEOUT && self.list.len() > 1)
+        if let Some(after) = self
+            .retry_timing
+            .search_after
+            .filter(|after| *after < SERVER_SILENCE_TIMEOUT && self.list.len() > 1)
         {
             self.schedule_search(now + after);
         }
@@ -77,7 +79,7 @@ impl Servers {
     /// Leaves the silent current server for one that has proved to lead.
     pub(in crate::clerk::machine) fn switch_to_new_leader(&mut self, now: Duration, leader: ServerId) {
         if let Some(silent) = self.list.get_mut(self.current) {
-            (silent.suspect_until, silent.awaited_since) = (now + SUSPECT_DURATION, None);
+            (silent.suspect_until, silent.awaited_since) = (now + SERVER_SUSPECT_DURATION, None);
         }
         self.current = leader.0;
     }

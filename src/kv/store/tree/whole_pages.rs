@@ -1,11 +1,11 @@
 //! Inserts a full page of new pairs at once, as a load in key order allows.
 
-use super::{Branch, Child, RetainedMemory, Tree, make_branch_writable};
+use super::{PairTree, ReadSnapshotMemoryCounter, TreeBranch, TreeChild, make_branch_writable};
 use crate::kv::snapshot::format::StoredPair;
-use crate::kv::store::page::{PAGE_BYTES, StoredPage};
+use crate::kv::store::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use crate::kv::store::separators::{self, BRANCH_CHILDREN_MAX};
 
-impl Tree {
+impl PairTree {
     /// Stores `pairs`, which are in ascending order and fit into a page, as a page of their own. Returns `false`, and stores
     /// nothing, unless all are new, and belong right after one pair of a page that has no room for them.
     pub(in crate::kv) fn put_page(&mut self, pairs: &[StoredPair<'_>]) -> bool {
@@ -20,20 +20,20 @@ impl Tree {
     }
 }
 
-impl Branch {
+impl TreeBranch {
     /// The caller splits a branch that has become too wide.
     fn put_page(
         &mut self,
         pairs: &[StoredPair<'_>],
         (first, last): (StoredPair<'_>, StoredPair<'_>),
-        retained: &mut RetainedMemory,
+        retained: &mut ReadSnapshotMemoryCounter,
     ) -> bool {
         let at = self.separators.child_index(first.key);
         if at != self.separators.child_index(last.key) {
             return false;
         }
         match self.children.get_mut(at) {
-            Some(Child::Branch(below)) => {
+            Some(TreeChild::Branch(below)) => {
                 let below = make_branch_writable(below, retained);
                 let is_stored = below.put_page(pairs, (first, last), retained);
                 if below.children.len() > BRANCH_CHILDREN_MAX {
@@ -42,27 +42,27 @@ impl Branch {
                 }
                 is_stored
             }
-            Some(Child::Page(page)) if page.records().len() + first.length() > PAGE_BYTES => {
+            Some(TreeChild::Page(page)) if page.records().len() + first.length() > LEAF_PAGE_BYTES_MAX => {
                 let Some((before @ [_, ..], after)) = page.records_around(first.key, last.key) else {
                     return false;
                 };
-                let later = (!after.is_empty()).then(|| StoredPage::from_records(after));
+                let later = (!after.is_empty()).then(|| LeafPage::from_records(after));
                 if later.is_some() {
                     retained.bytes += retained.held_page_bytes(page);
-                    *page = StoredPage::from_records(before);
+                    *page = LeafPage::from_records(before);
                 }
-                let separator = separators::shortest_between(page.last_key(), first.key);
-                self.insert_after(at, &separator, Child::Page(StoredPage::from_pairs(pairs)));
+                let separator = separators::shortest_separator_between(page.last_key(), first.key);
+                self.insert_after(at, &separator, TreeChild::Page(LeafPage::from_pairs(pairs)));
                 if let Some(later) = later {
                     self.insert_after(
                         at + 1,
-                        &separators::shortest_between(last.key, later.first_key()),
-                        Child::Page(later),
+                        &separators::shortest_separator_between(last.key, later.first_key()),
+                        TreeChild::Page(later),
                     );
                 }
                 true
             }
-            Some(Child::Page(_)) | None => false,
+            Some(TreeChild::Page(_)) | None => false,
         }
     }
 }

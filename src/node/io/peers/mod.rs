@@ -13,31 +13,31 @@ use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
 
-pub use self::output::PeerOutput;
-use super::inbox::{Inbox, Lane};
-use crate::node::membership::{Admission, PeerEvent, PeerHandshake, RestoreWait};
-use crate::node::replica::Input;
-use crate::node::shared::{ConnectedPeer, SharedState, lock};
-use crate::node::snapshot::receive::{IncomingSnapshot, ReceiveError, SnapshotReceiver};
+pub use self::output::PeerSender;
+use super::inbox::{Inbox, InboxLane};
+use crate::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, RestoredNodeWaitReason};
+use crate::node::replica::ReplicaInput;
+use crate::node::shared::{ConnectedPeer, SharedNodeState, lock};
+use crate::node::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError, SnapshotReceiver};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::ANY_DISK;
 use crate::wire::handshake::{Handshake, PeerNote};
 use crate::wire::peer::{self};
-use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT};
+use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT};
 
 /// Handles handshakes, messages and snapshots from members.
-pub struct PeerInput<F: Fs> {
+pub struct InboundPeerHandler<F: Fs> {
     /// The node's shared state, with the inbox.
-    pub shared: Arc<SharedState>,
+    pub shared: Arc<SharedNodeState>,
     /// The admission with which the node has started.
-    pub initial_admission: Arc<Admission>,
+    pub initial_admission: Arc<PeerAdmission>,
     /// The receiver of snapshots.
     pub snapshot_receiver: SnapshotReceiver<F>,
     /// The directory's lock.
     pub guard: DirGuard<F>,
 }
 
-impl<F: Fs> PeerHandler for PeerInput<F> {
+impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     // A handshake is far below its size limit. An empty one would be refused, and logged, by the peer.
     fn hello(&self, peer: u64) -> Bytes {
         self.admission().hello_for(NodeId(peer)).encode().unwrap_or_default()
@@ -55,21 +55,25 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         self.admission().outbound_handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
-    fn checks_every_address(&self) -> bool {
-        self.admission().checks_every_address()
+    fn must_identify_every_dialled_peer(&self) -> bool {
+        self.admission().must_identify_every_dialled_peer()
     }
 
     fn answered(&self, address: &str) {
-        if let Some(address) =
-            address.parse().ok().filter(|_| self.admission().restore_wait() != RestoreWait::Nothing)
+        if let Some(address) = address
+            .parse()
+            .ok()
+            .filter(|_| self.admission().restore_wait() != RestoredNodeWaitReason::Nothing)
         {
             self.report_event(PeerEvent::SeedAnswered(address));
         }
     }
 
     fn answered_with_own_id(&self, address: &str) {
-        if let Some(address) =
-            address.parse().ok().filter(|_| self.admission().restore_wait() != RestoreWait::Nothing)
+        if let Some(address) = address
+            .parse()
+            .ok()
+            .filter(|_| self.admission().restore_wait() != RestoredNodeWaitReason::Nothing)
         {
             self.report_event(PeerEvent::SeedAnsweredWithOwnId(address));
         }
@@ -92,7 +96,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
             self.report_event(PeerEvent::Refused(contact, refusal));
             return Err(message);
         }
-        if contact.dialled_address.is_some() && admission.checks_every_address() {
+        if contact.dialled_address.is_some() && admission.must_identify_every_dialled_peer() {
             self.report_event(PeerEvent::Dialled(contact));
         }
         Ok(())
@@ -122,16 +126,16 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
                 self.report_event(PeerEvent::Disconnected(NodeId(peer)));
             }
             // The inbox has its own bounds, so the frame's flow-control credit is returned at once.
-            Event::Frame { peer, kind: KIND_RAFT | KIND_GREETING, payload, .. } => {
+            Event::Frame { peer, kind: FRAME_KIND_RAFT | FRAME_KIND_GREETING, payload, .. } => {
                 return self.enqueue_message(peer, &payload);
             }
-            Event::Frame { peer, kind: KIND_NOTE, payload, .. } => {
+            Event::Frame { peer, kind: FRAME_KIND_PEER_NOTE, payload, .. } => {
                 let note = PeerNote::decode(&payload).map_err(|error| error.to_string())?;
-                let input = Input::Connection(PeerEvent::Note(NodeId(peer), note));
+                let input = ReplicaInput::Connection(PeerEvent::Note(NodeId(peer), note));
                 // The error closes the connection. The next handshake repeats the content of all notes.
                 self.shared
                     .inbox
-                    .push(Lane::Urgent(payload.len()), input)
+                    .push(InboxLane::Urgent(payload.len()), input)
                     .map_err(|_| "the inbox is too full for a note")?;
             }
             Event::Frame { peer, kind, .. } => {
@@ -175,8 +179,8 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
     }
 }
 
-impl<F: Fs> PeerInput<F> {
-    fn admission(&self) -> Arc<Admission> {
+impl<F: Fs> InboundPeerHandler<F> {
+    fn admission(&self) -> Arc<PeerAdmission> {
         self.shared.admission().unwrap_or_else(|| self.initial_admission.clone())
     }
 
@@ -196,16 +200,16 @@ impl<F: Fs> PeerInput<F> {
     }
 
     fn report_event(&self, event: PeerEvent) {
-        let _stopping = self.shared.inbox.push(Lane::Internal, Input::Connection(event));
+        let _stopping = self.shared.inbox.push(InboxLane::Internal, ReplicaInput::Connection(event));
     }
 
     fn enqueue_message(&self, peer: u64, payload: &Bytes) -> Result<(), String> {
         let message = peer::decode(payload).map_err(|error| error.to_string())?;
-        let lane = Lane::for_message(&message, payload.len());
+        let lane = InboxLane::for_message(&message, payload.len());
         let id = NodeId(peer);
         let disk = self.shared.connected_peer(id).map_or(ANY_DISK, |connected| connected.disk);
         let from = Incarnation { id, disk };
-        if self.shared.inbox.push(lane, Input::Peer { from, message }).is_err() {
+        if self.shared.inbox.push(lane, ReplicaInput::Peer { from, message }).is_err() {
             tracing::debug!(peer, "the inbox is full: a message was dropped");
         }
         Ok(())
@@ -214,7 +218,7 @@ impl<F: Fs> PeerInput<F> {
 
 struct SnapshotSink<F: Fs> {
     transfer: IncomingSnapshot<F>,
-    shared: Arc<SharedState>,
+    shared: Arc<SharedNodeState>,
     /// Keeps the data directory locked during the transfer.
     _guard: DirGuard<F>,
 }
@@ -231,15 +235,15 @@ impl<F: Fs> SnapshotWriter for SnapshotSink<F> {
     fn finish(self: Box<Self>) -> Result<(), String> {
         let Self { transfer, shared, _guard } = *self;
         let arrived = transfer.finish().map_err(|refused| report_receive_error(&shared.inbox, refused))?;
-        let input = Input::SnapshotArrived(Box::new(arrived));
-        shared.inbox.push(Lane::Internal, input).map_err(|_| "the node is stopping".into())
+        let input = ReplicaInput::SnapshotArrived(Box::new(arrived));
+        shared.inbox.push(InboxLane::Internal, input).map_err(|_| "the node is stopping".into())
     }
 }
 
 /// Reports a disk failure to the replica. Returns the message for the sender.
-fn report_receive_error(inbox: &Inbox, refused: ReceiveError) -> String {
+fn report_receive_error(inbox: &Inbox, refused: SnapshotReceiveError) -> String {
     if let Some(fault) = refused.fault {
-        let _stopping = inbox.push(Lane::Internal, Input::Failed(fault));
+        let _stopping = inbox.push(InboxLane::Internal, ReplicaInput::Failed(fault));
     }
     refused.message
 }

@@ -7,16 +7,16 @@ use raftmap_storage::types::NodeId;
 
 use crate::raft::{Body, Message, Outbound};
 use crate::wire::handshake::PeerNote;
-use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT, peer};
+use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 
 /// Sends to members.
 #[derive(Clone)]
-pub struct PeerOutput {
+pub struct PeerSender {
     /// The network.
     pub peers: Arc<Peers>,
 }
 
-impl PeerOutput {
+impl PeerSender {
     /// Sends a message, or drops it: Raft retries what matters.
     pub fn send(&self, outbound: &Outbound) {
         match peer::encode_parts(&outbound.message) {
@@ -36,7 +36,10 @@ impl PeerOutput {
     /// Sends a note. If the send queue is full, closes the connection: the next handshake repeats everything that notes have
     /// said.
     pub fn send_note(&self, to: NodeId, note: &PeerNote) {
-        if !note.encode().is_ok_and(|bytes| self.peers.send(to.0, Class::Urgent, KIND_NOTE, &[bytes])) {
+        if !note
+            .encode()
+            .is_ok_and(|bytes| self.peers.send(to.0, Class::Urgent, FRAME_KIND_PEER_NOTE, &[bytes]))
+        {
             self.peers.disconnect(to.0, "a note could not be sent");
         }
     }
@@ -62,7 +65,7 @@ fn traffic_class(message: &Message) -> Class {
 /// Messages that version 0.1.0 does not know use a frame kind that it ignores.
 fn frame_kind(message: &Message) -> u8 {
     match message.body {
-        Body::Call { .. } | Body::Greeting(_) => KIND_GREETING,
+        Body::Call { .. } | Body::Greeting(_) => FRAME_KIND_GREETING,
         Body::Append(_)
         | Body::AppendReply(_)
         | Body::PreVote { .. }
@@ -72,6 +75,6 @@ fn frame_kind(message: &Message) -> u8 {
         | Body::Heartbeat { .. }
         | Body::HeartbeatReply { .. }
         | Body::InstallSnapshot { .. }
-        | Body::TimeoutNow => KIND_RAFT,
+        | Body::TimeoutNow => FRAME_KIND_RAFT,
     }
 }

@@ -39,17 +39,21 @@ fn offered_snapshot() -> (SnapshotOffer, Bytes) {
     (SnapshotOffer { peer: 2, announcement, length: snapshot.length }, body)
 }
 
-fn peer_input(fs: &ModelFs) -> PeerInput<ModelFs> {
+fn peer_input(fs: &ModelFs) -> InboundPeerHandler<ModelFs> {
     let dir = PathBuf::from("/ours");
     let identity = raftmap_storage::Identity { cluster: CLUSTER, node: NodeId(1) };
     let options = raftmap_storage::Options::new(Some(1_000), 512);
     let (wal, _) = raftmap_storage::open(fs.clone(), &dir, identity, options).unwrap();
     let initial_admission = NodeSetup::at_version_1(1).admission();
     let snapshot_receiver = SnapshotReceiver::new(fs.clone(), dir, CLUSTER);
-    PeerInput { shared: Arc::default(), initial_admission, snapshot_receiver, guard: wal.guard() }
+    InboundPeerHandler { shared: Arc::default(), initial_admission, snapshot_receiver, guard: wal.guard() }
 }
 
-fn receive_snapshot(input: &PeerInput<ModelFs>, offer: &SnapshotOffer, body: &Bytes) -> Result<(), String> {
+fn receive_snapshot(
+    input: &InboundPeerHandler<ModelFs>,
+    offer: &SnapshotOffer,
+    body: &Bytes,
+) -> Result<(), String> {
     let accept = input.snapshot(offer.clone())?;
     let mut writer = accept.writer;
     writer.chunk(body.slice(usize::try_from(accept.offset).unwrap()..))?;
@@ -71,7 +75,7 @@ async fn a_peer_message_carries_the_disk_id_from_the_handshake_of_its_connection
         let message = Message { term: Term(1), body: Body::Heartbeat { commit: Index(1), round: 1 } };
         let payload = peer::encode(&message).unwrap().unwrap();
         let credit = raftmap_net::Credit::default();
-        let frame = Event::Frame { peer: 2, class: Class::Urgent, kind: KIND_RAFT, payload, credit };
+        let frame = Event::Frame { peer: 2, class: Class::Urgent, kind: FRAME_KIND_RAFT, payload, credit };
         input.event(frame).unwrap();
         input.event(Event::Disconnected { peer: 2 }).unwrap();
         let contact = PeerHandshake {
@@ -81,9 +85,9 @@ async fn a_peer_message_carries_the_disk_id_from_the_handshake_of_its_connection
             handshake: handshake.into(),
         };
         let expected = [
-            Input::Connection(PeerEvent::Connected(contact)),
-            Input::Peer { from: Incarnation { id: NodeId(2), disk }, message },
-            Input::Connection(PeerEvent::Disconnected(NodeId(2))),
+            ReplicaInput::Connection(PeerEvent::Connected(contact)),
+            ReplicaInput::Peer { from: Incarnation { id: NodeId(2), disk }, message },
+            ReplicaInput::Connection(PeerEvent::Disconnected(NodeId(2))),
         ];
         incarnations.extend(expected.map(|input| format!("{input:?}")));
     }
@@ -115,7 +119,10 @@ fn a_refused_handshake_is_reported_to_the_replica() {
     assert!(input.check_hello(3, &hello).is_err());
     let inputs = Vec::from(input.shared.inbox.drain().unwrap());
     assert!(
-        matches!(inputs[..], [Input::Connection(PeerEvent::Refused(PeerHandshake { id: NodeId(3), .. }, _))]),
+        matches!(
+            inputs[..],
+            [ReplicaInput::Connection(PeerEvent::Refused(PeerHandshake { id: NodeId(3), .. }, _))]
+        ),
         "{inputs:?}"
     );
 }
@@ -133,7 +140,7 @@ fn a_snapshot_transfer_that_ran_out_of_space_restarts_from_the_beginning() {
     receive_snapshot(&input, &offer, &body).unwrap();
     let inputs = input.shared.inbox.drain().unwrap();
     assert!(
-        matches!(inputs.front(), Some(Input::SnapshotArrived(arrived)) if arrived.map.applied().index.0 == 5)
+        matches!(inputs.front(), Some(ReplicaInput::SnapshotArrived(arrived)) if arrived.map.applied().index.0 == 5)
     );
 }
 
@@ -204,7 +211,10 @@ fn a_disk_failure_while_receiving_a_snapshot_stops_the_node() {
         fs.fail(model::Fault { on: Some(on), after: 0, effect, lasting: false });
         assert!(receive_snapshot(&input, &offer, &body).is_err(), "{on:?}");
         let inputs = input.shared.inbox.drain().unwrap();
-        assert!(matches!(inputs.front(), Some(Input::Failed(StopReason::Storage(_)))), "{on:?}: {inputs:?}");
+        assert!(
+            matches!(inputs.front(), Some(ReplicaInput::Failed(StopReason::Storage(_)))),
+            "{on:?}: {inputs:?}"
+        );
     }
 }
 

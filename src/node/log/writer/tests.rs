@@ -55,22 +55,22 @@ impl WriterFixture {
         fixture.submit_hard_state(1);
         fixture.run_until_idle();
         fixture.now = ms(100);
-        assert_eq!(fixture.poll().step, WriterAction::SyncWitness);
+        assert_eq!(fixture.poll().step, LogWriterAction::SyncWitness);
         fixture.writer.sync_witness().unwrap();
         fixture
     }
 
-    fn send_command(&mut self, command: WriterCommand<ModelFs>) {
+    fn send_command(&mut self, command: LogWriterCommand<ModelFs>) {
         self.writer.handle_command(command, self.now).unwrap();
     }
 
-    fn poll(&mut self) -> WriterOutput<ModelFs> {
+    fn poll(&mut self) -> LogWriterOutput<ModelFs> {
         self.writer.poll(self.now)
     }
 
     fn submit(&mut self, batch: Batch) {
         self.batches += 1;
-        self.send_command(WriterCommand::Write(BatchNumber(self.batches), batch));
+        self.send_command(LogWriterCommand::Write(BatchNumber(self.batches), batch));
     }
 
     fn submit_hard_state(&mut self, term: u64) {
@@ -95,29 +95,31 @@ impl WriterFixture {
         self.submit(Batch { snapshot: Some(mark), ..Batch::default() });
     }
 
-    fn sync(&mut self) -> Option<SyncReport> {
+    fn sync(&mut self) -> Option<LogSyncReport> {
         let synced = self.writer.sync().unwrap();
         match self.writer.on_synced(synced, self.now) {
-            Some(Input::Durable(durable)) => Some(durable),
+            Some(ReplicaInput::Durable(durable)) => Some(durable),
             Some(other) => panic!("{other:?}"),
             None => None,
         }
     }
 
     fn run_chore(&mut self, chore: Chore<ModelFs>) {
-        self.send_command(WriterCommand::ChoreDone(chore.run()));
+        self.send_command(LogWriterCommand::ChoreDone(chore.run()));
     }
 
     /// Polls until no work is due at the current time.
     fn run_until_idle(&mut self) {
         loop {
-            let WriterOutput { chore, step, .. } = self.poll();
+            let LogWriterOutput { chore, step, .. } = self.poll();
             let worked = chore.is_some();
             chore.into_iter().for_each(|chore| self.run_chore(chore));
             match step {
-                WriterAction::Sync => drop(self.sync()),
-                WriterAction::SyncWitness | WriterAction::Wait(_) | WriterAction::End if !worked => return,
-                WriterAction::SyncWitness | WriterAction::Wait(_) | WriterAction::End => {}
+                LogWriterAction::Sync => drop(self.sync()),
+                LogWriterAction::SyncWitness | LogWriterAction::Wait(_) | LogWriterAction::End if !worked => {
+                    return;
+                }
+                LogWriterAction::SyncWitness | LogWriterAction::Wait(_) | LogWriterAction::End => {}
             }
         }
     }
@@ -127,7 +129,7 @@ impl WriterFixture {
         self.fs.set_quota(Some(self.fs.used() + 500));
         while self.writer.wal.stats().rotations == 0 {
             self.submit_entry(600);
-            assert_eq!(self.poll().step, WriterAction::Sync);
+            assert_eq!(self.poll().step, LogWriterAction::Sync);
             self.sync();
         }
         let chore = self.poll().chore.expect("another spare is wanted");
@@ -146,7 +148,7 @@ fn each_partial_sync_of_a_large_batch_is_reported_to_the_replica() {
     let entries = (1..=3).map(|index| Entry::new(Position::new(index, 1), Bytes::from(vec![7; 1_500])));
     fixture.submit(Batch { entries: entries.collect(), ..Batch::default() });
     let mut reports = Vec::new();
-    while fixture.poll().step == WriterAction::Sync {
+    while fixture.poll().step == LogWriterAction::Sync {
         reports.push(fixture.sync().expect("the disk has answered").through);
     }
     assert_eq!(reports, [None, None, Some(BatchNumber(fixture.batches))]);
@@ -157,12 +159,12 @@ fn all_queued_batches_share_one_sync() {
     let mut fixture = WriterFixture::idle();
     let before = fixture.writer.wal.stats().syncs;
     (0..3).for_each(|_| fixture.submit_entry(100));
-    assert_eq!(fixture.poll().step, WriterAction::Sync);
+    assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     fixture.now += ms(7);
     let durable = fixture.sync().unwrap();
     assert_eq!((durable.through, durable.sync_duration), (Some(BatchNumber(fixture.batches)), ms(7)));
     assert_eq!(fixture.writer.wal.stats().syncs, before + 1);
-    assert_eq!(fixture.poll().step, WriterAction::Wait(Some(fixture.now + IDLE_SYNC_DELAY)));
+    assert_eq!(fixture.poll().step, LogWriterAction::Wait(Some(fixture.now + IDLE_LOG_SYNC_DELAY)));
 }
 
 /// Otherwise the kernel would have to read the rest of a page that has left its cache.
@@ -186,12 +188,12 @@ fn every_write_to_the_log_ends_at_a_page_boundary() {
 fn segment_maintenance_starts_before_a_sync_and_may_finish_during_the_sync() {
     let mut fixture = WriterFixture::new();
     fixture.submit_hard_state(1);
-    let WriterOutput { chore, step, .. } = fixture.poll();
-    assert_eq!(step, WriterAction::Sync);
+    let LogWriterOutput { chore, step, .. } = fixture.poll();
+    assert_eq!(step, LogWriterAction::Sync);
     // The chore's result is an ordinary command, which the writer handles after the sync.
     let done = chore.expect("a spare").run();
     assert_eq!(fixture.sync().unwrap().through, Some(BatchNumber(1)));
-    fixture.send_command(WriterCommand::ChoreDone(done));
+    fixture.send_command(LogWriterCommand::ChoreDone(done));
     assert!(fixture.poll().chore.is_none(), "one spare is enough");
 }
 
@@ -203,23 +205,23 @@ fn a_batch_that_exceeds_the_segment_is_written_as_soon_as_a_spare_segment_exists
     (0..9).for_each(|_| fixture.submit_entry(1_000));
     let waits = loop {
         match fixture.poll().step {
-            WriterAction::Sync => drop(fixture.sync()),
+            LogWriterAction::Sync => drop(fixture.sync()),
             step => break step,
         }
     };
-    assert_eq!(waits, WriterAction::Wait(Some(IDLE_SYNC_DELAY)));
+    assert_eq!(waits, LogWriterAction::Wait(Some(IDLE_LOG_SYNC_DELAY)));
     fixture.submit_entry(1_000);
     assert_eq!(fixture.poll().step, waits, "another batch that does not fit");
     fixture.run_chore(spare);
-    assert_eq!(fixture.poll().step, WriterAction::Sync);
+    assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     assert!(fixture.sync().unwrap().sealed.is_some());
     fixture.run_until_idle();
     assert!(!fixture.writer.wal.queued());
 }
 
 /// Whether the report shows progress of the disk, without a durable batch.
-fn is_progress_report(report: Option<Input>) -> bool {
-    matches!(report, Some(Input::Durable(SyncReport { through: None, .. })))
+fn is_progress_report(report: Option<ReplicaInput>) -> bool {
+    matches!(report, Some(ReplicaInput::Durable(LogSyncReport { through: None, .. })))
 }
 
 #[test]
@@ -230,29 +232,29 @@ fn a_log_writer_that_waits_for_a_large_spare_segment_reports_progress() {
     // The writer does not get the chore's result yet.
     let done = fixture.poll().chore.expect("a spare").run();
     (0..3).for_each(|_| fixture.submit_entry(1 << 20));
-    while fixture.poll().step == WriterAction::Sync {
+    while fixture.poll().step == LogWriterAction::Sync {
         fixture.sync();
     }
     assert!(fixture.poll().report.is_none(), "the delay has not elapsed");
-    fixture.now += POLL_INTERVAL;
+    fixture.now += LOG_WRITER_POLL_INTERVAL;
     assert!(is_progress_report(fixture.poll().report));
-    fixture.now += POLL_INTERVAL;
+    fixture.now += LOG_WRITER_POLL_INTERVAL;
     assert!(fixture.poll().report.is_none(), "a hanging chore reports no progress");
-    fixture.send_command(WriterCommand::ChoreDone(done));
-    assert_eq!(fixture.poll().step, WriterAction::Sync);
+    fixture.send_command(LogWriterCommand::ChoreDone(done));
+    assert_eq!(fixture.poll().step, LogWriterAction::Sync);
 }
 
 #[test]
 fn a_log_writer_that_waits_for_space_keeps_syncing_to_show_that_the_disk_responds() {
     let mut fixture = WriterFixture::idle().with_full_disk();
     (0..20).for_each(|_| fixture.submit_entry(1_000));
-    while fixture.poll().step == WriterAction::Sync {
+    while fixture.poll().step == LogWriterAction::Sync {
         fixture.sync();
     }
     for _ in 0..3 {
-        fixture.now += POLL_INTERVAL;
+        fixture.now += LOG_WRITER_POLL_INTERVAL;
         let before = fixture.fs.count(Op::SyncData);
-        assert_eq!(fixture.poll().step, WriterAction::Sync);
+        assert_eq!(fixture.poll().step, LogWriterAction::Sync);
         assert!(fixture.sync().expect("the disk has answered").through.is_none());
         assert_eq!(fixture.fs.count(Op::SyncData), before + 1);
     }
@@ -281,23 +283,23 @@ fn a_spare_segment_is_expected_unless_the_last_segment_left_too_little_space() {
 #[test]
 fn a_full_disk_is_reported_once_and_retried_after_a_delay_until_space_returns() {
     let mut fixture = WriterFixture::idle().with_full_disk();
-    let WriterOutput { report, chore, .. } = fixture.poll();
-    assert!(matches!(report, Some(Input::NoSpace(true))) && chore.is_none(), "{report:?}");
+    let LogWriterOutput { report, chore, .. } = fixture.poll();
+    assert!(matches!(report, Some(ReplicaInput::NoSpace(true))) && chore.is_none(), "{report:?}");
     fixture.writer.sync_witness().unwrap();
     let due = fixture.now + NO_SPACE_RETRY_DELAY;
     for free in [false, true] {
-        let WriterOutput { report, chore, step } = fixture.poll();
+        let LogWriterOutput { report, chore, step } = fixture.poll();
         assert!(report.is_none() && chore.is_none(), "the state has not changed");
-        let WriterAction::Wait(Some(until)) = step else { panic!("{step:?}") };
+        let LogWriterAction::Wait(Some(until)) = step else { panic!("{step:?}") };
         assert_eq!(until, if free { due + NO_SPACE_RETRY_DELAY } else { due });
         fixture.now = until;
         fixture.fs.set_quota(if free { None } else { Some(fixture.fs.used()) });
         let chore = fixture.poll().chore.expect("the chore is retried");
         fixture.run_chore(chore);
     }
-    let WriterOutput { report, step, .. } = fixture.poll();
-    assert!(matches!(report, Some(Input::NoSpace(false))), "{report:?}");
-    assert_eq!(step, WriterAction::Wait(None));
+    let LogWriterOutput { report, step, .. } = fixture.poll();
+    assert!(matches!(report, Some(ReplicaInput::NoSpace(false))), "{report:?}");
+    assert_eq!(step, LogWriterAction::Wait(None));
 }
 
 #[test]
@@ -307,7 +309,7 @@ fn segment_creation_on_a_full_disk_is_retried_although_batches_keep_coming() {
     let end = fixture.now + NO_SPACE_RETRY_DELAY;
     while fixture.now < end {
         assert!(fixture.poll().chore.is_none(), "the delay has not elapsed");
-        fixture.now += IDLE_SYNC_DELAY / 5;
+        fixture.now += IDLE_LOG_SYNC_DELAY / 5;
         fixture.submit_hard_state(fixture.batches);
         fixture.sync();
     }
@@ -319,14 +321,14 @@ fn a_full_disk_does_not_delay_the_purge_of_old_segments() {
     let mut fixture = WriterFixture::idle().with_full_disk();
     let before = fixture.segment_count();
     fixture.submit_snapshot_record();
-    assert_eq!(fixture.poll().step, WriterAction::Sync);
+    assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     fixture.sync();
     let purge = fixture.poll().chore.expect("the segments below the snapshot are purged");
     fixture.run_chore(purge);
     assert_eq!(fixture.segment_count(), before - 1);
     let spare = fixture.poll().chore.expect("there is room again");
     fixture.run_chore(spare);
-    assert!(matches!(fixture.poll().report, None | Some(Input::NoSpace(false))));
+    assert!(matches!(fixture.poll().report, None | Some(ReplicaInput::NoSpace(false))));
     assert!(!fixture.writer.wal.no_space());
 }
 
@@ -335,11 +337,11 @@ fn after_a_failed_sync_the_log_writer_refuses_all_work() {
     let mut fixture = WriterFixture::idle();
     fixture.fail_next_sync(Op::SyncData);
     fixture.submit_entry(100);
-    assert_eq!(fixture.poll().step, WriterAction::Sync);
+    assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Io { op: "sync", .. })));
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Failed { .. })));
     assert!(matches!(fixture.writer.sync_witness(), Err(StoreError::Failed { .. })));
-    let command = WriterCommand::Write(BatchNumber(9), Batch::default());
+    let command = LogWriterCommand::Write(BatchNumber(9), Batch::default());
     assert!(matches!(fixture.writer.handle_command(command, fixture.now), Err(StoreError::Failed { .. })));
     assert!(fixture.poll().chore.is_none());
 }
@@ -350,7 +352,7 @@ fn after_failed_segment_maintenance_the_log_writer_refuses_all_work() {
     fixture.fail_next_sync(Op::SyncDir);
     let done = fixture.poll().chore.expect("a spare").run();
     assert!(matches!(
-        fixture.writer.handle_command(WriterCommand::ChoreDone(done), fixture.now),
+        fixture.writer.handle_command(LogWriterCommand::ChoreDone(done), fixture.now),
         Err(StoreError::Io { .. })
     ));
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Failed { .. })));
@@ -363,22 +365,22 @@ fn an_idle_log_writer_syncs_its_last_sync_marker_once_and_sleeps() {
     fixture.submit_hard_state(1);
     fixture.run_until_idle();
     fixture.now = ms(49);
-    assert_eq!(fixture.poll().step, WriterAction::Wait(Some(IDLE_SYNC_DELAY)));
+    assert_eq!(fixture.poll().step, LogWriterAction::Wait(Some(IDLE_LOG_SYNC_DELAY)));
     fixture.submit_hard_state(2);
-    assert_eq!(fixture.poll().step, WriterAction::Sync);
+    assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     fixture.sync();
-    fixture.now = IDLE_SYNC_DELAY;
+    fixture.now = IDLE_LOG_SYNC_DELAY;
     assert_eq!(
         fixture.poll().step,
-        WriterAction::Wait(Some(ms(49) + IDLE_SYNC_DELAY)),
+        LogWriterAction::Wait(Some(ms(49) + IDLE_LOG_SYNC_DELAY)),
         "the batch postpones the idle sync"
     );
     fixture.now = ms(99);
-    assert_eq!(fixture.poll().step, WriterAction::SyncWitness);
+    assert_eq!(fixture.poll().step, LogWriterAction::SyncWitness);
     let before = fixture.writer.wal.stats().idle_syncs;
     fixture.writer.sync_witness().unwrap();
     assert_eq!(fixture.writer.wal.stats().idle_syncs, before + 1);
-    assert_eq!(fixture.poll().step, WriterAction::Wait(None));
+    assert_eq!(fixture.poll().step, LogWriterAction::Wait(None));
 }
 
 #[test]
@@ -390,8 +392,8 @@ fn an_idle_log_writer_purges_obsolete_segments_after_its_last_sync() {
         fixture.run_until_idle();
     }
     let before = fixture.segment_count();
-    fixture.now += IDLE_SYNC_DELAY;
-    assert_eq!(fixture.poll().step, WriterAction::SyncWitness);
+    fixture.now += IDLE_LOG_SYNC_DELAY;
+    assert_eq!(fixture.poll().step, LogWriterAction::SyncWitness);
     fixture.writer.sync_witness().unwrap();
     let purge = fixture.poll().chore.expect("the OPEN is durable now");
     fixture.run_chore(purge);
@@ -423,26 +425,26 @@ fn a_graceful_stop_of_the_log_writer_syncs_all_queued_batches() {
     fixture.submit_hard_state(1);
     // More bytes than fit into one write.
     (0..3).for_each(|_| fixture.submit_entry(1_500));
-    fixture.send_command(WriterCommand::Stop);
+    fixture.send_command(LogWriterCommand::Stop);
     let mut steps = Vec::new();
-    while steps.last() != Some(&WriterAction::End) {
-        let WriterOutput { chore, step, .. } = fixture.poll();
+    while steps.last() != Some(&LogWriterAction::End) {
+        let LogWriterOutput { chore, step, .. } = fixture.poll();
         assert!(chore.is_none(), "a stopping writer starts no chore");
         match step {
-            WriterAction::Sync => drop(fixture.sync()),
-            WriterAction::SyncWitness => fixture.writer.sync_witness().unwrap(),
-            WriterAction::Wait(_) | WriterAction::End => {}
+            LogWriterAction::Sync => drop(fixture.sync()),
+            LogWriterAction::SyncWitness => fixture.writer.sync_witness().unwrap(),
+            LogWriterAction::Wait(_) | LogWriterAction::End => {}
         }
         steps.push(step);
     }
     assert_eq!(
         steps,
         [
-            WriterAction::Sync,
-            WriterAction::Sync,
-            WriterAction::Sync,
-            WriterAction::SyncWitness,
-            WriterAction::End
+            LogWriterAction::Sync,
+            LogWriterAction::Sync,
+            LogWriterAction::Sync,
+            LogWriterAction::SyncWitness,
+            LogWriterAction::End
         ]
     );
     let disk = fixture.fs.cut(model::Cut::LoseAll);

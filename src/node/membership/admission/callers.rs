@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Admission, HandshakeRefusal, RefusalCause};
+use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
 use crate::node::host::MembershipEffects;
 use crate::node::membership::Membership;
 use crate::node::membership::peers::PeerHandshake;
@@ -18,14 +18,14 @@ const DIALLED_CLUSTER_TTL_TICKS: u64 = 2_000;
 /// The clusters that an empty node has dialled lately, and at which tick.
 pub(in crate::node::membership) type DialledClusters = BTreeMap<ClusterUuid, u64>;
 
-impl Admission {
+impl PeerAdmission {
     /// Refuses a call to this node, if that is empty, from a cluster that does not have it as a member.
     pub(super) fn check_inbound_peer(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let is_unlisted = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
         if self.log.has_log() || contact.hello().origin_bits().is_none() || !is_unlisted {
             return Ok(());
         }
-        Err(RefusalCause::Uninvited.with_message(format!(
+        Err(HandshakeRefusalCause::Uninvited.with_message(format!(
             "node {} is empty, and no member of the cluster of node {}: it joins that cluster only if it finds it at an address in \
              `NodeOptions::join`",
             self.local.hello.node, contact.id
@@ -40,7 +40,7 @@ impl Admission {
         let is_decided =
             !self.log.has_log() && !self.dialled_clusters.is_empty() && contact.dialled_address.is_none();
         match contact.handshake.cluster_id().filter(|id| is_decided && !self.dialled_clusters.contains_key(id)) {
-            Some(id) => Err(RefusalCause::OtherCluster.with_message(format!(
+            Some(id) => Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
                 "node {} is empty, and finds another cluster at its addresses than that of node {} (cluster {id})",
                 self.local.hello.node, contact.id
             ))),
@@ -49,7 +49,7 @@ impl Admission {
     }
 
     /// Whether this node must learn who answers each dial, also where it makes no connection of it.
-    pub fn checks_every_address(&self) -> bool {
+    pub fn must_identify_every_dialled_peer(&self) -> bool {
         !self.log.has_log() || self.is_restored_sole_voter() || self.has_restored_caller
     }
 }

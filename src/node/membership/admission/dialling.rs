@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raftmap_storage::types::NodeId;
 
-use super::Admission;
+use super::PeerAdmission;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{ANY_DISK, Address};
 
@@ -12,7 +12,7 @@ pub(in crate::node::membership) fn can_be_dialled(address: &Address) -> bool {
     address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
 }
 
-impl Admission {
+impl PeerAdmission {
     /// The addresses of each member, in the order in which they are dialled. Without a log: those of the command line.
     pub fn addresses_to_dial(&self) -> BTreeMap<NodeId, Vec<&Address>> {
         let (configured, configuration) = (&self.local.peers, &self.log.newest);

@@ -8,17 +8,17 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::{Admission, HandshakeRefusal, RefusalCause};
+use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
 use crate::node::membership::peers::PeerHandshake;
 use crate::raft::membership::configuration::LOST_DISK;
 use crate::wire::hello::DiskIdPrefix;
 
-impl Admission {
+impl PeerAdmission {
     /// Refuses a handshake that fences this node, or would if it had no leader.
     pub(super) fn check_fencing(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let (own, peer) = (self.local.hello.node, contact.id);
         if self.is_restored_successor(contact) {
-            return Err(RefusalCause::Successor.with_message(self.superseded_message(peer)));
+            return Err(HandshakeRefusalCause::Successor.with_message(self.superseded_message(peer)));
         }
         let why = if self.is_stale_sole_voter(contact) {
             format!(
@@ -41,7 +41,7 @@ impl Admission {
         } else {
             return Ok(());
         };
-        Err(RefusalCause::Fenced.with_message(why))
+        Err(HandshakeRefusalCause::Fenced.with_message(why))
     }
 
     /// Why this node is fenced for a member of the cluster that was restored from its own.

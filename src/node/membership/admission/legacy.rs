@@ -2,7 +2,7 @@
 //! hello of versions 0.1.0 and 0.2.0. Released versions rely on these checks.
 //!
 //! A hello has 19 bits of its log's origin (the hash of its first entry), and the disk id by which the sender knows the receiver
-//! ([`Hello::with_receiver_disk`]). If one side does not know the other's disk id, the other's data directory was replaced. If neither knows
+//! ([`MemberHello::with_receiver_disk`]). If one side does not know the other's disk id, the other's data directory was replaced. If neither knows
 //! the other's, a data directory of another cluster has come back.
 //!
 //! Version 0.1.0 remembered no disk ids. With a log of that version, each initial member counts as last seen with the disk id
@@ -10,30 +10,30 @@
 
 use raftmap_storage::types::Index;
 
-use super::{Admission, HandshakeRefusal, RefusalCause};
-use crate::node::membership::files::{PeerStart, PeerStarts};
+use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
+use crate::node::membership::files::{PeerStartRecord, PeerStartRecords};
 use crate::raft::membership::configuration::LOST_DISK;
 use crate::raft::{Incarnation, Raft};
-use crate::wire::hello::{DiskIdPrefix, Hello};
+use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 /// Whether both logs may be of one cluster.
 pub(in crate::node::membership) fn check_same_cluster(
-    admission: &Admission,
-    ours: &Hello,
-    theirs: &Hello,
+    admission: &PeerAdmission,
+    ours: &MemberHello,
+    theirs: &MemberHello,
 ) -> Result<(), HandshakeRefusal> {
     let (peer, log) = (theirs.node, &admission.log);
-    let only_joins = |hello: &Hello| !hello.has_log() && hello.protocol_min.has_dynamic_membership();
+    let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min.has_dynamic_membership();
     match (ours.origin_bits(), theirs.origin_bits()) {
         (Some(one), Some(other)) if one == other => return Ok(()),
         (Some(_), Some(_)) => {
-            return Err(RefusalCause::OtherCluster.with_message(format!(
+            return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
                 "node {peer} has the log of another cluster, and nothing of it was touched: one of the two was started in the wrong \
                  directory, or with the wrong addresses"
             )));
         }
         (None, None) if ours.bootstrap != theirs.bootstrap && !only_joins(ours) && !only_joins(theirs) => {
-            return Err(RefusalCause::Incompatible.with_message(format!(
+            return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
                 "the nodes were started with different bootstrap settings: ours {}; node {peer}'s {}",
                 ours.readable_settings(),
                 theirs.readable_settings()
@@ -43,7 +43,7 @@ pub(in crate::node::membership) fn check_same_cluster(
         (None | Some(_), _) => {}
     }
     if theirs.has_log() && theirs.origin_bits().is_none() && log.committed.era > 0 {
-        return Err(RefusalCause::OtherCluster.with_message(format!(
+        return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
             "this cluster was restored, and node {peer} has a log from before, or of another cluster; nothing of it was touched"
         )));
     }
@@ -53,20 +53,20 @@ pub(in crate::node::membership) fn check_same_cluster(
     if has_begun_anew || has_foreign_log(admission, theirs) {
         // An initial member that never connected may have the other log, and only a cluster id tells it from a late member.
         let stops = has_begun_anew && log.cluster_id.is_none();
-        return Err(if stops { RefusalCause::Indistinguishable } else { RefusalCause::OtherCluster }.with_message(format!(
+        return Err(if stops { HandshakeRefusalCause::Indistinguishable } else { HandshakeRefusalCause::OtherCluster }.with_message(format!(
             "node {peer} on disk {} has a log that is not of this cluster: it was started with an empty directory and \
              bootstrapped another cluster; stop it, then start it with its volume, or with a new directory and `NodeOptions::join`",
             DiskIdPrefix::of(theirs.disk)
         )));
     }
     conflicting_histories_message(before, ours, theirs)
-        .map_or(Ok(()), |message| Err(RefusalCause::OtherCluster.with_message(message)))
+        .map_or(Ok(()), |message| Err(HandshakeRefusalCause::OtherCluster.with_message(message)))
 }
 
 /// Whether an initial member has bootstrapped a second log in another data directory, while no configuration has disk ids yet.
 /// Under protocol 2 a replacement directory cannot get such a log in any other way.
-fn has_bootstrapped_again(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> bool {
-    let is_level_1 = |hello: &Hello| {
+fn has_bootstrapped_again(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
+    let is_level_1 = |hello: &MemberHello| {
         hello.protocol_max.has_dynamic_membership() && hello.has_log() && hello.origin_bits().is_none()
     };
     let has_moved = before.is_some_and(|before| before.disk != theirs.disk);
@@ -75,14 +75,18 @@ fn has_bootstrapped_again(before: Option<PeerStart>, ours: &Hello, theirs: &Hell
 
 /// Whether another log was bootstrapped in a data directory that this node's configuration does not name. After a restart a node
 /// does not know which configuration is committed, so the newest counts.
-fn has_foreign_log(admission: &Admission, theirs: &Hello) -> bool {
+fn has_foreign_log(admission: &PeerAdmission, theirs: &MemberHello) -> bool {
     let newest = &admission.log.newest;
     let is_named = newest.names(Incarnation { id: theirs.node, disk: theirs.disk });
     newest.cluster_id().is_some_and(|id| theirs.has_log() && !is_named && !theirs.matches_cluster_id(id))
 }
 
 /// The refusal's text, if each node knows the other by another disk id: they cannot be members of one cluster.
-fn conflicting_histories_message(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> Option<String> {
+fn conflicting_histories_message(
+    before: Option<PeerStartRecord>,
+    ours: &MemberHello,
+    theirs: &MemberHello,
+) -> Option<String> {
     let (before, knows) =
         (before?.disk, theirs.receiver_disk().filter(|disk| *disk != DiskIdPrefix::of(LOST_DISK))?);
     let (here, there) = (DiskIdPrefix::of(ours.disk), DiskIdPrefix::of(theirs.disk));
@@ -101,9 +105,9 @@ fn conflicting_histories_message(before: Option<PeerStart>, ours: &Hello, theirs
 
 /// The warning for a peer whose disk id or boot counter has changed in a way that puts data at risk.
 pub(in crate::node::membership) fn directory_change_warning(
-    before: PeerStart,
-    ours: &Hello,
-    theirs: &Hello,
+    before: PeerStartRecord,
+    ours: &MemberHello,
+    theirs: &MemberHello,
 ) -> Option<String> {
     let known = DiskIdPrefix::of(before.disk);
     // The configuration tells each side which data directory of a member is valid.
@@ -134,10 +138,10 @@ pub(in crate::node::membership) fn directory_change_warning(
 /// The peer incarnations to start with. A log at cluster version 1 that has had a leader, remembers no peer and has no cluster id
 /// was written by version 0.1.0.
 pub(in crate::node::membership) fn initial_peer_starts(
-    remembered: PeerStarts,
+    remembered: PeerStartRecords,
     has_cluster_id: bool,
     raft: &Raft,
-) -> PeerStarts {
+) -> PeerStartRecords {
     let (configuration, status) = (raft.configuration(), raft.status());
     if !remembered.is_empty()
         || has_cluster_id
@@ -147,5 +151,7 @@ pub(in crate::node::membership) fn initial_peer_starts(
         return remembered;
     }
     let others = configuration.members.keys().filter(|id| **id != status.id);
-    others.map(|id| (*id, PeerStart { disk: LOST_DISK, boot: 0, memory: None, disk_space: None })).collect()
+    others
+        .map(|id| (*id, PeerStartRecord { disk: LOST_DISK, boot: 0, memory: None, disk_space: None }))
+        .collect()
 }

@@ -38,11 +38,12 @@ impl TestNode {
     }
 
     fn finish_probe(&mut self, at: &Address, by: Option<(u64, u8, ClusterUuid)>) {
-        let responder =
-            by.map_or(ProbeResult::Unreachable("silence".into()), |(id, on, cluster)| ProbeResult::Node {
+        let responder = by.map_or(AddressProbeResult::Unreachable("silence".into()), |(id, on, cluster)| {
+            AddressProbeResult::Node {
                 incarnation: Incarnation { id: NodeId(id), disk: disk(on) },
                 cluster_id: Some(cluster),
-            });
+            }
+        });
         self.membership.on_probe_finished(at.clone(), responder, &mut self.host);
     }
 

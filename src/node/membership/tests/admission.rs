@@ -12,7 +12,7 @@ fn nodes_with_different_cluster_ids_refuse_each_others_handshakes() {
         let (mut one, mut other) = (ours.start(), theirs.start());
         assert_eq!([one.accept(&other), other.accept(&one)], [expected; 2]);
     };
-    let refused = Some(RefusalCause::OtherCluster);
+    let refused = Some(HandshakeRefusalCause::OtherCluster);
     check(voter(1), voter(2), None);
     check(voter(1), NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_B, THREE_VOTERS)), refused);
     check(
@@ -126,7 +126,7 @@ fn a_duplicate_process_suspends_itself_if_it_has_a_new_address_or_has_just_start
         let mut node = second.start();
         assert_eq!(
             node.accept(&node_connected_to(peer, &first)),
-            stands_back.then_some(RefusalCause::SecondProcess)
+            stands_back.then_some(HandshakeRefusalCause::SecondProcess)
         );
         assert_eq!(node.admission().is_suspended_as_duplicate(), stands_back);
         assert_eq!(
@@ -149,7 +149,7 @@ fn a_copied_node_that_advertises_the_originals_address_suspends_itself() {
     let mut copy = NodeSetup { process: 99, is_in_startup_check: true, ..voter(1) }.start();
     assert_eq!(
         copy.accept_seen_at(moved_address(1), &node_connected_to(voter(2), &voter(1))),
-        Some(RefusalCause::SecondProcess)
+        Some(HandshakeRefusalCause::SecondProcess)
     );
     assert!(copy.membership.is_held_in_startup_check(&copy.raft));
 }
@@ -175,9 +175,9 @@ fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
     let (mut copy, free) = (voter(1).copied_elsewhere().start(), voter(3).start());
     let mut taken = node_connected_to(voter(2), &voter(1));
     assert_eq!(copy.accept(&free), None);
-    assert_eq!(copy.accept(&taken), Some(RefusalCause::SecondProcess));
+    assert_eq!(copy.accept(&taken), Some(HandshakeRefusalCause::SecondProcess));
     assert_eq!(copy.host.disconnected, [NodeId(3)]);
-    assert_eq!(copy.accept(&free), Some(RefusalCause::Suspended));
+    assert_eq!(copy.accept(&free), Some(HandshakeRefusalCause::Suspended));
     assert!(!copy.membership.accepts_messages_from(NodeId(2)));
     assert!(copy.membership.wait_reason(&copy.raft).unwrap().contains("runs twice"));
     taken.deliver_event(PeerEvent::Disconnected(NodeId(1)));
@@ -188,7 +188,10 @@ fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
 #[test]
 fn a_duplicate_process_resumes_once_a_voters_refusal_has_expired() {
     let mut copy = voter(1).copied_elsewhere().start();
-    assert_eq!(copy.accept(&node_connected_to(voter(2), &voter(1))), Some(RefusalCause::SecondProcess));
+    assert_eq!(
+        copy.accept(&node_connected_to(voter(2), &voter(1))),
+        Some(HandshakeRefusalCause::SecondProcess)
+    );
     copy.tick(1_999);
     assert!(!copy.membership.accepts_messages_from(NodeId(3)));
     copy.tick(1);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::node::membership::bootstrap::{BootstrapDecision, decide_bootstrap};
 use crate::node::membership::peers::ConnectionState;
-use crate::wire::cluster::{BootstrapState, InitRequest, InitialMember};
+use crate::wire::cluster::{BootstrapState, ClusterInitRequest, InitialMember};
 
 const BEFORE_DEADLINE: bool = false;
 const AFTER_DEADLINE: bool = true;
@@ -164,7 +164,7 @@ fn no_node_bootstraps_beside_an_empty_peer_that_knows_of_a_cluster() {
 fn peers_of_release_0_1_do_not_count_towards_the_majority_for_a_bootstrap() {
     let released = |id| {
         let hello =
-            Hello { features: 0, ..NodeSetup::at_version_1(id).with_max_protocol(1).handshake().hello };
+            MemberHello { features: 0, ..NodeSetup::at_version_1(id).with_max_protocol(1).handshake().hello };
         Handshake { hello, extension: None }
     };
     check_decision(3, &[released(2), released(3)], BEFORE_DEADLINE, await_upgrade(&[2, 3]));
@@ -215,7 +215,7 @@ fn an_empty_node_that_meets_a_cluster_records_the_cluster_and_waits_for_a_leader
         let (mut node, other) = (setup.start(), member(2).start());
         match dials {
             true => assert_eq!(node.dial(&other), None),
-            false => assert_eq!(node.accept(&other), Some(RefusalCause::Uninvited)),
+            false => assert_eq!(node.accept(&other), Some(HandshakeRefusalCause::Uninvited)),
         }
         assert!(node.host.files.contains(&StateFile::Cluster(ClusterRecord::default())));
         assert_eq!(node.membership.bootstrap_state(&node.raft), BootstrapState::AwaitsLeader);
@@ -224,7 +224,7 @@ fn an_empty_node_that_meets_a_cluster_records_the_cluster_and_waits_for_a_leader
 
 #[test]
 fn join_addresses_a_cluster_file_or_quarantined_files_prevent_a_bootstrap() {
-    let quarantine = Some(Quarantine { cluster_id: None, lineage: None });
+    let quarantine = Some(QuarantinedFiles { cluster_id: None, lineage: None });
     let repaired = NodeSetup {
         recovered: RecoveredMembership { quarantine, ..RecoveredMembership::default() },
         ..NodeSetup::empty(1)
@@ -248,7 +248,7 @@ fn join_addresses_a_cluster_file_or_quarantined_files_prevent_a_bootstrap() {
 fn quarantined_files_are_deleted_only_once_the_node_votes_in_the_same_cluster_again() {
     let check = |cluster_id, voters: &[(u64, u8)], is_deleted| {
         let recovered = RecoveredMembership {
-            quarantine: Some(Quarantine { cluster_id, lineage: None }),
+            quarantine: Some(QuarantinedFiles { cluster_id, lineage: None }),
             ..RecoveredMembership::default()
         };
         let mut node = NodeSetup {
@@ -265,12 +265,12 @@ fn quarantined_files_are_deleted_only_once_the_node_votes_in_the_same_cluster_ag
     check(Some(CLUSTER_A), &[(1, 7), (2, 2), (3, 3)], false);
 }
 
-fn init_request(members: &[(u64, u8)]) -> InitRequest {
+fn init_request(members: &[(u64, u8)]) -> ClusterInitRequest {
     let member = |&(id, on): &(u64, u8)| InitialMember {
         incarnation: Incarnation { id: NodeId(id), disk: disk(on) },
         address: address(id),
     };
-    InitRequest { members: members.iter().map(member).collect() }
+    ClusterInitRequest { members: members.iter().map(member).collect() }
 }
 
 impl TestNode {
@@ -330,7 +330,7 @@ fn init_bootstraps_a_sole_voter_that_serves_no_client_yet_even_after_a_crash() {
     restarted.tick(1);
     for mut node in [asked, restarted] {
         assert_eq!(node.raft.configuration().membership().voters, [NodeId(1)].into());
-        assert_eq!(node.membership.not_serving_reason(&node.raft), Some(NotServing::Initializing));
+        assert_eq!(node.membership.not_serving_reason(&node.raft), Some(NotServingReason::Initializing));
         assert!(node.request_init(&[(1, 1), (4, 4)]).is_err());
     }
 }

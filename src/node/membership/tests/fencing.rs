@@ -2,15 +2,18 @@
 
 use super::*;
 
-const FENCED: Option<RefusalCause> = Some(RefusalCause::Fenced);
-const REFUSED: Option<RefusalCause> = Some(RefusalCause::OtherCluster);
-const ADMITTED: Option<RefusalCause> = None;
+const FENCED: Option<HandshakeRefusalCause> = Some(HandshakeRefusalCause::Fenced);
+const REFUSED: Option<HandshakeRefusalCause> = Some(HandshakeRefusalCause::OtherCluster);
+const ADMITTED: Option<HandshakeRefusalCause> = None;
 
 #[track_caller]
-fn check_dial(ours: &NodeSetup, theirs: &NodeSetup, expected: Option<RefusalCause>) {
+fn check_dial(ours: &NodeSetup, theirs: &NodeSetup, expected: Option<HandshakeRefusalCause>) {
     let mut node = ours.start();
     assert_eq!(node.dial(&theirs.start()), expected);
-    assert_eq!(node.is_fenced(), matches!(expected, Some(RefusalCause::Fenced | RefusalCause::Successor)));
+    assert_eq!(
+        node.is_fenced(),
+        matches!(expected, Some(HandshakeRefusalCause::Fenced | HandshakeRefusalCause::Successor))
+    );
 }
 
 #[test]
@@ -106,7 +109,7 @@ fn restored_from(parent: ClusterUuid) -> NodeSetup {
 #[test]
 fn a_leaderless_member_is_fenced_by_a_restored_copy_of_its_cluster_at_a_voters_address() {
     let ours = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS));
-    check_dial(&ours, &restored_from(CLUSTER_A), Some(RefusalCause::Successor));
+    check_dial(&ours, &restored_from(CLUSTER_A), Some(HandshakeRefusalCause::Successor));
     check_dial(&ours, &restored_from(ClusterUuid::from_bytes([0xCC; 16])), REFUSED);
     let trial = restored_from(CLUSTER_A).copied_elsewhere();
     // The voter's address may be a name, which the successor does not advertise.
@@ -126,11 +129,11 @@ fn a_leaderless_member_is_fenced_by_a_restored_copy_of_its_cluster_at_a_voters_a
 fn a_restored_copy_of_the_cluster_fences_a_member_only_while_the_member_has_no_leader() {
     let mut node = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
     node.follow_leader(3);
-    assert_eq!(node.dial(&restored_from(CLUSTER_A).start()), Some(RefusalCause::Successor));
+    assert_eq!(node.dial(&restored_from(CLUSTER_A).start()), Some(HandshakeRefusalCause::Successor));
     assert!(!node.is_fenced() && node.last_error_about(2).is_some());
     node.lose_leader();
     assert!(!node.is_fenced(), "it may have been a trial that has ended");
-    assert_eq!(node.dial(&restored_from(CLUSTER_A).start()), Some(RefusalCause::Successor));
+    assert_eq!(node.dial(&restored_from(CLUSTER_A).start()), Some(HandshakeRefusalCause::Successor));
     assert!(node.is_fenced());
 }
 

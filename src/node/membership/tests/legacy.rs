@@ -14,7 +14,7 @@ impl TestNode {
     }
 
     /// The latest content of `PEERS`.
-    fn stored_peers(&self) -> PeerStarts {
+    fn stored_peers(&self) -> PeerStartRecords {
         let peers =
             |file: &StateFile| if let StateFile::Peers(peers) = file { Some(peers.clone()) } else { None };
         self.host.files.iter().rev().find_map(peers).unwrap_or_default()
@@ -27,13 +27,13 @@ fn check_admitted(ours: &NodeSetup, theirs: &NodeSetup) {
 }
 
 #[track_caller]
-fn check_refused(ours: &NodeSetup, theirs: &NodeSetup, cause: RefusalCause, text: &[&str]) {
+fn check_refused(ours: &NodeSetup, theirs: &NodeSetup, cause: HandshakeRefusalCause, text: &[&str]) {
     let mut node = ours.start();
     let refusal = node.accept_release_0_2(theirs).expect_err("the hello differs");
     assert!(refusal.cause == cause && text.iter().all(|word| refusal.message.contains(word)), "{refusal:?}");
     assert_eq!(
         node.membership.fault().is_some(),
-        matches!(cause, RefusalCause::Indistinguishable | RefusalCause::Fenced)
+        matches!(cause, HandshakeRefusalCause::Indistinguishable | HandshakeRefusalCause::Fenced)
     );
 }
 
@@ -49,7 +49,7 @@ fn initial_members_must_have_equal_bootstrap_settings_and_joining_members_need_n
         check_refused(
             &ours,
             &differing(NodeSetup::empty(2)),
-            RefusalCause::Incompatible,
+            HandshakeRefusalCause::Incompatible,
             &["ours terms 0;", "2's terms 4"],
         );
         check_admitted(&ours, &differing(NodeSetup::joiner(2)));
@@ -74,10 +74,15 @@ fn a_peer_whose_log_has_another_origin_is_refused() {
     check_refused(
         &ours,
         &NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_B, THREE_VOTERS)),
-        RefusalCause::OtherCluster,
+        HandshakeRefusalCause::OtherCluster,
         &["log of another cluster"],
     );
-    check_refused(&ours, &protocol_1_member(2), RefusalCause::Incompatible, &["upgrade the older one"]);
+    check_refused(
+        &ours,
+        &protocol_1_member(2),
+        HandshakeRefusalCause::Incompatible,
+        &["upgrade the older one"],
+    );
 }
 
 /// Release 0.2.0 announces protocol 3 if its log has that cluster version, and cannot read a span.
@@ -95,13 +100,13 @@ fn a_member_of_release_0_2_is_refused_at_cluster_version_3_despite_its_claimed_p
     check_refused(
         &third(1),
         &third(2),
-        RefusalCause::Incompatible,
+        HandshakeRefusalCause::Incompatible,
         &["cluster version 3", "node 2 is too old"],
     );
     check_refused(
         &third(1),
         &NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_A, THREE_VOTERS)),
-        RefusalCause::Incompatible,
+        HandshakeRefusalCause::Incompatible,
         &["upgrade the older one"],
     );
 }
@@ -137,7 +142,7 @@ fn a_restored_cluster_refuses_a_peer_with_a_log_of_cluster_version_1() {
         1,
         Configuration { era: 1, ..configuration_with_disks(CLUSTER_A, THREE_VOTERS) },
     );
-    check_refused(&ours, &NodeSetup::at_version_1(2), RefusalCause::OtherCluster, &["was restored"]);
+    check_refused(&ours, &NodeSetup::at_version_1(2), HandshakeRefusalCause::OtherCluster, &["was restored"]);
     check_admitted(&ours, &NodeSetup::empty(2));
 }
 
@@ -157,10 +162,15 @@ fn a_member_whose_configuration_has_disk_ids_refuses_a_peer_that_bootstrapped_ag
     check_refused(
         &ours,
         &NodeSetup::at_version_1(2).on_disk(4),
-        RefusalCause::OtherCluster,
+        HandshakeRefusalCause::OtherCluster,
         &["bootstrapped another"],
     );
-    check_refused(&ours, &replaced(CLUSTER_B), RefusalCause::OtherCluster, &["bootstrapped another"]);
+    check_refused(
+        &ours,
+        &replaced(CLUSTER_B),
+        HandshakeRefusalCause::OtherCluster,
+        &["bootstrapped another"],
+    );
 }
 
 #[test]
@@ -169,11 +179,11 @@ fn an_initial_member_that_returns_with_a_log_in_a_new_data_directory_is_refused(
         (NodeSetup::at_version_1(1).with_known_peer(3, 3), NodeSetup::at_version_1(3).on_disk(4));
     check_admitted(&NodeSetup::at_version_1(1), &anew); // it comes late
     check_admitted(&ours, &protocol_1_member(3).on_disk(4)); // version 0.1.0 begins without asking
-    check_refused(&ours, &anew, RefusalCause::Indistinguishable, &["bootstrapped another"]);
+    check_refused(&ours, &anew, HandshakeRefusalCause::Indistinguishable, &["bootstrapped another"]);
     check_refused(
         &ours.with_cluster_id(CLUSTER_A),
         &anew,
-        RefusalCause::OtherCluster,
+        HandshakeRefusalCause::OtherCluster,
         &["bootstrapped another"],
     );
 }
@@ -185,7 +195,7 @@ fn the_last_member_is_not_fenced_by_a_removed_member_of_its_own_cluster() {
         NodeSetup { recovered, ..NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[(1, 1)])) };
     let member = |cluster| NodeSetup::at_version_2(2, configuration_with_disks(cluster, &[(1, 7), (2, 2)]));
     check_admitted(&ours, &member(CLUSTER_A));
-    check_refused(&ours, &member(CLUSTER_B), RefusalCause::Fenced, &["began a new log alone"]);
+    check_refused(&ours, &member(CLUSTER_B), HandshakeRefusalCause::Fenced, &["began a new log alone"]);
 }
 
 #[test]
@@ -220,7 +230,7 @@ fn peers_that_know_each_other_by_other_disk_ids_are_refused_with_all_four_ids() 
     check_refused(
         &ours,
         &theirs,
-        RefusalCause::OtherCluster,
+        HandshakeRefusalCause::OtherCluster,
         &["01010101", "03030303", "07070707", "08080808"],
     );
 }
@@ -245,7 +255,7 @@ fn a_peers_latest_disk_id_is_remembered_across_a_restart() {
         assert_eq!(node.last_error_about(3).is_some(), is_reported);
         assert_eq!(
             node.stored_peers(),
-            [(NodeId(3), PeerStart { disk: disk(on), boot, memory: None, disk_space: None })].into()
+            [(NodeId(3), PeerStartRecord { disk: disk(on), boot, memory: None, disk_space: None })].into()
         );
     }
     let again = NodeSetup {
@@ -256,7 +266,7 @@ fn a_peers_latest_disk_id_is_remembered_across_a_restart() {
     check_refused(
         &again,
         &protocol_1_member(3).on_disk(7).with_known_peer(1, 8),
-        RefusalCause::OtherCluster,
+        HandshakeRefusalCause::OtherCluster,
         &["two histories"],
     );
     check_admitted(&again, &protocol_1_member(3).on_disk(7));
@@ -299,7 +309,7 @@ fn errors_about_two_alternating_processes_of_one_peer_are_logged_once_each() {
 
 #[test]
 fn the_memory_limit_of_an_offline_voter_is_remembered_across_a_restart() {
-    let down = PeerStart { disk: disk(3), boot: 4, memory: Some(300 << 20), disk_space: None };
+    let down = PeerStartRecord { disk: disk(3), boot: 4, memory: Some(300 << 20), disk_space: None };
     let recovered =
         RecoveredMembership { last_starts: [(NodeId(3), down)].into(), ..RecoveredMembership::default() };
     assert_eq!(

@@ -1,7 +1,7 @@
 //! Which of two restored clusters goes on, and the encoding of what they compare.
 
 use super::*;
-use crate::kv::{LogTime, Owner, Proposal, Request, SessionId};
+use crate::kv::{LogTime, Proposal, Request, SessionId, SessionOwner};
 use crate::node::membership::files::tests::{DISK, check_golden_file};
 use crate::raft::entry::{command, span_of};
 use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
@@ -16,13 +16,13 @@ fn restored_node(id: u64, index: u64) -> NodeSetup {
     };
     let snapshot = Position::new(index, 1);
     let recovered = RecoveredMembership {
-        lineage: Some(Lineage::for_restore(&first, snapshot)),
+        lineage: Some(RestoreLineage::for_restore(&first, snapshot)),
         ..RecoveredMembership::default()
     };
     NodeSetup { committed: first, snapshot, recovered, ..NodeSetup::joiner(id) }
 }
 
-fn with_lineage(mut setup: NodeSetup, change: impl FnOnce(&mut Lineage)) -> NodeSetup {
+fn with_lineage(mut setup: NodeSetup, change: impl FnOnce(&mut RestoreLineage)) -> NodeSetup {
     setup.recovered.lineage.as_mut().map(change);
     setup
 }
@@ -36,7 +36,7 @@ fn start_as_leader(setup: &NodeSetup) -> TestNode {
     let mut node = setup.start();
     (0..2 * ELECTION_TICKS).for_each(|_| node.raft.tick());
     while node.raft.has_ready() {
-        let ready = node.raft.ready(&mut EvictedLog::new(Vec::new())).unwrap();
+        let ready = node.raft.ready(&mut EvictedLogReader::new(Vec::new())).unwrap();
         ready.batch.into_iter().for_each(|(number, _)| node.raft.on_durable(number));
         if let Some(last) = ready.committed.last() {
             node.raft.applied(last.position.index);
@@ -64,7 +64,7 @@ fn outcome(node: &TestNode) -> SiblingOutcome {
             Yields
         }
         _ if node.is_fenced() => IsFenced,
-        (_, Some(NotServing::Restored)) => {
+        (_, Some(NotServingReason::Restored)) => {
             assert!(node.membership.wait_reason(&node.raft).unwrap().contains("was restored"));
             Waits
         }
@@ -78,10 +78,10 @@ fn check_outcomes(ours: &NodeSetup, theirs: &NodeSetup, expected: [SiblingOutcom
     let after = |(is_called, dials)| {
         let (mut node, other) = (start_as_leader(ours), start_as_leader(theirs));
         if is_called {
-            assert_eq!(node.accept(&other), Some(RefusalCause::OtherCluster));
+            assert_eq!(node.accept(&other), Some(HandshakeRefusalCause::OtherCluster));
         }
         if dials {
-            assert_eq!(node.dial(&other), Some(RefusalCause::OtherCluster));
+            assert_eq!(node.dial(&other), Some(HandshakeRefusalCause::OtherCluster));
         }
         (1..=3).for_each(|id| node.deliver_event(PeerEvent::SeedAnswered(address(id))));
         outcome(&node)
@@ -129,7 +129,7 @@ fn a_restored_node_yields_to_another_restore_only_if_no_data_is_lost() {
     let (one, two) = (with_own_writes(restored_node(1, 5)), restored_node(2, 5));
     check_outcomes(&restored_node(2, 6), &one, [Serves, Waits, IsFenced]);
     let with = |recovered| NodeSetup { recovered, ..two.clone() };
-    let quarantine = Some(Quarantine { cluster_id: None, lineage: None });
+    let quarantine = Some(QuarantinedFiles { cluster_id: None, lineage: None });
     check_outcomes(
         &with(RecoveredMembership { quarantine, ..two.recovered.clone() }),
         &one,
@@ -244,7 +244,7 @@ fn an_empty_node_prefers_the_cluster_that_it_dialled_to_any_inbound_peer() {
         NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_B, &[(1, 7), (3, 7)])).on_disk(7),
     );
     let mut node = NodeSetup::joiner(3).on_disk(9).start();
-    assert_eq!(node.accept(&trial), Some(RefusalCause::Uninvited));
+    assert_eq!(node.accept(&trial), Some(HandshakeRefusalCause::Uninvited));
     assert!(node.host.files.is_empty());
     assert_eq!(node.accept(&stranger.start()), None);
     assert_eq!(
@@ -252,7 +252,7 @@ fn an_empty_node_prefers_the_cluster_that_it_dialled_to_any_inbound_peer() {
         None
     );
     assert_eq!(node.host.disconnected, [NodeId(1)]);
-    assert_eq!(node.accept(&stranger.start()), Some(RefusalCause::OtherCluster));
+    assert_eq!(node.accept(&stranger.start()), Some(HandshakeRefusalCause::OtherCluster));
     assert_eq!(
         node.accept(&NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),
         None
@@ -268,7 +268,7 @@ fn session_and_log_time_entries_do_not_count_as_writes_of_a_restored_cluster() {
         Proposal { at: LogTime(5), request }.encode_into(&mut body, &limits).unwrap();
         command(&body)
     };
-    let (owner, session) = (Owner::default(), SessionId(7));
+    let (owner, session) = (SessionOwner::default(), SessionId(7));
     let others = [Request::Tick, Request::Open { owner }, Request::Close { owner, session }].map(proposed);
     assert!(!others.into_iter().chain([no_op()]).any(is_write));
     let id = crate::kv::RequestId { session, sequence: 1, acked_below: 1 };
@@ -285,7 +285,7 @@ fn the_lineage_file_and_the_restore_info_in_a_hello_have_their_golden_bytes() {
     let lineage = restored_node(1, 5).recovered.lineage.unwrap();
     let golden =
         format!("524146544c494e4501000000{}01{}05010105fc12d941ff0000", "d1".repeat(16), "aa".repeat(16));
-    check_golden_file(&lineage.encode(DISK), &golden, Lineage::decode, (DISK, lineage));
+    check_golden_file(&lineage.encode(DISK), &golden, RestoreLineage::decode, (DISK, lineage));
 
     let base = Some(Position::new(0x0605, 7));
     let account = RestoredClusterInfo {

@@ -3,12 +3,12 @@
 use raftmap_storage::table::TableError;
 use raftmap_storage::types::{Entry, Position};
 
-use crate::kv::{ApplyError, Effect, History, Outcome, Span, StateMachine};
+use crate::kv::{ApplyError, ApplyOutcome, ChangeHistory, KeyEffect, MultiWriteSpan, StateMachine};
 use crate::node::stop::StopReason;
 use crate::raft::entry::{self, Kind};
 
 /// A batch ends once its changes have this many bytes.
-const CHANGED_BYTES_MAX: usize = 4 << 20;
+const APPLY_BATCH_CHANGED_BYTES_MAX: usize = 4 << 20;
 
 /// Entries that hold commands, and the map before them.
 #[derive(Debug)]
@@ -28,8 +28,8 @@ pub struct AppliedBatch {
     pub(in crate::node::replica) base: Position,
     pub(in crate::node::replica) map: StateMachine,
     pub(in crate::node::replica) entries: usize,
-    pub(super) outcomes: Vec<(Position, Outcome)>,
-    pub(in crate::node::replica) changes: History,
+    pub(super) outcomes: Vec<(Position, ApplyOutcome)>,
+    pub(in crate::node::replica) changes: ChangeHistory,
     pub(in crate::node::replica) span_transactions: usize,
 }
 
@@ -44,8 +44,8 @@ pub enum ApplyBatchError {
 
 /// Takes what the writes of an entry do.
 pub(super) trait WriteObserver {
-    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>);
-    fn on_outcome(&mut self, position: Position, outcome: Outcome);
+    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>);
+    fn on_outcome(&mut self, position: Position, outcome: ApplyOutcome);
 }
 
 /// Applies an entry that is a command or a span. Returns how many transactions a span has.
@@ -70,10 +70,11 @@ pub(super) fn apply_commands(
         return Ok(0);
     }
     let (count, body) = entry::span_body(&entry.payload);
-    let span = Span::decode(count, body)
+    let span = MultiWriteSpan::decode(count, body)
         .map_err(|error| ApplyBatchError::Entry(undecodable_entry_error(entry, &error)))?;
     for (position_in_batch, position) in entry::positions(entry).enumerate() {
-        let changed = |key: &[u8], effect: Effect<'_>| results.on_key_changed(position.index.0, key, effect);
+        let changed =
+            |key: &[u8], effect: KeyEffect<'_>| results.on_key_changed(position.index.0, key, effect);
         let outcome = map
             .apply_from_span(position, &span, position_in_batch, changed)
             .map_err(ApplyBatchError::Table)?;
@@ -101,7 +102,12 @@ impl ApplyBatch {
         {
             if matches!(entry::kind(&entry.payload), Ok(Kind::Span)) {
                 let (count, body) = entry::span_body(&entry.payload);
-                keys.extend(Span::decode(count, body).iter().flat_map(Span::keys).map(<[u8]>::to_vec));
+                keys.extend(
+                    MultiWriteSpan::decode(count, body)
+                        .iter()
+                        .flat_map(MultiWriteSpan::keys)
+                        .map(<[u8]>::to_vec),
+                );
             } else {
                 keys.extend(self.map.keys_changed_by(entry.payload.get(1..).unwrap_or_default()));
             }
@@ -119,33 +125,34 @@ pub(super) fn apply_to_clone<'a>(
     entries: impl IntoIterator<Item = &'a Entry>,
     tree_bytes_max: u64,
 ) -> Result<AppliedBatch, ApplyBatchError> {
-    let mut kept = BufferedResults { outcomes: Vec::new(), changes: History::new(usize::MAX), bytes: 0 };
+    let mut kept =
+        BufferedApplyResults { outcomes: Vec::new(), changes: ChangeHistory::new(usize::MAX), bytes: 0 };
     let (base, mut applied, mut span_transactions) = (map.applied(), 0, 0);
     for entry in entries {
         span_transactions += apply_commands(&mut map, entry, &mut kept)?;
         applied += 1;
-        if map.tree_bytes() >= tree_bytes_max || kept.bytes >= CHANGED_BYTES_MAX {
+        if map.tree_bytes() >= tree_bytes_max || kept.bytes >= APPLY_BATCH_CHANGED_BYTES_MAX {
             break;
         }
     }
-    let BufferedResults { outcomes, changes, .. } = kept;
+    let BufferedApplyResults { outcomes, changes, .. } = kept;
     Ok(AppliedBatch { base, map, entries: applied, outcomes, changes, span_transactions })
 }
 
 /// Results that nothing sees before the replica adopts their batch.
-struct BufferedResults {
-    outcomes: Vec<(Position, Outcome)>,
-    changes: History,
+struct BufferedApplyResults {
+    outcomes: Vec<(Position, ApplyOutcome)>,
+    changes: ChangeHistory,
     bytes: usize,
 }
 
-impl WriteObserver for BufferedResults {
-    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
-        self.bytes += key.len() + if let Effect::Stored(value) = effect { value.len() } else { 0 };
+impl WriteObserver for BufferedApplyResults {
+    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
+        self.bytes += key.len() + if let KeyEffect::Stored(value) = effect { value.len() } else { 0 };
         self.changes.record_change(index, key, effect);
     }
 
-    fn on_outcome(&mut self, position: Position, outcome: Outcome) {
+    fn on_outcome(&mut self, position: Position, outcome: ApplyOutcome) {
         self.outcomes.push((position, outcome));
     }
 }

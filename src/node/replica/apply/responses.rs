@@ -1,7 +1,7 @@
 //! Collects the responses to applied entries. Consecutive writes of a client's batches share one response, if they are of one
 //! kind.
 
-use crate::kv::BATCH_WRITES_MAX;
+use crate::kv::WRITES_PER_BATCH_MAX;
 use crate::node::replica::{ClientId, Requester};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 
@@ -24,7 +24,7 @@ impl ResponseBatcher {
         let last = self.list.last_mut().filter(|(to, _)| *to == client);
         let last = last.and_then(|(_, last)| Some((id.checked_sub(last.id)?, last.body.as_mut().ok()?)));
         let goes_on = |position_in_batch: u64, length: usize| {
-            position_in_batch == length as u64 && length < BATCH_WRITES_MAX
+            position_in_batch == length as u64 && length < WRITES_PER_BATCH_MAX
         };
         let body = match (body, last) {
             _ if !is_batched => body.clone(),

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use raftmap_storage::table::TableError;
 
-use crate::clerk::machine::{LentClock, LentMap};
-use crate::kv::{self, Growth, ReadResult, WatchResponse};
+use crate::clerk::machine::{LentMap, LentMapLogClock};
+use crate::kv::{self, FootprintGrowth, ReadResult, WatchResponse};
 use crate::node::replica::pending::{ReadWaiter, WriteOrigin};
-use crate::node::replica::{Host, Job, LatencyKind, Replica, Requester};
+use crate::node::replica::{BackgroundJob, LatencyKind, Replica, ReplicaHost, Requester};
 use crate::node::stop::chain;
 use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::TableJob;
@@ -18,12 +18,12 @@ use crate::wire::client::{Query, Refusal, ResponseBody};
 /// The requests whose reads are out, by ticket.
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct ColdReads {
-    running: BTreeMap<u64, ColdRequest>,
+    running: BTreeMap<u64, PendingColdRequest>,
     last_job_id: u64,
 }
 
 #[derive(Debug)]
-enum ColdRequest {
+enum PendingColdRequest {
     /// A query, and when it arrived.
     Query(Requester, Duration),
     /// The response to a mirror, which lacks its page. The changes are as of the clone that the page is read from.
@@ -37,20 +37,20 @@ impl ColdReads {
         self.running.len()
     }
 
-    fn add(&mut self, pending: ColdRequest) -> u64 {
+    fn add(&mut self, pending: PendingColdRequest) -> u64 {
         self.last_job_id += 1;
         self.running.insert(self.last_job_id, pending);
         self.last_job_id
     }
 
-    pub(in crate::node::replica) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl Host) {
+    pub(in crate::node::replica) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         for pending in std::mem::take(&mut self.running).into_values() {
             pending.requester().reply(Err(refusal.clone()), host);
         }
     }
 }
 
-impl ColdRequest {
+impl PendingColdRequest {
     fn requester(&self) -> Requester {
         let (Self::Query(requester, _)
         | Self::Mirror(requester, _)
@@ -65,7 +65,11 @@ impl Replica {
     }
 
     /// Starts a job for a read that the cache could not serve, or lets it wait for one.
-    pub(in crate::node::replica) fn start_cold_read(&mut self, read: ReadWaiter, host: &mut impl Host) {
+    pub(in crate::node::replica) fn start_cold_read(
+        &mut self,
+        read: ReadWaiter,
+        host: &mut impl ReplicaHost,
+    ) {
         if !self.has_idle_reader() {
             sometimes!("a cold read waited for a reader");
             return self.pending.queue_cold_read(read);
@@ -75,15 +79,15 @@ impl Replica {
         let (pending, query) = match read.query {
             Query::WatchRequest(watch) => match self.map.watch_changes(self.watches.history(), &watch) {
                 (response, Some(scan)) => {
-                    (ColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
+                    (PendingColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
                 }
                 (response, None) => {
                     return requester.reply(Ok(ResponseBody::WatchResponse(response.into())), host);
                 }
             },
-            query => (ColdRequest::Query(requester, read.arrived_at), query),
+            query => (PendingColdRequest::Query(requester, read.arrived_at), query),
         };
-        let clock = Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
+        let clock = Some(LentMapLogClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
         let state = LentMap {
             map: self.map.without_sessions(),
             snapshots: self.read_snapshots.states(),
@@ -92,7 +96,7 @@ impl Replica {
         };
         let (ticket, state) = (self.cold_reads.add(pending), state.blocking_clone_for(&query).into());
         self.counters.cold_reads += 1;
-        host.start_job(Job::Tables(TableJob::Read { job_id: ticket, state, query }));
+        host.start_job(BackgroundJob::Tables(TableJob::Read { job_id: ticket, state, query }));
     }
 
     pub(in crate::node::replica) fn on_cold_read_finished(
@@ -100,16 +104,16 @@ impl Replica {
         now: Duration,
         ticket: u64,
         result: ReadResult<Option<ResponseBody>>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         let Some(pending) = self.cold_reads.running.remove(&ticket) else { return };
         let requester = pending.requester();
         let body = match (pending, result) {
             (_, Err(error)) => Err(self.refusal_for_table_error(&error, host)),
-            (ColdRequest::Mirror(_, changes), Ok(Some(ResponseBody::Page { page, .. }))) => {
+            (PendingColdRequest::Mirror(_, changes), Ok(Some(ResponseBody::Page { page, .. }))) => {
                 Ok(ResponseBody::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
             }
-            (ColdRequest::Query(_, arrived), Ok(Some(response))) => {
+            (PendingColdRequest::Query(_, arrived), Ok(Some(response))) => {
                 host.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
                 Ok(response)
             }
@@ -123,17 +127,21 @@ impl Replica {
         &mut self,
         origin: WriteOrigin,
         request: kv::Request,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         if !self.has_idle_reader() {
             return Err(Refusal::Busy);
         }
         sometimes!("a write near the quota waited for a reader");
         let (ticket, map) = (
-            self.cold_reads.add(ColdRequest::Write(origin, request.clone().into())),
+            self.cold_reads.add(PendingColdRequest::Write(origin, request.clone().into())),
             self.map.blocking_clone(),
         );
-        host.start_job(Job::Tables(TableJob::MeasureGrowth { job_id: ticket, map: map.into(), request }));
+        host.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
+            job_id: ticket,
+            map: map.into(),
+            request,
+        }));
         Ok(())
     }
 
@@ -141,10 +149,10 @@ impl Replica {
         &mut self,
         now: Duration,
         ticket: u64,
-        result: ReadResult<Growth>,
-        host: &mut impl Host,
+        result: ReadResult<FootprintGrowth>,
+        host: &mut impl ReplicaHost,
     ) {
-        let Some(ColdRequest::Write(origin, request)) = self.cold_reads.running.remove(&ticket) else {
+        let Some(PendingColdRequest::Write(origin, request)) = self.cold_reads.running.remove(&ticket) else {
             return;
         };
         match result {
@@ -154,7 +162,7 @@ impl Replica {
     }
 
     /// The client tries again.
-    fn refusal_for_table_error(&mut self, error: &TableError, host: &mut impl Host) -> Refusal {
+    fn refusal_for_table_error(&mut self, error: &TableError, host: &mut impl ReplicaHost) -> Refusal {
         if let Some(damage) = TableDamage::from_read_error(error) {
             self.on_needed_block_damaged(damage, host);
             sometimes!("a cold read met damage");

@@ -10,34 +10,34 @@
 
 use raftmap_storage::types::Index;
 
-use crate::clerk::machine::{LentClock, LentMap};
-use crate::node::replica::expiry::CLOCK_STEP_MAX;
-use crate::node::replica::{Host, Replica};
+use crate::clerk::machine::{LentMap, LentMapLogClock};
+use crate::node::replica::expiry::LOG_CLOCK_STEP_MAX;
+use crate::node::replica::{Replica, ReplicaHost};
 use crate::raft::RoleKind;
 
 /// What the replica remembers of the current loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::node::replica) struct MapLoan {
-    conditions: LoanConditions,
+pub(in crate::node::replica) struct LentMapState {
+    conditions: LentMapConditions,
     /// The revision of the read snapshots.
     read_snapshots_revision: u64,
-    clock: Option<LentClock>,
+    clock: Option<LentMapLogClock>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct LoanConditions {
+struct LentMapConditions {
     applied: Index,
     is_linearizable: bool,
 }
 
 impl Replica {
     /// The terms on which the map could be lent now.
-    fn loan_conditions(&self) -> Option<LoanConditions> {
+    fn lent_map_conditions(&self) -> Option<LentMapConditions> {
         let (applied, state) = (self.map.applied(), self.raft.soft_state());
         if self.check_fault().is_err()
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index
-            || self.awaits_cleanup()
+            || self.awaits_startup_cleanup()
             || self.awaits_repair()
         {
             return None;
@@ -47,7 +47,7 @@ impl Replica {
             && applied.term == state.term
             && (applied.index == self.raft.commit_index() || self.is_sole_member_with_backlog())
             && self.membership.not_serving_reason(&self.raft).is_none();
-        Some(LoanConditions { applied: applied.index, is_linearizable })
+        Some(LentMapConditions { applied: applied.index, is_linearizable })
     }
 
     /// Whether entries wait for the disk that no other node has. A member that was just removed may have shown some.
@@ -59,20 +59,23 @@ impl Replica {
 
     /// Whether the applied state is linearizable as it is.
     pub(super) fn applied_state_is_linearizable(&self) -> bool {
-        self.loan_conditions().is_some_and(|terms| terms.is_linearizable)
+        self.lent_map_conditions().is_some_and(|terms| terms.is_linearizable)
     }
 
     /// Lends the map if it may be lent, or brings the loan up to date.
-    pub(in crate::node::replica) fn lend_map(&mut self, host: &mut impl Host) {
+    pub(in crate::node::replica) fn lend_map(&mut self, host: &mut impl ReplicaHost) {
         let has_clock = self.soft_state.role == RoleKind::Leader && self.map.ttls_len() > 0;
-        let clock = has_clock.then(|| LentClock {
+        let clock = has_clock.then(|| LentMapLogClock {
             log_time: self.expiry.latest(),
             runs_for: self.private_time.as_ref().and(self.time_until_expiry_check()).unwrap_or_default()
-                + CLOCK_STEP_MAX,
+                + LOG_CLOCK_STEP_MAX,
         });
         let read_snapshots_revision = self.read_snapshots.revision();
-        let loan =
-            self.loan_conditions().map(|conditions| MapLoan { conditions, read_snapshots_revision, clock });
+        let loan = self.lent_map_conditions().map(|conditions| LentMapState {
+            conditions,
+            read_snapshots_revision,
+            clock,
+        });
         if std::mem::replace(&mut self.map_loan, loan) != loan {
             host.lend_map(loan.map(|loan| LentMap {
                 map: self.map.without_sessions(),
@@ -83,15 +86,15 @@ impl Replica {
         }
     }
 
-    pub(in crate::node::replica) fn withdraw_lent_map(&mut self, host: &mut impl Host) {
+    pub(in crate::node::replica) fn withdraw_lent_map(&mut self, host: &mut impl ReplicaHost) {
         if self.map_loan.take().is_some() {
             host.lend_map(None);
         }
     }
 
     /// Withdraws a loan whose terms no longer hold.
-    pub(in crate::node::replica) fn withdraw_map_if_outdated(&mut self, host: &mut impl Host) {
-        if self.map_loan.is_some_and(|loan| Some(loan.conditions) != self.loan_conditions()) {
+    pub(in crate::node::replica) fn withdraw_map_if_outdated(&mut self, host: &mut impl ReplicaHost) {
+        if self.map_loan.is_some_and(|loan| Some(loan.conditions) != self.lent_map_conditions()) {
             self.withdraw_lent_map(host);
         }
     }

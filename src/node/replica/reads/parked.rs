@@ -8,13 +8,13 @@ use crate::kv::WatchRequest;
 use crate::node::replica::{ClientId, Requester};
 
 /// Prefixes are truncated to this length, which bounds the lookups per write.
-const INDEXED_PREFIX_BYTES_MAX: usize = 64;
+const WATCH_INDEX_PREFIX_BYTES_MAX: usize = 64;
 /// Maximum number of watch requests that one connection may have waiting. Further ones are refused with `Busy`.
-const PARKED_PER_CLIENT_MAX: usize = 16_384;
+const PARKED_WATCHES_PER_CLIENT_MAX: usize = 16_384;
 /// Maximum bytes of all parked requests. Overflow is refused with `Busy`.
-const PARKED_BYTES_MAX: usize = 64 << 20;
+const PARKED_WATCH_BYTES_MAX: usize = 64 << 20;
 /// The memory of a request, besides its keys.
-const REQUEST_OVERHEAD_BYTES: usize = 512;
+const PARKED_WATCH_OVERHEAD_BYTES: usize = 512;
 
 /// The tick at which a request times out, and its sequence number.
 type ParkedId = (u64, u64);
@@ -34,7 +34,7 @@ pub(super) struct ParkedWatches {
     by_prefix: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<ParkedId>>>,
     /// Watch requests whose wait has ended, and that are still to be answered.
     woken: VecDeque<ParkedWatch>,
-    /// How many watch requests each connection has waiting, parked or woken. `PARKED_PER_CLIENT_MAX` bounds each count.
+    /// How many watch requests each connection has waiting, parked or woken. `PARKED_WATCHES_PER_CLIENT_MAX` bounds each count.
     count_by_client: BTreeMap<ClientId, usize>,
     bytes: usize,
     ticks: u64,
@@ -48,9 +48,11 @@ impl ParkedWatches {
 
     /// Parks a request for at most `ticks`. `false`: there is no room for it.
     pub(super) fn park(&mut self, requester: Requester, watch: Box<WatchRequest>, ticks: u32) -> bool {
-        let is_greedy =
-            self.count_by_client.get(&requester.client).is_some_and(|count| *count >= PARKED_PER_CLIENT_MAX);
-        if is_greedy || self.bytes + request_bytes(&watch) > PARKED_BYTES_MAX {
+        let is_greedy = self
+            .count_by_client
+            .get(&requester.client)
+            .is_some_and(|count| *count >= PARKED_WATCHES_PER_CLIENT_MAX);
+        if is_greedy || self.bytes + request_bytes(&watch) > PARKED_WATCH_BYTES_MAX {
             return false;
         }
         *self.count_by_client.entry(requester.client).or_default() += 1;
@@ -128,9 +130,9 @@ impl ParkedWatches {
 
 fn indexed_prefix(watch: &WatchRequest) -> &[u8] {
     let shared = watch.keys.common_prefix();
-    shared.get(..INDEXED_PREFIX_BYTES_MAX).unwrap_or(shared)
+    shared.get(..WATCH_INDEX_PREFIX_BYTES_MAX).unwrap_or(shared)
 }
 
 fn request_bytes(watch: &WatchRequest) -> usize {
-    REQUEST_OVERHEAD_BYTES + 3 * watch.longest_key()
+    PARKED_WATCH_OVERHEAD_BYTES + 3 * watch.longest_key()
 }

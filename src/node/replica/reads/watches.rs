@@ -1,23 +1,26 @@
 //! Serves watch requests: at once if there are changes to report, otherwise when the next change is applied.
 
-use super::PAGE_COST;
+use super::SCAN_PAGE_READ_COST;
 use super::parked::{ParkedWatch, ParkedWatches};
 use crate::config::TICK;
-use crate::kv::{Effect, History, LoadedThrough, PAGE_BYTES, StateMachine, WatchRequest, WatchResponse};
-use crate::node::replica::{Host, Requester};
+use crate::kv::{
+    ChangeHistory, KeyEffect, MirrorLoadProgress, SCAN_PAGE_BYTES_MAX, StateMachine, WatchRequest,
+    WatchResponse,
+};
+use crate::node::replica::{ReplicaHost, Requester};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 
 /// The longest that a request waits for a change.
-const WAIT_MS_MAX: u32 = 10_000;
+const WATCH_WAIT_MS_MAX: u32 = 10_000;
 /// The longest that a request waits for this member to catch up: a follower learns of a commit some ticks late.
-const CATCH_UP_TIMEOUT_MS: u32 = 200;
+const WATCH_CATCH_UP_TIMEOUT_MS: u32 = 200;
 /// Scanning this many entries of history costs as much as reading one value.
-const HISTORY_ENTRIES_PER_COST: u64 = 128;
+const HISTORY_ENTRIES_PER_READ_COST_UNIT: u64 = 128;
 
 /// The latest changes of the map, and the requests that wait for the next ones.
 #[derive(Debug)]
 pub(in crate::node::replica) struct Watches {
-    history: History,
+    history: ChangeHistory,
     /// The bound of `history` from the first request on. Before that it has a quarter.
     history_bytes: usize,
     parked: ParkedWatches,
@@ -33,12 +36,12 @@ pub(super) struct WatchContext<'a> {
 
 impl Watches {
     pub(in crate::node::replica) fn new(history_bytes: usize, applied: u64) -> Self {
-        let mut history = History::new(history_bytes / 4);
+        let mut history = ChangeHistory::new(history_bytes / 4);
         history.reset_at(applied);
         Self { history, history_bytes, parked: ParkedWatches::default() }
     }
 
-    pub(in crate::node::replica) fn history(&self) -> &History {
+    pub(in crate::node::replica) fn history(&self) -> &ChangeHistory {
         &self.history
     }
 
@@ -48,7 +51,7 @@ impl Watches {
     }
 
     /// The entry at `index` has changed `key`.
-    pub(in crate::node::replica) fn on_key_changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
+    pub(in crate::node::replica) fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
         self.history.record_change(index, key, effect);
         self.parked.on_key_changed(index, key);
     }
@@ -74,10 +77,11 @@ impl Watches {
         requester: Requester,
         watch: Box<WatchRequest>,
         source: WatchContext<'_>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<usize, Box<WatchRequest>> {
         self.history.set_bytes_max(self.history_bytes);
-        if watch.through != LoadedThrough::Nothing && self.leader_may_have_older_history(&source, watch.after)
+        if watch.through != MirrorLoadProgress::Nothing
+            && self.leader_may_have_older_history(&source, watch.after)
         {
             send_watch_response(requester, Err(source.redirect), host);
             return Ok(1);
@@ -85,7 +89,7 @@ impl Watches {
         let Ok(response) = source.map.serve_watch(&self.history, &watch) else { return Err(watch) };
         let cost = response_cost(&response);
         match watch.wait_ms > 0 && response == WatchResponse::without_changes(watch.after..response.index) {
-            true => self.park(requester, watch, WAIT_MS_MAX, host),
+            true => self.park(requester, watch, WATCH_WAIT_MS_MAX, host),
             false => send_watch_response(requester, Ok(response), host),
         }
         Ok(cost)
@@ -101,9 +105,9 @@ impl Watches {
         &mut self,
         requester: Requester,
         watch: Box<WatchRequest>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
-        self.park(requester, watch, CATCH_UP_TIMEOUT_MS, host);
+        self.park(requester, watch, WATCH_CATCH_UP_TIMEOUT_MS, host);
     }
 
     fn park(
@@ -111,7 +115,7 @@ impl Watches {
         requester: Requester,
         watch: Box<WatchRequest>,
         wait_ms_max: u32,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         let ticks = watch.wait_ms.min(wait_ms_max) / TICK.as_millis() as u32;
         if !self.parked.park(requester, watch, ticks) {
@@ -124,7 +128,11 @@ impl Watches {
     }
 
     /// Answers the next request that was woken, if there is one. Returns the cost.
-    pub(super) fn answer_woken(&mut self, source: &WatchContext<'_>, host: &mut impl Host) -> Option<usize> {
+    pub(super) fn answer_woken(
+        &mut self,
+        source: &WatchContext<'_>,
+        host: &mut impl ReplicaHost,
+    ) -> Option<usize> {
         let ParkedWatch { requester, mut watch, unchanged_through } = self.parked.next_woken()?;
         if source.map.applied().index.0 < watch.after
             || self.leader_may_have_older_history(source, unchanged_through)
@@ -148,7 +156,7 @@ impl Watches {
         &mut self,
         applied: u64,
         refusal: &Refusal,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         self.parked.wake_all(applied);
         while let Some(parked) = self.parked.next_woken() {
@@ -160,7 +168,7 @@ impl Watches {
 fn send_watch_response(
     Requester { client, id }: Requester,
     response: Result<WatchResponse, Refusal>,
-    host: &mut impl Host,
+    host: &mut impl ReplicaHost,
 ) {
     host.reply(
         client,
@@ -170,9 +178,12 @@ fn send_watch_response(
 
 /// The cost of a response, where reading one value costs 1.
 fn response_cost(response: &WatchResponse) -> usize {
-    let looked = (response.index - response.after) / HISTORY_ENTRIES_PER_COST;
+    let looked = (response.index - response.after) / HISTORY_ENTRIES_PER_READ_COST_UNIT;
     let bytes: usize =
         response.changes.iter().flat_map(|change| &change.value).map(|value| value.len()).sum();
-    let page = if response.page.is_some() { PAGE_COST } else { 0 };
-    1 + looked as usize + response.changes.len() + bytes * PAGE_COST / PAGE_BYTES as usize + page
+    let page = if response.page.is_some() { SCAN_PAGE_READ_COST } else { 0 };
+    1 + looked as usize
+        + response.changes.len()
+        + bytes * SCAN_PAGE_READ_COST / SCAN_PAGE_BYTES_MAX as usize
+        + page
 }

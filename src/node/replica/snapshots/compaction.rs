@@ -6,20 +6,20 @@
 use raftmap_storage::types::Index;
 use raftmap_storage::{Reclaim, Reclaimed};
 
-use crate::node::replica::{CompactCondition, Host, Job, Replica, Requester, SyncReport};
+use crate::node::replica::{BackgroundJob, CompactCondition, LogSyncReport, Replica, ReplicaHost, Requester};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 
 /// Maximum of requests that wait for the next compaction. Overflow gets [`Refusal::Busy`].
-const QUEUED_REQUESTS_MAX: usize = 1_024;
+const QUEUED_COMPACTION_REQUESTS_MAX: usize = 1_024;
 /// A session's share of a snapshot, in bytes.
-const SESSION_BYTES: u64 = 64;
+const SNAPSHOT_BYTES_PER_SESSION: u64 = 64;
 /// The bytes of log, or of deleted pairs, that are not worth a compaction: some 25 runs of a program with one write.
-const WASTED_BYTES_MIN: u64 = 16 << 10;
+const WASTED_BYTES_TO_COMPACT_MIN: u64 = 16 << 10;
 /// A growing log's files have at most this many times its bytes: itself, the rest of the active segment, and a spare.
-const FILE_TO_LOG_RATIO_MAX: u64 = 8;
+const LOG_FILES_TO_LOG_BYTES_RATIO_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct Compaction {
+pub(in crate::node::replica) struct CompactionState {
     stage: CompactionStage,
     /// The requests that the running compaction answers.
     current_requesters: Vec<Requester>,
@@ -43,7 +43,7 @@ enum CompactionStage {
     Purging,
 }
 
-impl Compaction {
+impl CompactionState {
     /// The index that a snapshot has to cover, if the compaction waits for one.
     pub(super) fn awaited_snapshot_index(&self) -> Option<Index> {
         match self.stage {
@@ -59,7 +59,7 @@ impl Compaction {
     pub(in crate::node::replica) fn finish(
         &mut self,
         body: &Result<ResponseBody, Refusal>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         self.stage = CompactionStage::Idle;
         for Requester { client, id } in self.current_requesters.drain(..) {
@@ -68,7 +68,7 @@ impl Compaction {
     }
 
     /// Refuses all requests, because the node stops.
-    pub(in crate::node::replica) fn refuse_all(&mut self, host: &mut impl Host) {
+    pub(in crate::node::replica) fn refuse_all(&mut self, host: &mut impl ReplicaHost) {
         self.current_requesters.extend(self.queued_requests.drain(..).map(|(requester, _)| requester));
         self.finish(&Err(Refusal::Stopping), host);
     }
@@ -79,9 +79,9 @@ impl Replica {
         &mut self,
         requester: Requester,
         condition: CompactCondition,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
-        match self.compaction.queued_requests.len() < QUEUED_REQUESTS_MAX {
+        match self.compaction.queued_requests.len() < QUEUED_COMPACTION_REQUESTS_MAX {
             true => self.compaction.queued_requests.push((requester, condition)),
             false => host.reply(requester.client, Response { id: requester.id, body: Err(Refusal::Busy) }),
         }
@@ -92,13 +92,15 @@ impl Replica {
     }
 
     /// Begins a compaction if one is due, or moves it on once its snapshot is recorded.
-    pub(super) fn advance_compaction(&mut self, host: &mut impl Host) {
+    pub(super) fn advance_compaction(&mut self, host: &mut impl ReplicaHost) {
         self.update_peak_map_size();
         match self.compaction.stage {
             CompactionStage::Idle => self.maybe_compact(host),
             CompactionStage::Snapshotting(through) if self.raft.snapshot_index() >= through => {
                 // A deleted segment keeps its space for as long as it is mapped.
-                self.evicted.take_jobs().for_each(|read_job| host.start_job(Job::ReadEvicted(read_job)));
+                self.evicted
+                    .take_jobs()
+                    .for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
                 self.compaction.stage = CompactionStage::Merging;
                 if self.compaction.merges_all_tables && self.map.has_tables() {
                     self.tables.merges.request_full_merge(through);
@@ -109,7 +111,7 @@ impl Replica {
                 self.compaction.stage = CompactionStage::Purging;
                 host.reclaim_log_space(Reclaim::Purge);
             }
-            CompactionStage::Snapshotting(through) => self.record_unbounded_snapshot(through),
+            CompactionStage::Snapshotting(through) => self.compact_unbounded_log_to_snapshot(through),
             CompactionStage::Rotating | CompactionStage::Merging | CompactionStage::Purging => {}
         }
     }
@@ -122,7 +124,7 @@ impl Replica {
         self.compaction.stage == CompactionStage::Merging && !(self.compaction.merges_all_tables && is_busy())
     }
 
-    fn maybe_compact(&mut self, host: &mut impl Host) {
+    fn maybe_compact(&mut self, host: &mut impl ReplicaHost) {
         let is_wanted = |(_, condition): &(Requester, CompactCondition)| match condition {
             CompactCondition::Always => true,
             CompactCondition::IfWasteful => self.is_directory_wasteful(),
@@ -153,8 +155,8 @@ impl Replica {
     pub(in crate::node::replica) fn on_log_space_reclaimed(
         &mut self,
         outcome: Reclaimed,
-        disk: &SyncReport,
-        host: &mut impl Host,
+        disk: &LogSyncReport,
+        host: &mut impl ReplicaHost,
     ) {
         self.record_disk_usage(disk);
         self.raft.places(disk.log_capacity_bytes, disk.expects_spare);
@@ -192,7 +194,11 @@ impl Replica {
     }
 
     /// Ends a compaction whose snapshot cannot be written or recorded.
-    pub(in crate::node::replica) fn abort_compaction(&mut self, refusal: Refusal, host: &mut impl Host) {
+    pub(in crate::node::replica) fn abort_compaction(
+        &mut self,
+        refusal: Refusal,
+        host: &mut impl ReplicaHost,
+    ) {
         if self.compaction.awaited_snapshot_index().is_some() {
             self.compaction.finish(&Err(refusal), host);
         }
@@ -200,7 +206,7 @@ impl Replica {
 
     /// Roughly the size of a snapshot of the map.
     fn estimated_snapshot_bytes(&self) -> u64 {
-        self.map.footprint() + self.map.sessions_len() as u64 * SESSION_BYTES
+        self.map.footprint() + self.map.sessions_len() as u64 * SNAPSHOT_BYTES_PER_SESSION
     }
 
     /// Whether more than half of the map has gone, and at least [`ReplicaConfig::shrink_threshold_bytes`](crate::node::replica::ReplicaConfig).
@@ -220,11 +226,12 @@ impl Replica {
 
     /// Whether the deleted pairs, the log or the log's files are out of proportion to the map.
     fn is_directory_wasteful(&self) -> bool {
-        let (fair, log) = (2 * self.estimated_snapshot_bytes() + WASTED_BYTES_MIN, self.disk.log_bytes);
+        let (fair, log) =
+            (2 * self.estimated_snapshot_bytes() + WASTED_BYTES_TO_COMPACT_MIN, self.disk.log_bytes);
         let files = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
         self.has_wasteful_tables()
             || self.compaction.peak_map_bytes > fair
             || log > fair
-            || files > FILE_TO_LOG_RATIO_MAX * (log + WASTED_BYTES_MIN) + fair
+            || files > LOG_FILES_TO_LOG_BYTES_RATIO_MAX * (log + WASTED_BYTES_TO_COMPACT_MIN) + fair
     }
 }

@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{Position, SnapshotId};
 
-use crate::node::replica::{Host, Job, ReceivedSnapshot, Replica};
+use crate::node::replica::{BackgroundJob, ReceivedSnapshot, Replica, ReplicaHost};
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::ANY_DISK;
 use crate::raft::{Body, Incarnation, Message, RoleKind, SoftState};
@@ -11,11 +11,11 @@ impl Replica {
     pub(in crate::node::replica) fn on_snapshot_received(
         &mut self,
         arrived: ReceivedSnapshot,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         self.tables.on_snapshot_received(&arrived.map);
         if !self.membership.accepts_messages_from(arrived.from)
-            || self.membership.request_mark_confirmation(arrived.from, host)
+            || self.membership.request_commit_mark_confirmation(arrived.from, host)
         {
             return self.discard_received_snapshot(arrived, host);
         }
@@ -35,7 +35,7 @@ impl Replica {
         for ReceivedSnapshot { from, term, snapshot, configuration, map, .. } in &self.received_snapshots {
             // Changes need the tables before them, also if another of these snapshots is installed first.
             let can_stack_on =
-                |other: &ReceivedSnapshot| other.map.has_tables() || map.lacks_tables_through() == 0;
+                |other: &ReceivedSnapshot| other.map.has_tables() || map.missing_tables_through_index() == 0;
             if !map.can_stack_on_tables_of(&self.map) || !self.received_snapshots.iter().all(can_stack_on) {
                 continue;
             }
@@ -54,7 +54,7 @@ impl Replica {
 
     /// Discards snapshots that came too late to be installed. While there is no leader, the newest one is kept for the next
     /// leader.
-    pub(in crate::node::replica) fn discard_late_snapshots(&mut self, host: &mut impl Host) {
+    pub(in crate::node::replica) fn discard_late_snapshots(&mut self, host: &mut impl ReplicaHost) {
         self.received_snapshots.sort_by_key(|arrived| arrived.snapshot.position.index);
         let kept = if self.raft.soft_state().leader.is_none() { self.received_snapshots.pop() } else { None };
         for late in std::mem::take(&mut self.received_snapshots) {
@@ -63,15 +63,15 @@ impl Replica {
         self.received_snapshots.extend(kept);
     }
 
-    fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, host: &mut impl Host) {
+    fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, host: &mut impl ReplicaHost) {
         self.tables.on_snapshot_discarded(&arrived.map);
-        host.start_job(Job::DropMap { map: arrived.map });
+        host.start_job(BackgroundJob::DropMap { map: arrived.map });
     }
 
     pub(in crate::node::replica) fn install_snapshot(
         &mut self,
         snapshot: SnapshotId,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         let is_it = |arrived: &ReceivedSnapshot| {
             arrived.snapshot == snapshot && arrived.map.can_stack_on_tables_of(&self.map)
@@ -88,7 +88,7 @@ impl Replica {
         self.read_snapshots.clear();
         arrived.map.stack_on_tables_of(&self.map);
         let old = std::mem::replace(&mut self.map, arrived.map);
-        host.start_job(Job::DropMap { map: old });
+        host.start_job(BackgroundJob::DropMap { map: old });
         self.snapshot.latest = Some(snapshot);
         self.update_log_bound();
         (self.snapshot.awaiting_durable_log, self.snapshot.frozen_image) = (None, None);

@@ -1,9 +1,9 @@
-//! What a leader sends to a member that needs a snapshot, and the [`TableReport`]s from which it knows.
+//! What a leader sends to a member that needs a snapshot, and the [`MemberTableReport`]s from which it knows.
 //!
 //! | leader      | member                                            | is sent                                          |
 //! |-------------|---------------------------------------------------|--------------------------------------------------|
 //! | in memory   | any                                               | the snapshot file                                |
-//! | with tables | with tables that reach the leader's horizon       | a [stream](OutgoingStream) of the changes since then   |
+//! | with tables | with tables that reach the leader's horizon       | a [stream](OutgoingSnapshotStream) of the changes since then   |
 //! | with tables | with older tables, or too little memory for the map | a stream of the whole map                      |
 //! | with tables | with memory for the map, or of an earlier release | a temporary snapshot file with all pairs         |
 
@@ -13,46 +13,46 @@ use std::sync::Arc;
 use raftmap_storage::table::{Changes, Table};
 use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
-use crate::node::replica::{Host, Job, Replica};
-use crate::node::snapshot::stream::OutgoingStream;
+use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
+use crate::node::snapshot::stream::OutgoingSnapshotStream;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Incarnation, RoleKind};
 use crate::wire::handshake::PeerNote;
-use crate::wire::table_report::TableReport;
+use crate::wire::table_report::MemberTableReport;
 
 /// Ticks for which an interrupted stream is kept without any progress. It holds the space of replaced tables.
-const RESUME_TIMEOUT_TICKS: u32 = 6_000;
+const SNAPSHOT_STREAM_RESUME_TIMEOUT_TICKS: u32 = 6_000;
 
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct SnapshotTransfers {
     /// The latest report that this node has sent.
-    last_sent_report: TableReport,
+    last_sent_report: MemberTableReport,
     /// The latest report of each connected member.
-    reports: BTreeMap<NodeId, TableReport>,
+    reports: BTreeMap<NodeId, MemberTableReport>,
     /// The members whose first report on their connection is on its way. A transfer waits for it once.
     unreported: BTreeSet<NodeId>,
     /// The streams that are being sent, or were interrupted.
-    streams: BTreeMap<NodeId, StreamTransfer>,
+    streams: BTreeMap<NodeId, SnapshotStreamTransfer>,
     /// The members to which a snapshot is on its way, and whether each awaited repair when that began.
     sending: BTreeMap<Incarnation, bool>,
 }
 
 #[derive(Debug)]
-struct StreamTransfer {
+struct SnapshotStreamTransfer {
     /// The run of the member that it is for: a restart loses what has arrived.
     peer: (Incarnation, u64),
     /// The member's base when the stream began.
     base: u64,
     snapshot: SnapshotId,
     configuration: Arc<Configuration>,
-    outgoing: Arc<OutgoingStream>,
+    outgoing: Arc<OutgoingSnapshotStream>,
     is_being_sent: bool,
     /// How far its attempts have come, and the ticks since one has come further.
     progress: (u64, u32),
 }
 
 impl SnapshotTransfers {
-    pub(in crate::node::replica) fn report_of(&self, peer: NodeId) -> TableReport {
+    pub(in crate::node::replica) fn report_of(&self, peer: NodeId) -> MemberTableReport {
         self.reports.get(&peer).copied().unwrap_or_default()
     }
 
@@ -90,7 +90,7 @@ impl SnapshotTransfers {
     pub(in crate::node::replica) fn tick(&mut self) {
         self.streams.retain(|_, stream| {
             stream.progress.1 = stream.progress.1.saturating_add(1);
-            stream.is_being_sent || stream.progress.1 < RESUME_TIMEOUT_TICKS
+            stream.is_being_sent || stream.progress.1 < SNAPSHOT_STREAM_RESUME_TIMEOUT_TICKS
         });
     }
 
@@ -106,12 +106,12 @@ impl SnapshotTransfers {
 }
 
 impl Replica {
-    fn table_report(&self) -> TableReport {
+    fn table_report(&self) -> MemberTableReport {
         let map_bytes = self.tables.sizes.map_bytes;
         let may_move = self.config.max_raft_state.is_some() && map_bytes < u64::MAX;
         let is_allowed = self.raft.settled_configuration().cluster_version.has_tables();
         let is_sound = self.map.has_tables() && self.damage().is_none();
-        TableReport {
+        MemberTableReport {
             base: self.tables.recorded_table_index().filter(|_| is_sound).map_or(0, |index| index.0),
             map_bytes: if self.map.has_tables() { Some(0) } else { may_move.then_some(map_bytes) },
             disk_space: self.rounded_disk_space().filter(|_| is_allowed && self.may_have_tables()),
@@ -121,7 +121,7 @@ impl Replica {
     }
 
     /// Tells the connected members if this node's report has changed.
-    pub(in crate::node::replica) fn send_table_report_if_changed(&mut self, host: &mut impl Host) {
+    pub(in crate::node::replica) fn send_table_report_if_changed(&mut self, host: &mut impl ReplicaHost) {
         let report = self.table_report();
         if std::mem::replace(&mut self.transfers.last_sent_report, report) != report {
             self.membership
@@ -131,7 +131,11 @@ impl Replica {
     }
 
     /// A connection to `peer` has begun or ended. A new one may be to another data directory.
-    pub(in crate::node::replica) fn reset_table_reports(&mut self, peer: NodeId, host: &mut impl Host) {
+    pub(in crate::node::replica) fn reset_table_reports(
+        &mut self,
+        peer: NodeId,
+        host: &mut impl ReplicaHost,
+    ) {
         self.transfers.reports.remove(&peer);
         self.transfers.unreported.remove(&peer);
         let (report, is_connected) =
@@ -140,14 +144,15 @@ impl Replica {
             self.transfers.unreported.insert(peer);
         }
         // A member with a memory limit may have reported a disk in an earlier run.
-        if is_connected && (report != TableReport::default() || self.membership.own_memory_limit().is_some())
+        if is_connected
+            && (report != MemberTableReport::default() || self.membership.own_memory_limit().is_some())
         {
             host.send_note(peer, PeerNote::Tables(report));
         }
         self.send_table_report_if_changed(host);
     }
 
-    pub(in crate::node::replica) fn on_table_report(&mut self, peer: NodeId, report: TableReport) {
+    pub(in crate::node::replica) fn on_table_report(&mut self, peer: NodeId, report: MemberTableReport) {
         if self.membership.peers_with_tables().any(|connected| connected == peer) {
             self.transfers.reports.insert(peer, report);
             self.transfers.unreported.remove(&peer);
@@ -155,15 +160,16 @@ impl Replica {
     }
 
     /// Sends the stream that was interrupted, if `peer` can still have its beginning. Returns whether there is one.
-    pub(super) fn resume_stream(&mut self, peer: Incarnation, host: &mut impl Host) -> bool {
+    pub(super) fn resume_stream(&mut self, peer: Incarnation, host: &mut impl ReplicaHost) -> bool {
         let run = (peer, self.membership.boot_count_of(peer.id));
         let base = self.transfers.reports.get(&peer.id).map(|report| report.base);
         let SnapshotTransfers { streams, .. } = &mut self.transfers;
-        let is_for_peer =
-            |stream: &StreamTransfer| stream.peer == run && base.is_none_or(|base| base == stream.base);
+        let is_for_peer = |stream: &SnapshotStreamTransfer| {
+            stream.peer == run && base.is_none_or(|base| base == stream.base)
+        };
         let Some(mut stream) = streams.remove(&peer.id).filter(is_for_peer) else { return false };
         stream.is_being_sent = true;
-        host.start_job(Job::SendSnapshot {
+        host.start_job(BackgroundJob::SendSnapshot {
             peer,
             term: self.soft_state.term,
             snapshot: stream.snapshot,
@@ -191,14 +197,14 @@ impl Replica {
         peer: Incarnation,
         snapshot: SnapshotId,
         configuration: Arc<Configuration>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         if self.map.has_tables() && self.transfers.unreported.remove(&peer.id) {
             return self.raft.snapshot_sent(peer, Err(()));
         }
         let is_needed = |table: &&Table| table.name().through <= snapshot.position.index.0;
         let tables: Vec<_> = self.map.tables().iter().filter(is_needed).cloned().collect();
-        let TableReport { base, map_bytes, .. } = self.transfers.report_of(peer.id);
+        let MemberTableReport { base, map_bytes, .. } = self.transfers.report_of(peer.id);
         let is_streamed = configuration.cluster_version.has_tables()
             && self
                 .tables
@@ -210,7 +216,7 @@ impl Replica {
         let Some(changes) = Changes::since(&tables, after).filter(|_| is_streamed) else {
             let term = self.soft_state.term;
             self.record_transfer_start(peer, snapshot);
-            return host.start_job(Job::SendSnapshot {
+            return host.start_job(BackgroundJob::SendSnapshot {
                 peer,
                 term,
                 snapshot,
@@ -219,12 +225,12 @@ impl Replica {
                 configuration,
             });
         };
-        let stream = StreamTransfer {
+        let stream = SnapshotStreamTransfer {
             peer: (peer, self.membership.boot_count_of(peer.id)),
             base,
             snapshot,
             configuration,
-            outgoing: OutgoingStream::new(changes).into(),
+            outgoing: OutgoingSnapshotStream::new(changes).into(),
             is_being_sent: false,
             progress: (0, 0),
         };
@@ -248,7 +254,7 @@ impl Replica {
                 let progress = if furthest > stream.progress.0 { (furthest, 0) } else { stream.progress };
                 self.transfers
                     .streams
-                    .insert(peer.id, StreamTransfer { is_being_sent: false, progress, ..stream });
+                    .insert(peer.id, SnapshotStreamTransfer { is_being_sent: false, progress, ..stream });
             }
             (Err(()), _) => {}
         }
@@ -258,7 +264,7 @@ impl Replica {
 
 impl Replica {
     /// Sends the latest snapshot, or one that is taken for this member.
-    pub(in crate::node::replica) fn send_snapshot(&mut self, peer: Incarnation, host: &mut impl Host) {
+    pub(in crate::node::replica) fn send_snapshot(&mut self, peer: Incarnation, host: &mut impl ReplicaHost) {
         // An empty data directory that replaces a lost one must first be added to the configuration. With a log before that, it
         // would be mistaken for a former member, and be told that it was removed.
         if self.raft.is_displaced(peer) {
@@ -268,8 +274,10 @@ impl Replica {
         if self.transfers.is_repairing(peer) || self.resume_stream(peer, host) {
             return;
         }
-        let Some(snapshot) =
-            self.snapshot.latest_undamaged().filter(|latest| self.can_seed_empty_log(latest.position.index))
+        let Some(snapshot) = self
+            .snapshot
+            .latest_undamaged()
+            .filter(|latest| self.snapshot_suits_empty_member(latest.position.index))
         else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.snapshot.awaited_by.push(peer);
@@ -281,7 +289,7 @@ impl Replica {
     pub(in crate::node::replica) fn send_snapshot_to_waiting_peers(
         &mut self,
         is_written: bool,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         for peer in std::mem::take(&mut self.snapshot.awaited_by) {
             match is_written && self.soft_state.role == RoleKind::Leader {

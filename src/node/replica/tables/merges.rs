@@ -11,23 +11,23 @@ use std::ops::Range;
 use raftmap_storage::table::{Part, Table, TableName, Tombstones};
 use raftmap_storage::types::{Entry, Index};
 
-use crate::node::replica::{Host, Job, Replica};
+use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
 use crate::node::tables::jobs::TableJob;
 use crate::raft::RoleKind;
 
-const SIZE_RATIO: u64 = 3;
-const DISJOINT_SIZE_RATIO: u64 = 24;
+const MERGE_TIER_SIZE_RATIO: u64 = 3;
+const DISJOINT_TABLES_MERGE_SIZE_RATIO: u64 = 24;
 const RUNNING_MERGES_MAX: usize = 2;
 /// The most bytes of the second merge, which keeps the tables few while the first runs.
-const SECOND_MERGE_BYTES_MAX: u64 = 1 << 30;
+const CONCURRENT_MERGE_BYTES_MAX: u64 = 1 << 30;
 /// Entries of this many bytes at once are a light load.
-const LIGHT_LOAD_BYTES: usize = 4 << 10;
+const LIGHT_WRITE_LOAD_BYTES: usize = 4 << 10;
 /// Ticks between a failed merge and the next.
-const RETRY_TICKS: u32 = 100;
+const MERGE_RETRY_TICKS: u32 = 100;
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct Merges {
-    running: Vec<RunningMerge>,
+pub(in crate::node::replica) struct TableMerges {
+    running: Vec<RunningTableMerge>,
     /// Nothing has changed since the last look at the tables.
     is_plan_current: bool,
     retry_ticks: u32,
@@ -38,7 +38,7 @@ pub(in crate::node::replica) struct Merges {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct RunningMerge {
+struct RunningTableMerge {
     name: TableName,
     /// The most bytes of its result.
     bytes: u64,
@@ -46,7 +46,7 @@ struct RunningMerge {
     live_bytes: u64,
 }
 
-impl Merges {
+impl TableMerges {
     pub(super) fn invalidate_plan(&mut self) {
         self.is_plan_current = false;
     }
@@ -95,7 +95,7 @@ impl Replica {
     /// Whether the next table must wait, and so in the end the writers: merges have fallen behind.
     pub(in crate::node::replica) fn flush_waits_for_merges(&self) -> bool {
         let (tables, sizes, merges) = (self.map.tables(), &self.tables.sizes, &self.tables.merges);
-        let is_outrun = |merge: &RunningMerge| {
+        let is_outrun = |merge: &RunningTableMerge| {
             let live = merge.live_bytes.max(self.tables.recorded.live_bytes);
             let newer = &tables[tables.partition_point(|table| table.name().through <= merge.name.through)..];
             merge.name.after == 0 && total_record_bytes(newer) > live / 2 + 4 * sizes.slack_bytes
@@ -108,14 +108,15 @@ impl Replica {
 
     /// Slows the running merges after a few small entries were applied. Their writers wait for each sync of the log, which would
     /// wait behind the merge's, and cannot outrun it.
-    pub(in crate::node::replica) fn pace_merges(&self, applied: &[Entry], host: &mut impl Host) {
-        let is_light = || applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_LOAD_BYTES;
+    pub(in crate::node::replica) fn throttle_merges(&self, applied: &[Entry], host: &mut impl ReplicaHost) {
+        let is_light =
+            || applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_WRITE_LOAD_BYTES;
         if self.tables.merges.is_running() && !self.tables.merges.is_full_merge_requested() && is_light() {
             host.pause_snapshot();
         }
     }
 
-    pub(super) fn start_merges(&mut self, host: &mut impl Host) {
+    pub(super) fn start_merges(&mut self, host: &mut impl ReplicaHost) {
         let (may_merge, merges) =
             (self.tables.sizes.merges_enabled && !self.awaits_repair(), &mut self.tables.merges);
         if !may_merge || merges.retry_ticks > 0 || std::mem::replace(&mut merges.is_plan_current, true) {
@@ -128,7 +129,7 @@ impl Replica {
         let is_pressed = self.soft_state.role != RoleKind::Leader && self.is_low_on_space();
         let kept = if self.transfers.has_streams() { self.oldest_tombstone_bytes() } else { 0 };
         if kept > 0 {
-            self.tables.schedule_sweep();
+            self.tables.schedule_unused_table_sweep();
         }
         let is_due = superseded.saturating_sub(kept)
             > recorded.live_bytes / 2 + self.tables.sizes.slack_bytes
@@ -156,7 +157,7 @@ impl Replica {
         if !self.tables.merges.is_running()
             && (is_due || self.recorded_tables().len() >= self.tables.sizes.tables_max)
         {
-            self.tables.schedule_sweep();
+            self.tables.schedule_unused_table_sweep();
         }
     }
 
@@ -182,7 +183,7 @@ impl Replica {
         let (tables, running) = (self.recorded_tables(), &self.tables.merges.running);
         let busy_through = running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
         let first = tables.partition_point(|table| table.name().through <= busy_through);
-        let bytes_max = if running.is_empty() { u64::MAX } else { SECOND_MERGE_BYTES_MAX }
+        let bytes_max = if running.is_empty() { u64::MAX } else { CONCURRENT_MERGE_BYTES_MAX }
             .min(self.free_bytes_for_merges());
         let (count, most) = (self.map.tables().len(), self.tables.sizes.tables_max);
         let fitting = (first..tables.len().saturating_sub(1))
@@ -190,10 +191,11 @@ impl Replica {
         let is_due = |at: &usize| {
             let (own, newer) = (tables[*at].file_bytes(), total_file_bytes(&tables[at + 1..]));
             // A small table before much larger ones is not worth rewriting them.
-            let is_even =
-                || tables[at + 1..].iter().all(|table| table.file_bytes() <= own * (SIZE_RATIO + 1));
-            newer >= own * DISJOINT_SIZE_RATIO && is_even()
-                || newer >= own * SIZE_RATIO
+            let is_even = || {
+                tables[at + 1..].iter().all(|table| table.file_bytes() <= own * (MERGE_TIER_SIZE_RATIO + 1))
+            };
+            newer >= own * DISJOINT_TABLES_MERGE_SIZE_RATIO && is_even()
+                || newer >= own * MERGE_TIER_SIZE_RATIO
                     && (count >= most / 4 * 3 || three_key_ranges_overlap(&tables[*at..]))
         };
         let oldest =
@@ -202,7 +204,12 @@ impl Replica {
     }
 
     /// Returns `false` if the disk has no room for the result.
-    fn start_merge(&mut self, range: Range<usize>, tombstones: Tombstones, host: &mut impl Host) -> bool {
+    fn start_merge(
+        &mut self,
+        range: Range<usize>,
+        tombstones: Tombstones,
+        host: &mut impl ReplicaHost,
+    ) -> bool {
         let (inputs, recorded) = (self.recorded_tables()[range].to_vec(), self.tables.recorded);
         let Some((oldest, newest)) = inputs.first().zip(inputs.last()) else { return false };
         let name = TableName { after: oldest.name().after, through: newest.name().through };
@@ -214,8 +221,12 @@ impl Replica {
             sometimes!("a merge found no room on the disk");
             return false;
         }
-        self.tables.merges.running.push(RunningMerge { name, bytes, live_bytes: recorded.live_bytes });
-        host.start_job(Job::Tables(TableJob::Merge { inputs, recorded_index: recorded.index.0, tombstones }));
+        self.tables.merges.running.push(RunningTableMerge { name, bytes, live_bytes: recorded.live_bytes });
+        host.start_job(BackgroundJob::Tables(TableJob::Merge {
+            inputs,
+            recorded_index: recorded.index.0,
+            tombstones,
+        }));
         true
     }
 
@@ -230,7 +241,7 @@ impl Replica {
         &mut self,
         inputs: Vec<Table>,
         merged: Option<Table>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         let through = inputs.last().map_or(0, |newest| newest.name().through);
         let merges = &mut self.tables.merges;
@@ -250,7 +261,7 @@ impl Replica {
             }
             self.retire_tables(replaced.unwrap_or_else(|| vec![merged]));
         } else {
-            (merges.retry_ticks, self.tables.wants_sweep) = (RETRY_TICKS, true);
+            (merges.retry_ticks, self.tables.wants_sweep) = (MERGE_RETRY_TICKS, true);
         }
         // After a snapshot has replaced the map, the inputs may have no other holder.
         let is_used =

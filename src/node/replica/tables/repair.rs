@@ -14,24 +14,25 @@ use std::time::Duration;
 
 use raftmap_storage::table::Table;
 
-use crate::node::replica::{Host, Replica};
+use crate::node::replica::{Replica, ReplicaHost};
 use crate::node::stop::StopReason;
-use crate::node::tables::damage::{TableDamage, TableOffset};
+use crate::node::tables::damage::{TableDamage, TableFileOffset};
 use crate::raft::RoleKind;
 use crate::wire::client::{Refusal, RequestBody};
 
 /// The shortest pause before a damaged block is read again, and the longest unless it has relapsed.
-const RECHECK_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const DAMAGED_BLOCK_RECHECK_BACKOFF_RANGE: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(60));
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct RepairState {
+pub(in crate::node::replica) struct TableRepairState {
     /// The first damage that was found in a table which the map still has.
     damage: Option<(Table, TableDamage)>,
     is_awaited: bool,
     /// How often that block was read again in vain.
     rechecks: u32,
     /// The block that was last found intact again, and how often it was.
-    relapses: Option<(TableOffset, u32)>,
+    relapses: Option<(TableFileOffset, u32)>,
 }
 
 impl Replica {
@@ -109,7 +110,7 @@ impl Replica {
     pub(in crate::node::replica) fn on_needed_block_damaged(
         &mut self,
         damage: TableDamage,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) {
         if self.record_damage(damage, host) && !self.awaits_repair() {
             self.fault = self.damage_message().map(StopReason::Storage);
@@ -117,7 +118,7 @@ impl Replica {
     }
 
     /// Returns whether the map has the table.
-    pub(super) fn record_damage(&mut self, damage: TableDamage, host: &mut impl Host) -> bool {
+    pub(super) fn record_damage(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) -> bool {
         self.update_repair_state(host);
         if !damage.is_missing {
             self.transfers.drop_streams();
@@ -134,7 +135,7 @@ impl Replica {
             Some(_) => self.repair.rechecks = self.repair.rechecks.saturating_add(1),
             None => {
                 self.counters.damage_found += 1;
-                self.mark_block_suspect(TableOffset { table: table.name(), ..damage.location }, host);
+                self.mark_block_suspect(TableFileOffset { table: table.name(), ..damage.location }, host);
                 (self.repair.damage, self.repair.rechecks) = (Some((table, damage)), 0);
                 tracing::error!("{}", self.damage_message().unwrap_or_default());
                 self.update_repair_state(host);
@@ -147,7 +148,7 @@ impl Replica {
     /// After each relapse a repair gets twice as long to finish. `None`: no read can clear the damage.
     pub(super) fn recheck_backoff(&self) -> Option<Duration> {
         let (damage, (shortest, longest)) =
-            (self.damage().filter(|it| !it.is_missing)?, RECHECK_BACKOFF_RANGE);
+            (self.damage().filter(|it| !it.is_missing)?, DAMAGED_BLOCK_RECHECK_BACKOFF_RANGE);
         let relapses =
             self.repair.relapses.filter(|(location, _)| *location == damage.location).map_or(0, |it| it.1);
         let doubled = |times: u32| shortest.saturating_mul(2_u32.saturating_pow(times));
@@ -155,7 +156,7 @@ impl Replica {
     }
 
     /// The block was read again, and is intact.
-    pub(super) fn clear_damage(&mut self, host: &mut impl Host) {
+    pub(super) fn clear_damage(&mut self, host: &mut impl ReplicaHost) {
         let Some((_, damage)) = self.repair.damage.take_if(|(_, damage)| !damage.is_missing) else { return };
         sometimes!("a damaged block could be read again");
         tracing::warn!(damage = damage.description, "the table can be read again; check the disk");
@@ -167,7 +168,7 @@ impl Replica {
 
     /// Forgets the damage of a table that was replaced, and follows the configuration.
     #[inline]
-    pub(in crate::node::replica) fn update_repair_state(&mut self, host: &mut impl Host) {
+    pub(in crate::node::replica) fn update_repair_state(&mut self, host: &mut impl ReplicaHost) {
         if self.repair.damage.is_none() && !self.awaits_repair() {
             return;
         }
@@ -190,7 +191,7 @@ impl Replica {
         }
     }
 
-    fn redirect_all_clients(&mut self, host: &mut impl Host) {
+    fn redirect_all_clients(&mut self, host: &mut impl ReplicaHost) {
         let redirect = self.not_leader_refusal();
         self.withdraw_lent_map(host);
         self.read_snapshots.clear();

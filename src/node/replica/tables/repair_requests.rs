@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 
 use raftmap_storage::types::{Index, NodeId};
 
-use crate::node::replica::{Host, Replica};
+use crate::node::replica::{Replica, ReplicaHost};
 use crate::raft::{Incarnation, RoleKind};
 
 /// Ticks from the end of a transfer to the next for the same request, and how often they double.
-const BACKOFF_TICKS: u32 = 100;
-const BACKOFF_DOUBLINGS_MAX: u32 = 4;
+const REPAIR_BACKOFF_TICKS: u32 = 100;
+const REPAIR_BACKOFF_DOUBLINGS_MAX: u32 = 4;
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct RepairRequests {
+pub(in crate::node::replica) struct PeerRepairRequests {
     /// The requests for which a transfer has begun, by member and index.
-    attempts: BTreeMap<(NodeId, Index), RepairAttempts>,
+    attempts: BTreeMap<(NodeId, Index), PeerRepairAttempts>,
     /// A snapshot above this index is missing.
     pub(in crate::node::replica) needs_snapshot_beyond: Option<Index>,
 }
 
 #[derive(Debug, Default)]
-struct RepairAttempts {
+struct PeerRepairAttempts {
     count: u32,
     backoff_ticks: u32,
 }
@@ -34,7 +34,7 @@ impl Replica {
     }
 
     /// Takes the next step for each member that awaits repair. For each tick.
-    pub(in crate::node::replica) fn serve_repair_requests(&mut self, host: &mut impl Host) {
+    pub(in crate::node::replica) fn serve_repair_requests(&mut self, host: &mut impl ReplicaHost) {
         let may_serve = self.soft_state.role == RoleKind::Leader && !self.awaits_repair();
         let requests: Vec<_> = self.transfers.damaged_peers().filter(|_| may_serve).collect();
         self.repair_requests.attempts.retain(|request, _| requests.contains(request));
@@ -52,7 +52,8 @@ impl Replica {
                     attempts.backoff_ticks = pause;
                     continue;
                 }
-                attempts.backoff_ticks = BACKOFF_TICKS << attempts.count.min(BACKOFF_DOUBLINGS_MAX);
+                attempts.backoff_ticks =
+                    REPAIR_BACKOFF_TICKS << attempts.count.min(REPAIR_BACKOFF_DOUBLINGS_MAX);
                 attempts.count = attempts.count.saturating_add(1);
                 sometimes!("a snapshot was sent for a repair");
                 tracing::info!(node = %id, "a member has a damaged table, and is sent the whole map");

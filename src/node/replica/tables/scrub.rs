@@ -10,13 +10,13 @@ use raftmap_storage::table::{Table, TableError};
 
 use crate::config::ticks;
 use crate::node::membership::files::StateFile;
-use crate::node::replica::{Host, Job, Replica};
+use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
 use crate::node::stop::chain;
-use crate::node::tables::damage::{ScrubMark, TableDamage, TableOffset};
+use crate::node::tables::damage::{ScrubResumeMark, TableDamage, TableFileOffset};
 use crate::node::tables::jobs::TableJob;
 
 /// The first step of a run, and a step that has failed, wait for this fraction of the period: a minute of a week.
-const FIRST_STEP_PERIOD_DIVISOR: u32 = 10_000;
+const FIRST_SCRUB_STEP_PERIOD_DIVISOR: u32 = 10_000;
 
 /// How far the scrub has come. All but the period is zero for a map without tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,8 +32,8 @@ pub struct ScrubProgress {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct Scrub {
-    mark: ScrubMark,
+pub(in crate::node::replica) struct TableScrubState {
+    mark: ScrubResumeMark,
     /// The time of the latest tick.
     now: Duration,
     /// `None` while the map has no tables.
@@ -55,16 +55,16 @@ struct ScrubTiming {
 
 #[derive(Clone, Copy, Debug)]
 struct ScrubStep {
-    from: TableOffset,
+    from: TableFileOffset,
     bytes: u64,
     /// It reads the suspect, and is no part of the pass.
     is_recheck: bool,
 }
 
-impl ScrubMark {
+impl ScrubResumeMark {
     /// Where the pass goes on in this table. `None`: it has read the table, or does not take it.
     fn resume_offset_in(&self, table: &Table) -> Option<u64> {
-        let TableOffset { table: current, offset } = self.next;
+        let TableFileOffset { table: current, offset } = self.next;
         match table.name() {
             name if name == current => Some(offset).filter(|offset| *offset < table.file_bytes()),
             name => (current.through < name.through && name.through <= self.through_index).then_some(0),
@@ -78,13 +78,13 @@ impl ScrubMark {
 
 impl Replica {
     /// Sets where the scrub of an earlier run has stopped.
-    pub fn resume_scrub(&mut self, mark: ScrubMark) {
+    pub fn resume_scrub(&mut self, mark: ScrubResumeMark) {
         (self.scrub.mark, self.scrub.must_recheck_suspect) = (mark, mark.suspect.is_some());
     }
 
     /// How far the scrub has come.
     pub fn scrub_progress(&self) -> ScrubProgress {
-        let Scrub { mark, now, timing, .. } = &self.scrub;
+        let TableScrubState { mark, now, timing, .. } = &self.scrub;
         let mut progress =
             ScrubProgress { period: self.config.scrub_period.unwrap_or_default(), ..Default::default() };
         for table in self
@@ -114,7 +114,7 @@ impl Replica {
         let pause = match bytes {
             _ if self.damage().is_some() => self.recheck_backoff()?,
             _ if self.scrub.must_recheck_suspect => Duration::ZERO,
-            None => period / FIRST_STEP_PERIOD_DIVISOR,
+            None => period / FIRST_SCRUB_STEP_PERIOD_DIVISOR,
             Some(bytes) => share_of_period(period, bytes, self.table_bytes()),
         };
         Some(step_started_at.saturating_add(pause))
@@ -126,7 +126,11 @@ impl Replica {
     }
 
     /// Starts the next step, if it is due. For each tick.
-    pub(in crate::node::replica) fn maybe_start_scrub_step(&mut self, now: Duration, host: &mut impl Host) {
+    pub(in crate::node::replica) fn maybe_start_scrub_step(
+        &mut self,
+        now: Duration,
+        host: &mut impl ReplicaHost,
+    ) {
         if self.map.tables().is_empty() {
             return self.scrub.timing = None;
         }
@@ -144,12 +148,12 @@ impl Replica {
         let Some((table, step)) = self.next_scrub_step() else { return };
         self.scrub.running_step = Some(step);
         let range = step.from.offset..step.from.offset.saturating_add(step.bytes);
-        host.start_job(Job::Tables(TableJob::Scrub { table, range }));
+        host.start_job(BackgroundJob::Tables(TableJob::Scrub { table, range }));
     }
 
     fn next_scrub_step(&mut self) -> Option<(Table, ScrubStep)> {
         let named =
-            |location: TableOffset| self.map.tables().iter().find(|table| table.name() == location.table);
+            |location: TableFileOffset| self.map.tables().iter().find(|table| table.name() == location.table);
         if let Some((table, from)) =
             self.scrub.mark.suspect.and_then(|location| Some((named(location)?, location)))
         {
@@ -161,25 +165,25 @@ impl Replica {
             .mark
             .suspect
             .take_if(|_| !(tables.awaits_snapshot_record() || tables.wants_sweep || tables.is_sweeping));
-        self.end_pass_if_complete();
+        self.end_scrub_pass_if_complete();
         let (mark, tables) = (&mut self.scrub.mark, self.map.tables());
         if mark.through_index == 0 {
-            *mark = ScrubMark {
+            *mark = ScrubResumeMark {
                 through_index: tables.last()?.name().through,
                 suspect: mark.suspect,
-                ..ScrubMark::default()
+                ..ScrubResumeMark::default()
             };
         }
         let (table, offset) = mark.next_position_in(tables)?;
         let bytes = self.tables.sizes.scrub_bytes.min(table.file_bytes() - offset);
         Some((
             table.clone(),
-            ScrubStep { from: TableOffset { table: table.name(), offset }, bytes, is_recheck: false },
+            ScrubStep { from: TableFileOffset { table: table.name(), offset }, bytes, is_recheck: false },
         ))
     }
 
-    fn end_pass_if_complete(&mut self) {
-        let Scrub { mark, now, timing, .. } = &mut self.scrub;
+    fn end_scrub_pass_if_complete(&mut self) {
+        let TableScrubState { mark, now, timing, .. } = &mut self.scrub;
         if mark.through_index > 0 && mark.next_position_in(self.map.tables()).is_none() {
             sometimes!("a scrub completed a pass");
             mark.through_index = 0;
@@ -190,7 +194,11 @@ impl Replica {
         }
     }
 
-    pub(super) fn on_scrub_step_finished(&mut self, result: Result<(), TableError>, host: &mut impl Host) {
+    pub(super) fn on_scrub_step_finished(
+        &mut self,
+        result: Result<(), TableError>,
+        host: &mut impl ReplicaHost,
+    ) {
         let Some(ScrubStep { from, bytes, is_recheck }) = self.scrub.running_step.take() else { return };
         match result {
             Ok(()) if is_recheck => {
@@ -199,10 +207,10 @@ impl Replica {
                 }
             }
             Ok(()) => {
-                self.scrub.mark.next = TableOffset { offset: from.offset + bytes, ..from };
+                self.scrub.mark.next = TableFileOffset { offset: from.offset + bytes, ..from };
                 self.scrub.timing.iter_mut().for_each(|pace| pace.bytes = Some(bytes));
                 self.counters.scrubbed_bytes += bytes;
-                self.end_pass_if_complete();
+                self.end_scrub_pass_if_complete();
             }
             Err(error) => {
                 return match TableDamage::from_read_error(&error) {
@@ -220,13 +228,13 @@ impl Replica {
     }
 
     /// Has a restart look at this block first.
-    pub(super) fn mark_block_suspect(&mut self, location: TableOffset, host: &mut impl Host) {
+    pub(super) fn mark_block_suspect(&mut self, location: TableFileOffset, host: &mut impl ReplicaHost) {
         self.scrub.mark.suspect = Some(location);
         self.scrub.timing.iter_mut().for_each(|pace| pace.step_started_at = self.scrub.now);
         self.store_scrub_mark(host);
     }
 
-    fn store_scrub_mark(&self, host: &mut impl Host) {
+    fn store_scrub_mark(&self, host: &mut impl ReplicaHost) {
         let _only_repeats_steps_if_lost = host.store_state_file(StateFile::Scrub(self.scrub.mark));
     }
 }

@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use crate::kv::Operation;
+use crate::kv::WriteOperation;
 use crate::node::replica::Replica;
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::raft::Incarnation;
 use crate::wire::client::Refusal;
 use crate::wire::quota::QuotaSource;
-use crate::wire::table_report::TableReport;
+use crate::wire::table_report::MemberTableReport;
 
 /// The automatic quota is this fraction of the disk: tables have up to one and a half times the map, and their merge needs it
 /// once more.
 const DISK_TO_QUOTA_RATIO: u64 = 3;
 /// A write is refused for the disk only by a measurement that is at most this old. A client retries a `Busy` sooner.
-const MEASUREMENT_AGE_MAX: Duration = Duration::from_millis(500);
+const FREE_SPACE_AGE_FOR_REFUSAL_MAX: Duration = Duration::from_millis(500);
 
 /// Writes wait this long for the space of replaced tables. A job lets go of them soon, a read snapshot perhaps never.
-const RETIRED_TABLES_TIMEOUT: Duration = Duration::from_secs(5);
+const RETIRED_TABLE_SPACE_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most bytes of a table with these bytes of records, unless its keys are long.
 pub(super) fn table_file_bytes_for(record_bytes: u64) -> u64 {
@@ -51,7 +51,7 @@ impl Replica {
         }?;
         // A leader that has the map in memory sends a snapshot file, which a member keeps beside the table that it builds from it.
         let may_be_in_memory = |voter: Incarnation| {
-            TableSizes::for_memory(self.membership.memory_limit_of(voter.id)).map_bytes
+            TableSizeLimits::for_memory(self.membership.memory_limit_of(voter.id)).map_bytes
                 > space / (DISK_TO_QUOTA_RATIO + 1)
         };
         let is_mixed = !self.is_sole_member() && self.raft.configuration().voters().any(may_be_in_memory);
@@ -66,7 +66,7 @@ impl Replica {
         let is_near = |space: u64| self.map.footprint() > space / DISK_TO_QUOTA_RATIO / 2;
         if !self.is_sole_member() && self.may_have_tables() && self.rounded_disk_space().is_some_and(is_near)
         {
-            self.tables.schedule_sweep();
+            self.tables.schedule_unused_table_sweep();
         }
     }
 
@@ -104,7 +104,7 @@ impl Replica {
         &mut self,
         now: Duration,
     ) -> Result<(), Refusal> {
-        let is_fresh = now.saturating_sub(self.tables.disk_space.1) < MEASUREMENT_AGE_MAX
+        let is_fresh = now.saturating_sub(self.tables.disk_space.1) < FREE_SPACE_AGE_FOR_REFUSAL_MAX
             && self.tables.disk_space.1 > Duration::ZERO;
         self.tables.wants_sweep |= !is_fresh && !self.tables.is_sweeping;
         if is_fresh { Ok(()) } else { Err(Refusal::Busy) }
@@ -115,7 +115,7 @@ impl Replica {
     pub(in crate::node::replica) fn check_table_space(
         &mut self,
         now: Duration,
-        operation: Operation<'_>,
+        operation: WriteOperation<'_>,
     ) -> Result<u64, Refusal> {
         if operation.stores_values() {
             if self.map.has_tables() && self.is_low_on_space() {
@@ -151,7 +151,7 @@ impl Replica {
         }
         sometimes!("a write was refused for the disks of the followers");
         let merged = table_file_bytes_for(self.map.live_record_bytes()) * 5 / 2;
-        let has_room_after_merge = |TableReport { is_low_on_space, disk_space, .. }| {
+        let has_room_after_merge = |MemberTableReport { is_low_on_space, disk_space, .. }| {
             !is_low_on_space
                 || disk_space.is_some_and(|space| space > merged + self.tables.sizes.log_bytes * 3)
         };
@@ -169,7 +169,7 @@ impl Replica {
             .is_some_and(|room| room >= self.table_bytes() + table_file_bytes_for(live));
         let has_retired = !self.tables.retired.is_empty();
         let is_pinned = has_retired
-            && now > *self.tables.retired_awaited_since.get_or_insert(now) + RETIRED_TABLES_TIMEOUT;
+            && now > *self.tables.retired_awaited_since.get_or_insert(now) + RETIRED_TABLE_SPACE_WAIT_TIMEOUT;
         let may_merge = fits
             && !is_pinned
             && self.tables.merges.has_no_retry_pending()

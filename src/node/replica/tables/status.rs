@@ -8,7 +8,7 @@ use crate::wire::footprint::TableStatus;
 
 /// The time for which writes have waited for merges.
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct MergeWait {
+pub(in crate::node::replica) struct MergeWriteStallTimer {
     total: Duration,
     /// The last tick, if they waited then.
     since: Option<Duration>,

@@ -7,21 +7,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::Index;
 
-use crate::kv::{Keys, Owner, WantedKey};
+use crate::kv::{Keys, SelectedKey, SessionOwner};
 use crate::node::host::{ClientId, Requester};
 use crate::wire::client::{Refusal, Request};
-use crate::wire::turn::{TURN_DURATION_RANGE, TURN_POLL_TIMEOUT, TurnId, TurnKeys};
+use crate::wire::turn::{
+    TRANSACTION_TURN_DURATION_RANGE, TRANSACTION_TURN_POLL_TIMEOUT, TransactionTurnId, TransactionTurnKeys,
+};
 
 /// The most turns, waiting ones included, and the most bytes of their keys. Each event looks at them all.
-const TURNS_MAX: (usize, usize) = (1_024, 1 << 20);
+const TRANSACTION_TURNS_AND_BYTES_MAX: (usize, usize) = (1_024, 1 << 20);
 /// The most ranges of all turns. Each write during a turn is compared with them.
-const RANGES_MAX: usize = 256;
+const KEY_RANGES_OF_ALL_TURNS_MAX: usize = 256;
 /// The most writes that are held back, and their bytes.
-const HELD_WRITES_MAX: (usize, usize) = (8_192, 32 << 20);
+const HELD_WRITES_AND_BYTES_MAX: (usize, usize) = (8_192, 32 << 20);
 /// How long a client keeps its place without asking again. Meanwhile it is passed over.
-const POLL_GAP_MAX: Duration = Duration::from_secs(1);
+const TRANSACTION_TURN_POLL_GAP_MAX: Duration = Duration::from_secs(1);
 /// How long a turn waits for the writes before it. On a full disk they might never be applied.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const EARLIER_WRITES_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keys and ranges of keys.
 #[derive(Clone, Debug, Default)]
@@ -43,7 +45,7 @@ impl KeySet {
         self.keys.extend(other.keys.iter().cloned());
         // Many writes may push under one prefix. Beyond the limit, only fairness suffers.
         for range in &other.ranges {
-            if self.ranges.len() < 2 * RANGES_MAX && !self.ranges.contains(range) {
+            if self.ranges.len() < 2 * KEY_RANGES_OF_ALL_TURNS_MAX && !self.ranges.contains(range) {
                 self.ranges.push(range.clone());
             }
         }
@@ -70,15 +72,15 @@ impl KeySet {
 
 /// A write that waits for the end of a turn.
 #[derive(Debug)]
-pub(super) struct HeldWrite {
+pub(super) struct WriteHeldByTransactionTurn {
     pub(super) client: ClientId,
-    pub(super) owner: Owner,
+    pub(super) owner: SessionOwner,
     pub(super) request: Request,
     pub(super) keys: KeySet,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TurnState {
+enum TransactionTurnState {
     /// It waits for earlier turns or writes.
     Queued,
     /// Its keys are its own, and the writes that were proposed before are not all applied: those up to this index, once it is known.
@@ -88,16 +90,16 @@ enum TurnState {
 }
 
 #[derive(Debug)]
-struct Turn {
-    id: (Owner, TurnId),
+struct QueuedTransactionTurn {
+    id: (SessionOwner, TransactionTurnId),
     /// Its place in the order of arrival.
     arrival: u64,
     keys: KeySet,
     /// The keys whose values its client gets, in the client's order.
-    keys_to_read: Vec<WantedKey>,
+    keys_to_read: Vec<SelectedKey>,
     bytes: usize,
     duration: Duration,
-    state: TurnState,
+    state: TransactionTurnState,
     /// The request that waits for a response.
     waiting_request: Option<Requester>,
     polled_at: Duration,
@@ -105,11 +107,11 @@ struct Turn {
 
 /// All turns of a leader.
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct TurnQueue {
+pub(in crate::node::replica) struct TransactionTurnQueue {
     /// In order of arrival.
-    turns: Vec<Turn>,
+    turns: Vec<QueuedTransactionTurn>,
     /// The same, each with its place.
-    writes: Vec<(u64, HeldWrite)>,
+    writes: Vec<(u64, WriteHeldByTransactionTurn)>,
     write_bytes: usize,
     arrivals: u64,
     /// The keys of the turns that are not queued.
@@ -120,7 +122,7 @@ pub(in crate::node::replica) struct TurnQueue {
     may_claim: bool,
 }
 
-impl TurnQueue {
+impl TransactionTurnQueue {
     /// The number of turns and of writes that are held back.
     pub(in crate::node::replica) fn count(&self) -> usize {
         self.turns.len() + self.writes.len()
@@ -139,8 +141,8 @@ impl TurnQueue {
         &mut self,
         now: Duration,
         requester: Requester,
-        id: (Owner, TurnId),
-        cover: TurnKeys,
+        id: (SessionOwner, TransactionTurnId),
+        cover: TransactionTurnKeys,
         length: Duration,
     ) -> Result<Option<Requester>, Refusal> {
         self.may_claim = true;
@@ -153,18 +155,21 @@ impl TurnQueue {
             .fold((bytes, cover.ranges.len()), |(bytes, ranges), turn| {
                 (bytes + turn.bytes, ranges + turn.keys.ranges.len())
             });
-        if self.turns.len() >= TURNS_MAX.0 || all_bytes > TURNS_MAX.1 || ranges > RANGES_MAX {
+        if self.turns.len() >= TRANSACTION_TURNS_AND_BYTES_MAX.0
+            || all_bytes > TRANSACTION_TURNS_AND_BYTES_MAX.1
+            || ranges > KEY_RANGES_OF_ALL_TURNS_MAX
+        {
             return Err(Refusal::Busy);
         }
         self.arrivals += 1;
-        self.turns.push(Turn {
+        self.turns.push(QueuedTransactionTurn {
             id,
             arrival: self.arrivals,
             keys: KeySet { keys: cover.keys.iter().map(|key| key.0.clone()).collect(), ranges: cover.ranges },
             keys_to_read: cover.keys,
             bytes,
-            duration: length.clamp(TURN_DURATION_RANGE.0, TURN_DURATION_RANGE.1),
-            state: TurnState::Queued,
+            duration: length.clamp(TRANSACTION_TURN_DURATION_RANGE.0, TRANSACTION_TURN_DURATION_RANGE.1),
+            state: TransactionTurnState::Queued,
             waiting_request: Some(requester),
             polled_at: now,
         });
@@ -172,24 +177,24 @@ impl TurnQueue {
     }
 
     /// Removes a turn. Returns whether it had begun, and its waiting request.
-    pub(super) fn end(&mut self, name: (Owner, TurnId)) -> (bool, Option<Requester>) {
+    pub(super) fn end(&mut self, name: (SessionOwner, TransactionTurnId)) -> (bool, Option<Requester>) {
         let Some(at) = self.turns.iter().position(|turn| turn.id == name) else { return (false, None) };
         let turn = self.turns.remove(at);
         self.recompute_locked_keys();
-        (matches!(turn.state, TurnState::Active { .. }), turn.waiting_request)
+        (matches!(turn.state, TransactionTurnState::Active { .. }), turn.waiting_request)
     }
 
     fn recompute_locked_keys(&mut self) {
         (self.locked_keys, self.may_release, self.may_claim) = (KeySet::default(), true, true);
         self.turns
             .iter()
-            .filter(|turn| turn.state != TurnState::Queued)
+            .filter(|turn| turn.state != TransactionTurnState::Queued)
             .for_each(|turn| self.locked_keys.add(&turn.keys));
     }
 
-    pub(super) fn hold_write(&mut self, write: HeldWrite) -> Result<(), Refusal> {
+    pub(super) fn hold_write(&mut self, write: WriteHeldByTransactionTurn) -> Result<(), Refusal> {
         let bytes = self.write_bytes + write.request.approximate_len();
-        if self.writes.len() >= HELD_WRITES_MAX.0 || bytes > HELD_WRITES_MAX.1 {
+        if self.writes.len() >= HELD_WRITES_AND_BYTES_MAX.0 || bytes > HELD_WRITES_AND_BYTES_MAX.1 {
             return Err(Refusal::Busy);
         }
         (self.arrivals, self.write_bytes) = (self.arrivals + 1, bytes);
@@ -202,16 +207,17 @@ impl TurnQueue {
         let (mut waited, before) = (Vec::new(), self.turns.len());
         self.turns.retain_mut(|turn| {
             let is_over = match turn.state {
-                TurnState::Active { until } => until <= now,
-                TurnState::Queued | TurnState::Draining { .. } => {
-                    turn.polled_at + TURN_POLL_TIMEOUT + POLL_GAP_MAX <= now
+                TransactionTurnState::Active { until } => until <= now,
+                TransactionTurnState::Queued | TransactionTurnState::Draining { .. } => {
+                    turn.polled_at + TRANSACTION_TURN_POLL_TIMEOUT + TRANSACTION_TURN_POLL_GAP_MAX <= now
                 }
             };
-            if is_over && turn.state != TurnState::Queued {
+            if is_over && turn.state != TransactionTurnState::Queued {
                 sometimes!("a turn ran out");
             }
-            if let Some(requester) =
-                turn.waiting_request.take_if(|_| is_over || turn.polled_at + TURN_POLL_TIMEOUT <= now)
+            if let Some(requester) = turn
+                .waiting_request
+                .take_if(|_| is_over || turn.polled_at + TRANSACTION_TURN_POLL_TIMEOUT <= now)
             {
                 waited.push(requester);
                 // The turns behind it no longer wait for it.
@@ -226,7 +232,7 @@ impl TurnQueue {
     }
 
     /// Takes the writes that no turn holds back any more.
-    pub(super) fn release_unblocked_writes(&mut self) -> Vec<HeldWrite> {
+    pub(super) fn release_unblocked_writes(&mut self) -> Vec<WriteHeldByTransactionTurn> {
         if !std::mem::take(&mut self.may_release) {
             return Vec::new();
         }
@@ -237,8 +243,11 @@ impl TurnQueue {
     }
 
     /// Takes the held writes that are `wanted`.
-    pub(super) fn take_writes(&mut self, wanted: impl Fn(&HeldWrite) -> bool) -> Vec<HeldWrite> {
-        let taken: Vec<HeldWrite> =
+    pub(super) fn take_writes(
+        &mut self,
+        wanted: impl Fn(&WriteHeldByTransactionTurn) -> bool,
+    ) -> Vec<WriteHeldByTransactionTurn> {
+        let taken: Vec<WriteHeldByTransactionTurn> =
             self.writes.extract_if(.., |(_, write)| wanted(write)).map(|(_, write)| write).collect();
         self.write_bytes -= taken.iter().map(|write| write.request.approximate_len()).sum::<usize>();
         self.may_claim |= !taken.is_empty();
@@ -255,14 +264,19 @@ impl TurnQueue {
         for turn in self
             .turns
             .iter_mut()
-            .filter(|turn| turn.state == TurnState::Queued && turn.waiting_request.is_some())
+            .filter(|turn| turn.state == TransactionTurnState::Queued && turn.waiting_request.is_some())
         {
             while let Some((_, write)) = writes.next_if(|(arrival, _)| *arrival < turn.arrival) {
                 taken.add(&write.keys);
             }
             if !taken.overlaps(&turn.keys) {
-                (turn.state, has_claimed) =
-                    (TurnState::Draining { through: None, until: now + DRAIN_TIMEOUT }, true);
+                (turn.state, has_claimed) = (
+                    TransactionTurnState::Draining {
+                        through: None,
+                        until: now + EARLIER_WRITES_DRAIN_TIMEOUT,
+                    },
+                    true,
+                );
                 self.locked_keys.add(&turn.keys);
             }
             taken.add(&turn.keys);
@@ -273,7 +287,7 @@ impl TurnQueue {
     /// The writes that were admitted before the latest claim end at this index.
     pub(super) fn set_drain_index(&mut self, last: Index) {
         for turn in &mut self.turns {
-            if let TurnState::Draining { through, .. } = &mut turn.state {
+            if let TransactionTurnState::Draining { through, .. } = &mut turn.state {
                 through.get_or_insert(last);
             }
         }
@@ -284,14 +298,15 @@ impl TurnQueue {
         &mut self,
         now: Duration,
         applied: Index,
-    ) -> Vec<(Requester, Vec<WantedKey>)> {
+    ) -> Vec<(Requester, Vec<SelectedKey>)> {
         let mut granted = Vec::new();
         for turn in &mut self.turns {
-            if matches!(turn.state, TurnState::Draining { through, until } if through <= Some(applied) || until <= now)
+            if matches!(turn.state, TransactionTurnState::Draining { through, until } if through <= Some(applied) || until <= now)
             {
-                turn.state = TurnState::Active { until: now + turn.duration };
+                turn.state = TransactionTurnState::Active { until: now + turn.duration };
             }
-            let poll = turn.waiting_request.take_if(|_| matches!(turn.state, TurnState::Active { .. }));
+            let poll =
+                turn.waiting_request.take_if(|_| matches!(turn.state, TransactionTurnState::Active { .. }));
             granted.extend(poll.map(|requester| (requester, turn.keys_to_read.clone())));
         }
         granted

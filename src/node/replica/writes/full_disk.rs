@@ -3,13 +3,13 @@
 use raftmap_storage::types::Position;
 
 use crate::kv::{Request, WriteRef};
-use crate::node::replica::{Host, Replica, Requester};
+use crate::node::replica::{Replica, ReplicaHost, Requester};
 use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND;
 use crate::wire::client::{Refusal, Response, response_for_outcome};
 
 /// The most voids that a leader appends while its disk stays full. Each has less than 400 bytes.
-const VOIDS_MAX: u32 = 4_096;
+const VOID_WRITES_ON_FULL_DISK_MAX: u32 = 4_096;
 
 impl Replica {
     /// Answers a retry from its session's cached reply, if there is one. Returns whether there was.
@@ -17,7 +17,7 @@ impl Replica {
         &self,
         requester: Requester,
         request: &Request,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> bool {
         let Some(outcome) = self.map.cached_outcome(request) else { return false };
         sometimes!("a write came again on a full disk and was answered from its session");
@@ -29,9 +29,9 @@ impl Replica {
     pub(super) fn append_void(
         &mut self,
         void: WriteRef<'_>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
-        if self.voids_on_full_disk >= VOIDS_MAX || self.pending.is_full_of_writes() {
+        if self.voids_on_full_disk >= VOID_WRITES_ON_FULL_DISK_MAX || self.pending.is_full_of_writes() {
             return Err(Refusal::NoSpace);
         }
         self.propose_span(host);

@@ -3,28 +3,29 @@
 //! The leader knows such a write only by its shape, which other writes may have too. So the more common a shape is, the smaller its
 //! share of the headroom: a cache or a queue that has filled the map still leaves room for a lock.
 
-use crate::kv::{Condition, ConditionState, Growth, Request, Step};
+use crate::kv::{Condition, FootprintGrowth, Request, TransactionStep, WriteConditionState};
 
-/// The headroom is this fraction of the quota, within [`BYTES_MIN`] and [`BYTES_MAX`].
+/// The headroom is this fraction of the quota, within [`QUOTA_HEADROOM_BYTES_MIN`] and [`QUOTA_HEADROOM_BYTES_MAX`].
 const QUOTA_TO_HEADROOM_RATIO: u64 = 16;
 /// Room for some 200 locks.
-const BYTES_MIN: u64 = 64 << 10;
-const BYTES_MAX: u64 = 16 << 20;
+const QUOTA_HEADROOM_BYTES_MIN: u64 = 64 << 10;
+const QUOTA_HEADROOM_BYTES_MAX: u64 = 16 << 20;
 /// The longest value of a campaign or a claim that may use the headroom.
-const VALUE_BYTES_MAX: usize = 1_024;
+const HEADROOM_LOCK_VALUE_BYTES_MAX: usize = 1_024;
 
 /// The size of the headroom, and the size of the map at which it begins.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Headroom {
+pub(super) struct QuotaHeadroom {
     /// The quota; or the map's smallest size since it was found beyond the quota and its headroom.
     start: u64,
     bytes: u64,
 }
 
-impl Headroom {
+impl QuotaHeadroom {
     /// Follows the map, which has `used` bytes, and at most `expected` once the pending writes are applied.
     pub(super) fn update(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
-        let usual = (quota / QUOTA_TO_HEADROOM_RATIO).clamp(BYTES_MIN, BYTES_MAX);
+        let usual =
+            (quota / QUOTA_TO_HEADROOM_RATIO).clamp(QUOTA_HEADROOM_BYTES_MIN, QUOTA_HEADROOM_BYTES_MAX);
         // Another eighth would double the automatic quota.
         self.bytes = automatic.map_or(usual, |automatic| usual.min(automatic.max(quota) / 8));
         self.start = self.start.min(expected).max(quota);
@@ -43,7 +44,7 @@ impl Headroom {
     }
 
     /// Whether `bytes` more fit into a write's share, in a map of `used` bytes.
-    pub(super) fn fits(&self, share: HeadroomShare, used: u64, bytes: u64) -> bool {
+    pub(super) fn fits(&self, share: QuotaHeadroomShare, used: u64, bytes: u64) -> bool {
         let room = self.bytes / 4 * share as u64;
         bytes <= room && used + bytes <= self.start.saturating_add(room)
     }
@@ -51,7 +52,7 @@ impl Headroom {
 
 /// The quarters of the headroom that a write may fill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HeadroomShare {
+pub(super) enum QuotaHeadroomShare {
     /// A claim, which is also what Redis clients lock with; a TTL for an existing key; a write that will probably not happen.
     Half = 2,
     /// A campaign in an election, or an item with a TTL for a queue.
@@ -60,9 +61,9 @@ pub(super) enum HeadroomShare {
     All = 4,
 }
 
-impl HeadroomShare {
+impl QuotaHeadroomShare {
     /// The share of a write that grows the map. `None`: it stops at the quota.
-    pub(in crate::node::replica) fn for_request(request: &Request, growth: &Growth) -> Option<Self> {
+    pub(in crate::node::replica) fn for_request(request: &Request, growth: &FootprintGrowth) -> Option<Self> {
         let (conditions, steps) = match request {
             Request::Transact { transact, .. } => transact.transaction.parts(),
             Request::Write { .. } | Request::Open { .. } | Request::Close { .. } | Request::Tick => {
@@ -70,17 +71,20 @@ impl HeadroomShare {
             }
         };
         match steps {
-            [Step::Insert { prefix, value, ttl_ms: Some(_) }]
-                if prefix.ends_with(b"/") && value.len() <= VALUE_BYTES_MAX =>
+            [TransactionStep::Insert { prefix, value, ttl_ms: Some(_) }]
+                if prefix.ends_with(b"/") && value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
             {
                 Some(if value.is_empty() { Self::All } else { Self::ThreeQuarters })
             }
-            [Step::Put { key, value, ttl_ms: Some(_) }]
-                if value.len() <= VALUE_BYTES_MAX && conditions.contains(&Condition::absent(key)) =>
+            [TransactionStep::Put { key, value, ttl_ms: Some(_) }]
+                if value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX
+                    && conditions.contains(&Condition::absent(key)) =>
             {
                 Some(Self::Half)
             }
-            _ => (growth.adds_only_ttls || growth.conditions != ConditionState::Met).then_some(Self::Half),
+            _ => {
+                (growth.adds_only_ttls || growth.conditions != WriteConditionState::Met).then_some(Self::Half)
+            }
         }
     }
 }

@@ -1,12 +1,16 @@
 //! Disk space for a write that exceeds the files of a growing log. Those files are small, so this is common. The write may wait
 //! for the next file only if the disk has the space for that: otherwise it would wait until space is freed.
 
-use crate::node::replica::{Host, Replica};
+use crate::node::replica::{Replica, ReplicaHost};
 use crate::wire::client::Refusal;
 
 impl Replica {
     /// Lets the Raft core accept an entry with this payload if the disk has room for it.
-    pub(super) fn reserve_log_space(&mut self, payload_len: usize, host: &impl Host) -> Result<(), Refusal> {
+    pub(super) fn reserve_log_space(
+        &mut self,
+        payload_len: usize,
+        host: &impl ReplicaHost,
+    ) -> Result<(), Refusal> {
         let Some(least) = self.config.first_segment_bytes else { return Ok(()) };
         if self.raft.has_disk_space_for(payload_len) {
             return Ok(());

@@ -11,24 +11,24 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Index, NodeId};
 
-use super::headroom::{Headroom, HeadroomShare};
-use crate::kv::{ConditionState, Growth, Request};
+use super::headroom::{QuotaHeadroom, QuotaHeadroomShare};
+use crate::kv::{FootprintGrowth, Request, WriteConditionState};
 use crate::node::replica::Replica;
-use crate::node::tables::sizes::TableSizes;
+use crate::node::tables::sizes::TableSizeLimits;
 use crate::wire::client::Refusal;
 use crate::wire::quota::{Quota, QuotaSource};
 
 /// Memory reserved for the process itself, its queues and its log: this much, or half of the memory if that is less.
-const RESERVED_BYTES: u64 = 512 << 20;
+const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;
 /// Copies of the map that must fit: the map, the image that a snapshot or backup holds while every pair is overwritten, and a
 /// snapshot that is being installed.
-const MAP_COPIES: u64 = 3;
+const MAP_COPIES_IN_MEMORY: u64 = 3;
 /// The assumed growth of the map per byte of unapplied log entries.
-const GROWTH_PER_LOG_BYTE: u64 = 4;
+const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
 
 /// The default quota, given the smallest memory of any voter.
 pub fn automatic_quota(memory: u64) -> u64 {
-    (memory - RESERVED_BYTES.min(memory / 2)) / MAP_COPIES
+    (memory - PROCESS_RESERVED_MEMORY_BYTES.min(memory / 2)) / MAP_COPIES_IN_MEMORY
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub(in crate::node::replica) struct QuotaAccounting {
     /// The memory or the disk from which `automatic` follows.
     automatic_source: Option<QuotaSource>,
     /// The bounds that the voter with the least memory needs the leader to keep.
-    pub(in crate::node::replica) strictest_limits: StrictestLimits,
+    pub(in crate::node::replica) strictest_limits: StrictestVoterTableLimits,
     /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so the quota is at least
     /// twice what fits in memory.
     is_quota_doubled: bool,
@@ -55,24 +55,24 @@ pub(in crate::node::replica) struct QuotaAccounting {
     freed_keys: BTreeSet<Vec<u8>>,
     /// The bytes of headroom that the entries of `exemptions` take.
     headroom_bytes: u64,
-    headroom: Headroom,
+    headroom: QuotaHeadroom,
     /// The quota at the latest tick.
     limit: Option<u64>,
     has_warned: bool,
 }
 
-/// The least of these [`TableSizes`] among this node and the voters.
+/// The least of these [`TableSizeLimits`] among this node and the voters.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::node::replica) struct StrictestLimits {
+pub(in crate::node::replica) struct StrictestVoterTableLimits {
     map_bytes: u64,
     pub(in crate::node::replica) ttl_bytes: u64,
     pub(super) amplifying_writes: usize,
 }
 
-impl StrictestLimits {
+impl StrictestVoterTableLimits {
     /// `other` is the memory of another voter, if no voter has less.
-    fn of(own: TableSizes, other: Option<u64>) -> Self {
-        let other = other.map(|memory| TableSizes::for_memory(Some(memory)));
+    fn of(own: TableSizeLimits, other: Option<u64>) -> Self {
+        let other = other.map(|memory| TableSizeLimits::for_memory(Some(memory)));
         Self {
             map_bytes: other.map_or(u64::MAX, |other| other.map_bytes),
             ttl_bytes: own.ttl_bytes.min(other.unwrap_or(own).ttl_bytes),
@@ -93,8 +93,8 @@ pub(super) struct QuotaExemption {
 }
 
 impl QuotaAccounting {
-    pub(in crate::node::replica) fn new(own: TableSizes) -> Self {
-        Self { strictest_limits: StrictestLimits::of(own, None), ..Self::default() }
+    pub(in crate::node::replica) fn new(own: TableSizeLimits) -> Self {
+        Self { strictest_limits: StrictestVoterTableLimits::of(own, None), ..Self::default() }
     }
 
     /// Counts `bytes`, the most that the proposed entry at `index` can add to the map, against the quota until `release`.
@@ -177,7 +177,7 @@ impl Replica {
         let has_tables = self.raft.settled_configuration().cluster_version.has_tables();
         let other = smallest.filter(|(_, voter)| has_tables && *voter != self.membership.node_id());
         self.quota_accounting.strictest_limits =
-            StrictestLimits::of(self.tables.sizes, other.map(|(memory, _)| memory));
+            StrictestVoterTableLimits::of(self.tables.sizes, other.map(|(memory, _)| memory));
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
         let is_set = self.raft.configuration().quota.is_some();
         let capacity = self.smallest_voter_capacity(0).map(|(quota, _)| quota);
@@ -220,14 +220,14 @@ impl Replica {
 
     /// The quota, if a request that adds at most `bound` bytes may not fit: it then needs a trial, and [`Self::check_near_quota`].
     #[inline]
-    pub(super) fn quota_if_near(&self, bound: u64) -> Result<Option<u64>, Refusal> {
+    pub(super) fn quota_if_request_may_exceed(&self, bound: u64) -> Result<Option<u64>, Refusal> {
         let Some(quota) = self.raft.configuration().quota.or(self.quota_accounting.automatic) else {
             return Ok(None);
         };
         // Of an earlier leader's entries only the size is known, until they are applied.
         let has_caught_up = self.map.applied().term == self.soft_state.term;
         let inherited =
-            if has_caught_up { 0 } else { self.raft.status().raft_state_bytes * GROWTH_PER_LOG_BYTE };
+            if has_caught_up { 0 } else { self.raft.status().raft_state_bytes * MAP_GROWTH_PER_LOG_BYTE };
         if bound == 0
             || self.map.footprint() + self.quota_accounting.reserved_bytes + inherited + bound <= quota
         {
@@ -243,15 +243,15 @@ impl Replica {
         now: Duration,
         quota: u64,
         request: &Request,
-        growth: Growth,
+        growth: FootprintGrowth,
     ) -> Result<Option<QuotaExemption>, Refusal> {
         let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
         let (used, accounting) = (self.map.footprint(), &mut self.quota_accounting);
         let expected = used + accounting.reserved_bytes;
         let cannot_succeed = match growth.conditions {
-            ConditionState::Met => false,
-            ConditionState::Unmet => accounting.reservations.is_empty() && !is_expiry_due,
-            ConditionState::Outdated => true,
+            WriteConditionState::Met => false,
+            WriteConditionState::Unmet => accounting.reservations.is_empty() && !is_expiry_due,
+            WriteConditionState::Outdated => true,
         };
         if cannot_succeed {
             return Ok(Some(QuotaExemption { freed_keys: Vec::new(), headroom_bytes: 0, cannot_succeed }));
@@ -273,7 +273,7 @@ impl Replica {
             return Ok(Some(QuotaExemption { freed_keys: growth.freed, headroom_bytes: 0, cannot_succeed }));
         }
         accounting.headroom.update(used, expected, quota, accounting.automatic);
-        let share = HeadroomShare::for_request(request, &growth);
+        let share = QuotaHeadroomShare::for_request(request, &growth);
         let fits = |bytes| share.is_some_and(|share| accounting.headroom.fits(share, used, bytes));
         if fits(accounting.headroom_bytes + growth.net) {
             return Ok(Some(QuotaExemption {
@@ -282,7 +282,7 @@ impl Replica {
                 cannot_succeed,
             }));
         }
-        if used + growth.net <= quota || fits(growth.net) || growth.conditions == ConditionState::Unmet {
+        if used + growth.net <= quota || fits(growth.net) || growth.conditions == WriteConditionState::Unmet {
             return wait();
         }
         let set_by = self.quota().set_by.unwrap_or(QuotaSource::Setting);

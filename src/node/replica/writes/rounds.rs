@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use crate::kv::{Operation, Owner, Request, Write, WriteBatch, WriteRef};
+use crate::kv::{Request, SessionOwner, Write, WriteBatch, WriteOperation, WriteRef};
 use crate::node::replica::Requester;
 use crate::node::replica::pending::WriteOrigin;
 
 /// A round that takes longer is slow.
-const SLOW_ROUND_DURATION: Duration = Duration::from_millis(5);
+const SLOW_WRITE_ROUND_DURATION: Duration = Duration::from_millis(5);
 /// This many slow rounds in a row show a distant quorum or slow disks. Fewer may be due to a snapshot, or to busy processors.
-const SLOW_ROUNDS_BEFORE_OVERLAP: u8 = 16;
+const SLOW_WRITE_ROUNDS_BEFORE_PIPELINING: u8 = 16;
 /// The longest that a round delays the next one.
-const ROUND_DELAY_MAX: Duration = Duration::from_millis(20);
+const WRITE_ROUND_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Writes that are worth a round of their own: by their number, or by their bytes.
 const FULL_ROUND_WRITES_AND_BYTES: (usize, usize) = (1_024, 512 << 10);
 /// A batch of this many writes starts a round at once: its client has gathered them already, and would only sit idle meanwhile.
@@ -25,7 +25,7 @@ const LARGE_BATCH_WRITES: usize = 16;
 
 /// A request that is not proposed yet.
 #[derive(Debug)]
-pub(in crate::node::replica) struct QueuedRequest {
+pub(in crate::node::replica) struct QueuedWriteRequest {
     /// Of its first write.
     pub(in crate::node::replica) origin: WriteOrigin,
     pub(in crate::node::replica) writes: QueuedWrites,
@@ -36,11 +36,11 @@ pub(in crate::node::replica) enum QueuedWrites {
     /// Opens or closes a session.
     Session(Request),
     /// A batch of one command, whose value need not be copied.
-    Command(Owner, Write),
-    Batch(Owner, WriteBatch),
+    Command(SessionOwner, Write),
+    Batch(SessionOwner, WriteBatch),
 }
 
-impl QueuedRequest {
+impl QueuedWriteRequest {
     fn count(&self) -> usize {
         if let QueuedWrites::Batch(_, batch) = &self.writes { batch.count() } else { 1 }
     }
@@ -48,9 +48,9 @@ impl QueuedRequest {
     /// Its commands and transactions.
     pub(in crate::node::replica) fn writes(&self) -> impl Iterator<Item = (WriteOrigin, WriteRef<'_>)> {
         let (owner, command, batch) = match &self.writes {
-            QueuedWrites::Session(_) => (Owner::default(), None, None),
+            QueuedWrites::Session(_) => (SessionOwner::default(), None, None),
             QueuedWrites::Command(owner, write) => {
-                (*owner, Some((write.id, Operation::Command((&write.command).into()))), None)
+                (*owner, Some((write.id, WriteOperation::Command((&write.command).into()))), None)
             }
             QueuedWrites::Batch(owner, batch) => (*owner, None, Some(batch.operations())),
         };
@@ -70,7 +70,7 @@ impl QueuedRequest {
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct WriteRounds {
     /// In order of arrival.
-    queued: Vec<QueuedRequest>,
+    queued: Vec<QueuedWriteRequest>,
     queued_write_count: usize,
     queued_bytes: usize,
     has_large_batch: bool,
@@ -82,7 +82,7 @@ pub(in crate::node::replica) struct WriteRounds {
 
 impl WriteRounds {
     /// Adds a request of this size to the next round. Returns whether that round is full.
-    pub(in crate::node::replica) fn add(&mut self, request: QueuedRequest, bytes: usize) -> bool {
+    pub(in crate::node::replica) fn add(&mut self, request: QueuedWriteRequest, bytes: usize) -> bool {
         self.queued_write_count += request.count();
         self.has_large_batch |= request.count() >= LARGE_BATCH_WRITES;
         self.queued_bytes += bytes;
@@ -99,11 +99,13 @@ impl WriteRounds {
     pub(in crate::node::replica) fn may_begin_next(&mut self, now: Duration, committed: Index) -> bool {
         let Some((began, last)) = self.current else { return true };
         let took = now.saturating_sub(began);
-        if committed >= last || took > ROUND_DELAY_MAX {
+        if committed >= last || took > WRITE_ROUND_DELAY_MAX {
             (self.current, self.slow_rounds) =
-                (None, if took > SLOW_ROUND_DURATION { self.slow_rounds.saturating_add(1) } else { 0 });
+                (None, if took > SLOW_WRITE_ROUND_DURATION { self.slow_rounds.saturating_add(1) } else { 0 });
         }
-        self.current.is_none() || self.has_large_batch || self.slow_rounds >= SLOW_ROUNDS_BEFORE_OVERLAP
+        self.current.is_none()
+            || self.has_large_batch
+            || self.slow_rounds >= SLOW_WRITE_ROUNDS_BEFORE_PIPELINING
     }
 
     /// A round has begun, and ends with the entry at `last`.
@@ -112,7 +114,7 @@ impl WriteRounds {
     }
 
     /// Takes the writes of the next round.
-    pub(in crate::node::replica) fn take_queued(&mut self) -> Vec<QueuedRequest> {
+    pub(in crate::node::replica) fn take_queued(&mut self) -> Vec<QueuedWriteRequest> {
         (self.queued_write_count, self.queued_bytes, self.has_large_batch) = (0, 0, false);
         let capacity = self.queued.len();
         std::mem::replace(&mut self.queued, Vec::with_capacity(capacity))
@@ -131,9 +133,9 @@ mod tests {
             rounds.on_round_started(now, Index(last + 1));
             now += took;
             assert!(rounds.may_begin_next(now, Index(last)));
-            rounds.slow_rounds >= SLOW_ROUNDS_BEFORE_OVERLAP
+            rounds.slow_rounds >= SLOW_WRITE_ROUNDS_BEFORE_PIPELINING
         };
-        assert_eq!((1..100).find(|last| overlaps_after(*last, SLOW_ROUND_DURATION * 2)), Some(16));
-        assert!(!overlaps_after(17, SLOW_ROUND_DURATION));
+        assert_eq!((1..100).find(|last| overlaps_after(*last, SLOW_WRITE_ROUND_DURATION * 2)), Some(16));
+        assert!(!overlaps_after(17, SLOW_WRITE_ROUND_DURATION));
     }
 }

@@ -6,24 +6,24 @@
 use bytes::Bytes;
 use raftmap_storage::types::{Index, Position, SPAN_MAX};
 
-use crate::kv::{LogTime, Operation, SpanBuilder, WriteRef};
-use crate::node::replica::{Host, Replica};
+use crate::kv::{LogTime, MultiWriteSpanBuilder, WriteOperation, WriteRef};
+use crate::node::replica::{Replica, ReplicaHost};
 use crate::node::start::sizes::entry_payload_max;
 use crate::raft::entry::{self, COMMAND};
 use crate::wire::client::Refusal;
 
 /// The writes that have a position, and are not proposed yet. Empty between rounds.
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct OpenSpan {
-    writes: SpanBuilder,
+pub(in crate::node::replica) struct OpenMultiWriteSpan {
+    writes: MultiWriteSpanBuilder,
     /// The payload bytes that it may reach.
     bytes_max: u64,
     /// How many more appends and clears it may take.
     amplifying_writes_left: usize,
 }
 
-impl OpenSpan {
-    fn has_room(&self, operation: Operation<'_>) -> bool {
+impl OpenMultiWriteSpan {
+    fn has_room(&self, operation: WriteOperation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
             && self.amplifying_writes_left > 0
@@ -37,7 +37,7 @@ impl Replica {
         &mut self,
         at: LogTime,
         write: WriteRef<'_>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         let may_join = !write.operation.is_transaction()
             || self.raft.settled_configuration().cluster_version.has_transactions_in_spans();
@@ -66,7 +66,7 @@ impl Replica {
     pub(super) fn append_outside_span(
         &mut self,
         payload: Bytes,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         self.propose_span(host);
         self.reserve_log_space(payload.len(), host)?;
@@ -74,7 +74,7 @@ impl Replica {
     }
 
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
-    pub(super) fn propose_span(&mut self, host: &mut impl Host) {
+    pub(super) fn propose_span(&mut self, host: &mut impl ReplicaHost) {
         let writes = &mut self.open_span.writes;
         let payload = match writes.single_write() {
             None if writes.count() == 0 => return,

@@ -14,7 +14,7 @@ pub(in crate::node::replica) struct WriteLatencies {
     /// Writes that are in no batch yet: their number, and the sum of their arrival times.
     proposed: (u32, Duration),
     /// Batches with entries that are not committed, oldest first. Bounded by what may be uncommitted.
-    batches: VecDeque<SubmittedBatch>,
+    batches: VecDeque<SubmittedLogBatch>,
     writes: u64,
     propose: Duration,
     sync: Duration,
@@ -24,7 +24,7 @@ pub(in crate::node::replica) struct WriteLatencies {
 }
 
 #[derive(Debug)]
-struct SubmittedBatch {
+struct SubmittedLogBatch {
     number: BatchNumber,
     through: Index,
     writes: u32,
@@ -50,7 +50,7 @@ impl WriteLatencies {
         let (writes, begun) = std::mem::take(&mut self.proposed);
         if writes > 0 {
             self.propose += (now * writes).saturating_sub(begun);
-            self.batches.push_back(SubmittedBatch {
+            self.batches.push_back(SubmittedLogBatch {
                 number,
                 through,
                 writes,

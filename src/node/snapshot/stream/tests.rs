@@ -7,17 +7,17 @@ use raftmap_storage::table::BlockCache;
 use raftmap_storage::types::{ClusterId, DiskId, NodeId, Position, SnapshotId, Term};
 
 use super::*;
-use crate::kv::{Command, LogTime, Owner, Proposal, Request, RequestId, SessionId, Write};
-use crate::node::host::{Input, ReceivedSnapshot};
+use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
+use crate::node::host::{ReceivedSnapshot, ReplicaInput};
 use crate::node::snapshot::receive::SnapshotReceiver;
 use crate::node::snapshot::save::{SnapshotTarget, run_snapshot_job, write_snapshot};
 use crate::node::tables::jobs::TableEvent;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member as Seat};
-use crate::wire::peer::{SnapshotAnnouncement, TransferOffer};
+use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
-const OWNER: Owner = Owner([1; 16]);
+const OWNER: SessionOwner = SessionOwner([1; 16]);
 
 fn configuration() -> Configuration {
     let mut configuration =
@@ -76,8 +76,8 @@ impl TestMember {
             (self.map.image(), &configuration()),
             drop,
             |input| match input {
-                Input::Tables(TableEvent::Flushed(table)) => drop(self.map.replace_frozen(&table)),
-                Input::SnapshotWritten(written) => id = written.ok(),
+                ReplicaInput::Tables(TableEvent::Flushed(table)) => drop(self.map.replace_frozen(&table)),
+                ReplicaInput::SnapshotWritten(written) => id = written.ok(),
                 other => panic!("{other:?}"),
             },
         );
@@ -85,23 +85,28 @@ impl TestMember {
     }
 
     /// Takes a snapshot, and returns the offer and the stream of the changes after `base`.
-    fn offer_changes(&mut self, base: u64) -> (Bytes, OutgoingStream) {
+    fn offer_changes(&mut self, base: u64) -> (Bytes, OutgoingSnapshotStream) {
         let snapshot = self.write_snapshot();
-        let stream = OutgoingStream::new(Changes::since(self.map.tables(), base).unwrap());
+        let stream = OutgoingSnapshotStream::new(Changes::since(self.map.tables(), base).unwrap());
         stream.open(Reader::open(&self.fs, Path::new("/d"), &snapshot).unwrap(), || false).unwrap();
         let announcement =
             SnapshotAnnouncement { term: Term(1), snapshot, membership: configuration().membership() };
-        (TransferOffer { announcement, changes_after: Some(stream.base_index()) }.encode().unwrap(), stream)
+        (
+            SnapshotTransferOffer { announcement, changes_after: Some(stream.base_index()) }
+                .encode()
+                .unwrap(),
+            stream,
+        )
     }
 
-    fn receive(&self, offer: &[u8], bytes: &[u8]) -> Result<ReceivedSnapshot, ReceiveError> {
+    fn receive(&self, offer: &[u8], bytes: &[u8]) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
         let mut arriving = self.arrivals.accept(NodeId(1), offer, bytes.len() as u64)?;
         arriving.write_chunk(bytes)?;
         arriving.finish()
     }
 }
 
-fn read_whole_stream(stream: &OutgoingStream) -> Bytes {
+fn read_whole_stream(stream: &OutgoingSnapshotStream) -> Bytes {
     stream.read(0, stream.length().unwrap() as usize, || false).unwrap()
 }
 
@@ -203,7 +208,10 @@ fn a_map_in_memory_does_not_reuse_a_late_streams_file_without_pairs_as_its_snaps
     run_snapshot_job(target, &member.dir, (member.map.image(), &configuration()), drop, |input| {
         inputs.push(input)
     });
-    assert!(matches!(inputs[..], [Input::SnapshotWritten(Err(SnapshotError::Exists { .. }))]), "{inputs:?}");
+    assert!(
+        matches!(inputs[..], [ReplicaInput::SnapshotWritten(Err(SnapshotError::Exists { .. }))]),
+        "{inputs:?}"
+    );
 }
 
 #[test]
@@ -217,6 +225,6 @@ fn a_member_with_tables_builds_a_table_from_a_snapshot_file_whatever_its_memory(
     let bytes = Reader::open(&leader.fs, path, &snapshot).unwrap().read_checked(0, snapshot.length as usize);
     let announcement =
         SnapshotAnnouncement { term: Term(1), snapshot, membership: configuration().membership() };
-    let offer = TransferOffer { announcement, changes_after: None }.encode().unwrap();
+    let offer = SnapshotTransferOffer { announcement, changes_after: None }.encode().unwrap();
     assert!(member.receive(&offer, &bytes.unwrap()).unwrap().map.has_tables());
 }

@@ -187,8 +187,10 @@ fn a_damaged_voter_counts_as_failed_and_is_not_made_the_leader() {
 
 #[test]
 fn a_merge_that_finds_a_damaged_table_starts_a_repair() {
-    let adjust =
-        |config| ReplicaConfig { tables: TableSizes { slack_bytes: 0, ..small_table_sizes() }, ..config };
+    let adjust = |config| ReplicaConfig {
+        tables: TableSizeLimits { slack_bytes: 0, ..small_table_sizes() },
+        ..config
+    };
     let mut cluster =
         TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
     let [follower, _] = cluster.followers();

@@ -11,7 +11,7 @@ const STEP_BYTES: u64 = 500;
 
 /// A node that is alone, with two tables.
 fn node_with_two_tables() -> TableCluster {
-    let tables = TableSizes { scrub_bytes: STEP_BYTES, ..small_table_sizes() };
+    let tables = TableSizeLimits { scrub_bytes: STEP_BYTES, ..small_table_sizes() };
     let mut cluster = TableCluster::sole_node_with(|config| ReplicaConfig {
         tables,
         scrub_period: Some(TICK * PERIOD_TICKS),
@@ -28,7 +28,7 @@ impl TableCluster {
     fn scrub_tick(&mut self) -> Option<(TableName, Range<u64>)> {
         self.cluster.run_ticks(1);
         let step = self.cluster.nodes[0].1.jobs.iter().find_map(|job| match job {
-            Job::Tables(TableJob::Scrub { table, range }) => Some((table.name(), range.clone())),
+            BackgroundJob::Tables(TableJob::Scrub { table, range }) => Some((table.name(), range.clone())),
             _ => None,
         });
         self.run_all_jobs();
@@ -103,7 +103,7 @@ fn a_scrub_pass_ends_although_new_tables_appear_faster_than_it_reads() {
 fn after_a_restart_the_scrub_resumes_promptly_at_its_stored_position() {
     let mut before = node_with_two_tables();
     let (name, range) = [0; 3].map(|_| before.next_scrub_step())[2].clone();
-    let tables = TableSizes { scrub_bytes: STEP_BYTES, ..small_table_sizes() };
+    let tables = TableSizeLimits { scrub_bytes: STEP_BYTES, ..small_table_sizes() };
     let mut after = TableCluster::sole_node_with(|config| ReplicaConfig {
         tables,
         scrub_period: Some(TICK * 1_000_000),
@@ -137,7 +137,7 @@ fn a_sole_node_reports_a_damaged_block_and_stops_only_when_a_read_needs_the_bloc
     assert_eq!([cluster.read(CACHED_KEY), cluster.read("zz")], [OLD_VALUE, "new"]);
 
     let read = cluster.send_get(UNCACHED_KEY);
-    let Some(Job::Tables(job)) = cluster.take_job(0, is_read_job) else {
+    let Some(BackgroundJob::Tables(job)) = cluster.take_job(0, is_read_job) else {
         panic!("the value is in the cache")
     };
     let ((replica, host), now) = (&mut cluster.cluster.nodes[0], cluster.cluster.now);

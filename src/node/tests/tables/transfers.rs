@@ -4,12 +4,12 @@ use raftmap_storage::snapshot::parse_file_name;
 use raftmap_storage::table::{Changes, Table};
 
 use super::*;
-use crate::node::snapshot::stream::OutgoingStream;
+use crate::node::snapshot::stream::OutgoingSnapshotStream;
 
 #[test]
 fn a_follower_that_lags_by_a_few_tables_is_sent_the_log() {
     let adjust = |config| ReplicaConfig {
-        tables: TableSizes { trailing_bytes: 1 << 20, ..small_table_sizes() },
+        tables: TableSizeLimits { trailing_bytes: 1 << 20, ..small_table_sizes() },
         ..config
     };
     let mut cluster =
@@ -39,7 +39,7 @@ fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
     let (from, term) = (member_at(leader).id, cluster.replica(leader).soft_state().term);
     cluster.cluster.step(
         follower,
-        Input::SnapshotArrived(
+        ReplicaInput::SnapshotArrived(
             ReceivedSnapshot { from, term, snapshot, configuration, map, streamed_bytes: None }.into(),
         ),
     );
@@ -75,10 +75,12 @@ fn the_table_of_a_late_snapshot_replaces_older_tables_both_on_disk_and_in_the_ma
     let newest = Path::new(DIR).join(names.iter().max().unwrap());
     let snapshot = *Reader::of_file(fs.open(&newest, false).unwrap(), &newest).unwrap().id();
     let changes = Changes::since(leader.map().tables(), 0).unwrap();
-    let stream = Some(OutgoingStream::new(changes).into());
+    let stream = Some(OutgoingSnapshotStream::new(changes).into());
     let (peer, tables) = (member_at(follower), Vec::new());
-    cluster
-        .run_job(cluster.leader, Job::SendSnapshot { peer, term, snapshot, tables, stream, configuration });
+    cluster.run_job(
+        cluster.leader,
+        BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration },
+    );
     cluster.run_ticks_and_jobs(5);
     let in_map: Vec<_> = cluster.replica(follower).map().tables().iter().map(Table::name).collect();
     assert_eq!(in_map, [TableName { after: 0, through: snapshot.position.index.0 }]);
@@ -98,13 +100,17 @@ fn a_snapshot_transfer_waits_for_the_table_report_of_a_newly_connected_member() 
     cluster.cluster.nodes[follower].1.notes = delayed;
     cluster.run_ticks_with_reports(200);
     let transfer = cluster.take_transfer();
-    assert!(matches!(&transfer, Job::SendSnapshot { stream: Some(stream), .. } if stream.base_index() > 0));
+    assert!(
+        matches!(&transfer, BackgroundJob::SendSnapshot { stream: Some(stream), .. } if stream.base_index() > 0)
+    );
 }
 
 #[test]
 fn a_leader_keeps_all_tombstones_while_it_streams_a_snapshot() {
-    let adjust =
-        |config| ReplicaConfig { tables: TableSizes { slack_bytes: 0, ..small_table_sizes() }, ..config };
+    let adjust = |config| ReplicaConfig {
+        tables: TableSizeLimits { slack_bytes: 0, ..small_table_sizes() },
+        ..config
+    };
     let mut cluster =
         TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
     cluster.make_follower_lag();

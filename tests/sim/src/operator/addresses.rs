@@ -16,7 +16,7 @@ use raftmap::Address;
 use raftmap::admin::init_addresses;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::client::{Refusal, Response, ResponseBody};
-use raftmap::wire::cluster::InitRequest;
+use raftmap::wire::cluster::ClusterInitRequest;
 
 use super::mistakes::PeerFlagChoice;
 use super::{BootstrapLayout, Mistake};
@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Whether `init` sends its request. If it refuses, the operator corrects the command lines.
-    pub(super) fn passes_address_check(&mut self, places: &[usize], request: &InitRequest) -> bool {
+    pub(super) fn passes_address_check(&mut self, places: &[usize], request: &ClusterInitRequest) -> bool {
         if !self.has_wrong_addresses() || self.ledger.addresses.init_skips_address_check {
             return true;
         }

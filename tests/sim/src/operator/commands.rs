@@ -34,7 +34,7 @@ pub enum OperatorCommand {
     /// `init` looks at these machines, unless it was killed by now.
     Inspect { machines: Vec<usize>, killed: Option<Duration> },
     /// Its request arrives.
-    Request(OperatorInit, raftmap::wire::cluster::InitRequest),
+    Request(OperatorInit, raftmap::wire::cluster::ClusterInitRequest),
     /// The machine has been asked to bootstrap.
     Requested(usize, OperatorInit),
     /// The script asks for `tolerates`.

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
-use raftmap::node::membership::files::decode_commit;
+use raftmap::node::membership::files::decode_commit_file;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{AppendOutcome, Body, Outbound};
 use raftmap::storage::model::ModelFs;
@@ -135,7 +135,7 @@ impl World {
             node.volume.cluster = None;
         }
         self.ledger.copied_disks.extend(node.disk_id.filter(|_| node.volume.is_copy));
-        let marked = node.disk.peek(&node.dir().join("COMMIT")).and_then(|bytes| decode_commit(&bytes));
+        let marked = node.disk.peek(&node.dir().join("COMMIT")).and_then(|bytes| decode_commit_file(&bytes));
         let marked = marked.filter(|(disk, _)| Some(*disk) == node.disk_id).map(|(_, mark)| mark);
         let marked = marked.map(|mark| (mark.position.index, (mark.position.term, mark.checksum)));
         let log = &node.shadow.durable;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap::node::replica::Input;
+use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::membership::request::WantedRole;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
@@ -210,7 +210,7 @@ impl World {
     /// In order, or by any crash that the seed allows.
     pub(super) fn stop_machine(&mut self, node_index: usize) {
         if self.is_responsive(node_index) && self.fault_rng.below(2) == 0 {
-            self.step_replica_discarding_effects(node_index, Input::Stop);
+            self.step_replica_discarding_effects(node_index, ReplicaInput::Stop);
             self.disconnect_all_peers(node_index);
         }
         let crash = self.draw_crash();

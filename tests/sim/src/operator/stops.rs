@@ -92,7 +92,7 @@ impl World {
         let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
         let is_child =
             parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(node_index));
-        let is_successor = is_at_a_voters && is_child;
+        let may_succeed_silent_server = is_at_a_voters && is_child;
         let is_other = is_other && !is_child;
 
         let reasons = [
@@ -108,13 +108,13 @@ impl World {
                 is_same && is_alone && is_here && has_grown && node.volume.is_copy,
                 "a member of its grown cluster",
             ),
-            (is_successor && raft.is_in_startup_check(), "its cluster's successor"),
+            (may_succeed_silent_server && raft.is_in_startup_check(), "its cluster's successor"),
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
         let may =
             !is_same && !is_child && (lacks_founder || process.fencing.has_bootstrapped_alone && is_alone)
-                || is_successor && state.leader.is_none();
+                || may_succeed_silent_server && state.leader.is_none();
         let original = self
             .connected_node(other, node.id())
             .filter(|first| *first != node_index && self.nodes[*first].disk_id == node.disk_id);
@@ -153,7 +153,7 @@ impl World {
         };
         run.must_be_fenced = run.must_be_fenced.or(must);
         run.may_be_fenced |= may;
-        run.met_successor_in = run.met_successor_in.or(is_successor.then_some(state.term));
+        run.met_successor_in = run.met_successor_in.or(may_succeed_silent_server.then_some(state.term));
         if refused_by.is_some() {
             run.refused_by = refused_by;
             self.trace.sometimes("a copy was refused beside its original");
