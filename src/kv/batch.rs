@@ -19,7 +19,7 @@ pub const BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// From 1 to [`WRITES_PER_BATCH_MAX`] writes with consecutive sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "UncheckedBatch")]
+#[serde(try_from = "UncheckedWriteBatch")]
 pub struct WriteBatch {
     /// The id of the first write. All writes share its session and its acknowledgement.
     first: RequestId,

@@ -30,11 +30,11 @@ use crate::codec::CodecError;
 ///
 /// ```
 /// use bytes::Bytes;
-/// use raftmap::kv::{Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write};
+/// use raftmap::kv::{ApplyOutcome, Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write};
 /// use raftmap_storage::types::Position;
 ///
 /// let mut map = StateMachine::new(Limits::default());
-/// let owner = Owner([7; 16]);
+/// let owner = SessionOwner([7; 16]);
 /// map.skip_entry(Position::new(1, 1)); // the bootstrap entry
 /// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })?;
 /// let command = Command::Put { key: Bytes::from("colour"), value: Bytes::from("green") };
@@ -42,7 +42,7 @@ use crate::codec::CodecError;
 /// let put = Request::Write { owner, write };
 /// map.apply(Position::new(3, 1), Proposal { at: LogTime(5), request: put.clone() })?;
 /// let again = map.apply(Position::new(4, 1), Proposal { at: LogTime(9), request: put })?;
-/// assert!(matches!(again, Outcome::Duplicate { .. }));
+/// assert!(matches!(again, ApplyOutcome::Duplicate { .. }));
 /// assert_eq!(map.get(b"colour")?.map(|found| found.version), Some(3));
 /// # Ok::<(), raftmap_storage::table::TableError>(())
 /// ```

@@ -58,7 +58,7 @@ mod tests {
     fn open(fs: &ModelFs) -> OpenedNode<ModelFs> {
         let config = NodeConfig::new(1, DIR, ([127, 0, 0, 1], 7001).into());
         let config = NodeConfig { max_raft_state: Some(1 << 20), ..config };
-        open::open(fs, &config.into(), CLUSTER).unwrap()
+        open::open_node(fs, &config.into(), CLUSTER).unwrap()
     }
 
     fn configuration_at_version(cluster_version: Version, disk: DiskId) -> Configuration {

@@ -413,7 +413,9 @@ pub enum ResponseBody {
     Quota(Quota),
     /// The same as one [`ResponseBody::Written`] for each element, with consecutive ids from this response's id on. Only writes that
     /// came in a batch are answered so, but the responses need not be grouped as the requests were.
-    WrittenBatch(#[serde(deserialize_with = "codec::at_most::<BATCH_WRITES_MAX, _, _>")] Vec<(Index, Reply)>),
+    WrittenBatch(
+        #[serde(deserialize_with = "codec::at_most::<WRITES_PER_BATCH_MAX, _, _>")] Vec<(Index, Reply)>,
+    ),
     /// The result of a [`Query::Snapshot`].
     Snapshot {
         /// The log index of the read snapshot's state.
@@ -425,7 +427,7 @@ pub enum ResponseBody {
     Addresses(Box<NodeAddresses>),
     /// As [`ResponseBody::WrittenBatch`], with one [`ResponseBody::Transacted`] for each element.
     TransactedBatch(
-        #[serde(deserialize_with = "codec::at_most::<BATCH_WRITES_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::at_most::<WRITES_PER_BATCH_MAX, _, _>")]
         Vec<(Index, Result<Transacted, Aborted>)>,
     ),
     /// The turn has not begun yet: ask again.

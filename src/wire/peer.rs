@@ -58,7 +58,7 @@ enum RaftMessageWireBody {
         number: u64,
         prev: Position,
         commit: Index,
-        #[serde(deserialize_with = "codec::at_most::<ENTRIES_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::at_most::<ENTRIES_PER_MESSAGE_MAX, _, _>")]
         entries: Vec<EntryHead>,
     },
     Accepted {
@@ -86,7 +86,7 @@ enum RaftMessageWireBody {
     Greeting {
         to: Start,
         last: Position,
-        #[serde(deserialize_with = "codec::at_most::<VOTERS_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::at_most::<VOTERS_PER_GREETING_MAX, _, _>")]
         voters: Vec<Incarnation>,
         known: Option<Known>,
     },

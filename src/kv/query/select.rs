@@ -20,7 +20,7 @@ pub const SELECT_RESPONSE_BYTES_MAX: usize = 2 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConditionalSelect {
     /// The conditions that must hold.
-    #[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
     pub conditions: Vec<Condition>,
     /// The data to read.
     pub wanted: SelectTarget,
@@ -30,11 +30,11 @@ pub struct ConditionalSelect {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelectTarget {
     /// The values of some keys.
-    Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<SelectedKey>),
+    Keys(#[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")] Vec<SelectedKey>),
     /// A page of pairs.
     Page(Scan),
     /// The values of some keys, with their remaining TTLs.
-    Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<SelectedKey>),
+    Ttls(#[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")] Vec<SelectedKey>),
 }
 
 impl SelectTarget {
@@ -65,7 +65,10 @@ pub struct SelectedKey(#[serde(with = "octets")] pub Bytes);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelectResult {
     /// The values of the keys, in request order.
-    Values(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<Versioned>>),
+    Values(
+        #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        Vec<Option<Versioned>>,
+    ),
     /// The pairs.
     Page(Page),
     /// A condition was not met.
@@ -73,7 +76,9 @@ pub enum SelectResult {
     /// The values have more bytes than [`SELECT_RESPONSE_BYTES_MAX`].
     TooLong,
     /// As `Values`, with their remaining TTLs.
-    Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<WithTtl>>),
+    Ttls(
+        #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")] Vec<Option<WithTtl>>,
+    ),
 }
 
 impl SelectResult {

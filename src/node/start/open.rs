@@ -364,7 +364,7 @@ fn restore_raft(
         configurations,
         log: recovered.log,
         tail: recovered.tail,
-        last_sealed_index,
+        sealed_through,
     };
     Raft::new(config, restored).map_err(|error| StartError::Core(chain(&error)))
 }
