@@ -351,7 +351,7 @@ impl Peers {
         self.seek_after(dial::DISCOVERY_INTERVAL, addresses);
     }
 
-    /// As [`discover`](Self::discover), without the pause before the first dial.
+    /// As [`seek`](Self::seek), without the pause before the first dial.
     pub fn seek_at_once(&self, addresses: Vec<Arc<str>>) {
         self.seek_after(Duration::ZERO, addresses);
     }
