@@ -248,8 +248,7 @@ impl World {
         let is_needed = match dial.target {
             DialTarget::Member(id) => self.peer_link(from, id).is_none(),
             DialTarget::JoinAddress(_) => self.peer_link(from, self.nodes[to].id()).is_none_or(|link| {
-                link.peer_index != to
-                    && self.admission(from).is_some_and(|it| it.must_identify_every_dialled_peer())
+                link.peer_index != to && self.admission(from).is_some_and(|it| it.checks_every_address())
             }),
         };
         let is_through =
@@ -354,7 +353,7 @@ impl World {
         if let Some(process) = self.nodes[node_index]
             .process
             .as_ref()
-            .filter(|_| contact.dialled_address.is_some() && admission.must_identify_every_dialled_peer())
+            .filter(|_| contact.dialled_address.is_some() && admission.checks_every_address())
         {
             // The next input or tick wakes the replica.
             let dialled = ReplicaInput::Connection(PeerEvent::Dialled(contact.clone()));

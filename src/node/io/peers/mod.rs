@@ -55,8 +55,8 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         self.admission().outbound_handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
-    fn must_identify_every_dialled_peer(&self) -> bool {
-        self.admission().must_identify_every_dialled_peer()
+    fn checks_every_address(&self) -> bool {
+        self.admission().checks_every_address()
     }
 
     fn answered(&self, address: &str) {
@@ -96,7 +96,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             self.report_event(PeerEvent::Refused(contact, refusal));
             return Err(message);
         }
-        if contact.dialled_address.is_some() && admission.must_identify_every_dialled_peer() {
+        if contact.dialled_address.is_some() && admission.checks_every_address() {
             self.report_event(PeerEvent::Dialled(contact));
         }
         Ok(())

@@ -49,7 +49,7 @@ impl PeerAdmission {
     }
 
     /// Whether this node must learn who answers each dial, also where it makes no connection of it.
-    pub fn must_identify_every_dialled_peer(&self) -> bool {
+    pub fn checks_every_address(&self) -> bool {
         !self.log.has_log() || self.is_restored_sole_voter() || self.has_restored_caller
     }
 }
