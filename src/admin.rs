@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use raftmap_net::ClientEndpoint;
 
-pub(crate) use self::conversation::Conversation;
+pub(crate) use self::conversation::AdminConnection;
 pub use self::init::{InitError, Initialized, init, init_with_progress};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, ConnectOptions};
@@ -111,7 +111,7 @@ async fn request_report_parts(
 ) -> (Option<NodeReport>, Result<()>) {
     let mut report = None;
     let asked = with_timeout(timeout, async {
-        let mut conversation = Conversation::connect(server, endpoint, timeout).await?;
+        let mut conversation = AdminConnection::connect(server, endpoint, timeout).await?;
         let report =
             report.insert(NodeReport::new(into_status(conversation.request(RequestBody::Status).await?)?));
         for ask in NodeReport::OPTIONAL_REQUESTS {
@@ -166,7 +166,7 @@ async fn request_once(
 ) -> Result<ResponseBody> {
     let endpoint = options.new_endpoint(&[server.into()])?;
     with_timeout(timeout, async {
-        Conversation::connect(server, endpoint, timeout).await?.request(body).await
+        AdminConnection::connect(server, endpoint, timeout).await?.request(body).await
     })
     .await
 }

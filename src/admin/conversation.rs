@@ -13,10 +13,10 @@ use crate::wire::WireError;
 use crate::wire::client::{ReportedClusterId, Request, RequestBody, Response, ResponseBody};
 
 /// Handshake attempts before a refusal counts as final. A busy server also aborts a handshake that takes too long.
-const HANDSHAKES_MAX: u32 = 5;
+const HANDSHAKE_ATTEMPTS_MAX: u32 = 5;
 
 /// Sequential requests to one server, each with its own timeout.
-pub(crate) struct Conversation {
+pub(crate) struct AdminConnection {
     server: SocketAddr,
     timeout: Duration,
     link: ServerLink,
@@ -26,7 +26,7 @@ pub(crate) struct Conversation {
     last_request_id: u64,
 }
 
-impl Conversation {
+impl AdminConnection {
     pub(crate) async fn connect(
         server: SocketAddr,
         endpoint: ClientEndpoint,
@@ -39,7 +39,8 @@ impl Conversation {
             match connector.connect(server, timeout, ResponseForwarder(sender.clone())).await {
                 Ok(link) => break link,
                 Err(failure)
-                    if failure.cause == ConnectFailureKind::Refusal && handshakes < HANDSHAKES_MAX =>
+                    if failure.cause == ConnectFailureKind::Refusal
+                        && handshakes < HANDSHAKE_ATTEMPTS_MAX =>
                 {
                     handshakes += 1
                 }

@@ -17,11 +17,11 @@ use crate::wire::members::Members;
 use crate::wire::members::{Address, MEMBERS_MAX};
 
 /// How long a node may take to respond to one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer than `REQUEST_TIMEOUT`, because only the response to the bootstrap request shows that this call created the cluster.
+const INIT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longer than `INIT_REQUEST_TIMEOUT`, because only the response to the bootstrap request shows that this call created the cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two polls of the nodes.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const INIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of [`init`]: a cluster that serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +106,7 @@ pub async fn init_with_progress(
     check_member_list(members)?;
     let addresses: Vec<Address> = members.iter().map(|(_, address)| address.clone()).collect();
     options.new_endpoint(&addresses)?;
-    let mut run = InitRun {
+    let mut run = ClusterInitRun {
         options,
         created: false,
         has_begun: false,
@@ -119,7 +119,7 @@ pub async fn init_with_progress(
                 return Ok(cluster_id);
             }
             progress(&run.waits_for);
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(INIT_POLL_INTERVAL).await;
         }
     };
     let ended = match end {
@@ -152,7 +152,7 @@ fn check_member_list(members: &[(u64, Address)]) -> Result<(), InitError> {
 }
 
 /// The state of one call of [`init`].
-struct InitRun<'a> {
+struct ClusterInitRun<'a> {
     options: &'a ConnectOptions,
     created: bool,
     /// A cluster was seen, or a request to bootstrap one was sent.
@@ -160,14 +160,14 @@ struct InitRun<'a> {
     waits_for: String,
 }
 
-impl InitRun<'_> {
+impl ClusterInitRun<'_> {
     /// Polls all nodes and takes the next step. Returns the cluster id once the cluster serves.
     async fn poll_and_advance(
         &mut self,
         members: &[(u64, Address)],
     ) -> Result<Option<ClusterUuid>, InitError> {
         match init_plan::next_init_step(&inspect_all(members, self.options).await?)? {
-            InitStep::Bootstrap(init) => match check_addresses(&init, self.options).await? {
+            InitStep::Bootstrap(init) => match check_node_addresses_for_init(&init, self.options).await? {
                 Some(why) => self.waits_for = why,
                 None => self.bootstrap(init).await?,
             },
@@ -175,7 +175,7 @@ impl InitRun<'_> {
                 (self.has_begun, self.waits_for) =
                     (true, format!("waiting for cluster {cluster_id} to have a quorum"));
                 let clerk = Clerk::connect_pinned(&addresses, self.options, cluster_id)?
-                    .with_deadline(REQUEST_TIMEOUT);
+                    .with_deadline(INIT_REQUEST_TIMEOUT);
                 let is_read = clerk.read_index().await.is_ok();
                 // During the joint consensus that promotes the others, the cluster still depends on its first member.
                 let depends_on_one =
@@ -219,7 +219,7 @@ async fn inspect_all(
         asking.spawn(async move {
             (
                 id,
-                resolve_and_request(&address, &options, REQUEST_TIMEOUT, RequestBody::ClusterInfo).await,
+                resolve_and_request(&address, &options, INIT_REQUEST_TIMEOUT, RequestBody::ClusterInfo).await,
                 address,
             )
         });
@@ -238,7 +238,7 @@ async fn inspect_all(
 }
 
 /// Dials the addresses on the nodes' command lines. Returns what to wait for, if anything.
-async fn check_addresses(
+async fn check_node_addresses_for_init(
     init: &ClusterInitRequest,
     options: &ConnectOptions,
 ) -> Result<Option<String>, InitError> {
@@ -255,8 +255,8 @@ async fn check_addresses(
         let options = options.clone();
         asking.spawn(async move {
             let asked = tokio::time::timeout(
-                REQUEST_TIMEOUT,
-                resolve_and_request(&address, &options, REQUEST_TIMEOUT, RequestBody::ClusterInfo),
+                INIT_REQUEST_TIMEOUT,
+                resolve_and_request(&address, &options, INIT_REQUEST_TIMEOUT, RequestBody::ClusterInfo),
             );
             let Ok(Some(Ok(ResponseBody::ClusterInfo(info)))) = asked.await else { return None };
             Some((address, info))
@@ -272,7 +272,7 @@ async fn check_addresses(
 /// `None`: the node does not answer. `Some(None)`: it is too old to report its addresses.
 async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<Option<NodeAddresses>> {
     let ResponseBody::Metrics(metrics) =
-        resolve_and_request(node, options, REQUEST_TIMEOUT, RequestBody::Metrics).await?.ok()?
+        resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Metrics).await?.ok()?
     else {
         return None;
     };
@@ -280,7 +280,7 @@ async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<O
         return Some(None);
     }
     let ResponseBody::Addresses(addresses) =
-        resolve_and_request(node, options, REQUEST_TIMEOUT, RequestBody::Addresses).await?.ok()?
+        resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Addresses).await?.ok()?
     else {
         return None;
     };

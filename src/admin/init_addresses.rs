@@ -32,15 +32,15 @@ pub fn check_reported_addresses(
     let mut waits_for = None;
     for member in &init.members {
         let Some(addresses) = reported.get(&member.incarnation.id.0) else { continue };
-        waits_for = waits_for.or(check_advertised(init, member, addresses, found)?);
+        waits_for = waits_for.or(check_advertised_address(init, member, addresses, found)?);
         for (address, other) in addresses.join.iter().filter_map(|at| Some((at, found.get(at)?))) {
-            waits_for = waits_for.or(check_unlisted(init, address, other)?);
+            waits_for = waits_for.or(check_node_missing_from_member_list(init, address, other)?);
         }
     }
     Ok(waits_for)
 }
 
-fn check_advertised(
+fn check_advertised_address(
     init: &ClusterInitRequest,
     member: &InitialMember,
     NodeAddresses { advertised, is_confirmed, .. }: &NodeAddresses,
@@ -66,7 +66,7 @@ fn check_advertised(
     Err(InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault))))
 }
 
-fn check_unlisted(
+fn check_node_missing_from_member_list(
     init: &ClusterInitRequest,
     address: &Address,
     other: &ClusterInfo,

@@ -9,7 +9,7 @@ use raftmap_net::ClientEndpoint;
 use raftmap_storage::snapshot::Header;
 use raftmap_storage::types::Index;
 
-use crate::admin::Conversation;
+use crate::admin::AdminConnection;
 use crate::clerk::Clerk;
 use crate::clerk::connection::direct::LocalNodeConnection;
 use crate::clerk::deadline::DeadlineCountdown;
@@ -89,7 +89,7 @@ pub(super) struct HeldImage {
 
 /// A connection to the member that provides the image.
 pub(super) enum ImageSource {
-    Remote(Conversation),
+    Remote(AdminConnection),
     InProcess(LocalNodeConnection),
 }
 
@@ -170,7 +170,7 @@ async fn rank_servers_followers_first(
     let (mut found, mut failed) = (Vec::new(), None);
     for server in servers {
         let status = async {
-            Conversation::connect(*server, endpoints(*server)?, timeout.min(STATUS_TIMEOUT_MAX))
+            AdminConnection::connect(*server, endpoints(*server)?, timeout.min(STATUS_TIMEOUT_MAX))
                 .await?
                 .request(RequestBody::Status)
                 .await
@@ -200,7 +200,7 @@ async fn hold_on_first_member(
 ) -> Result<HeldImage, Error> {
     let mut failed = Error::NoAnswer { deadline: timeout };
     for server in target.servers_in_order(rank_servers_followers_first(servers, endpoints, timeout).await?) {
-        let begin = || async move { Conversation::connect(server, endpoints(server)?, timeout).await };
+        let begin = || async move { AdminConnection::connect(server, endpoints(server)?, timeout).await };
         let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
         let held = async {
             let mut member = begin().await?;

@@ -4,7 +4,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use super::Command;
+use super::CliSubcommand;
 use super::commands::serve;
 use super::terminal::stderr;
 
@@ -31,22 +31,22 @@ fn parse_log_filter(filter: &str) -> Result<Targets, String> {
 }
 
 /// Sets up logging. The default level is `info` for `serve` and `warn` for the other commands.
-pub(super) fn init_logging(command: &Command) {
+pub(super) fn init_logging(command: &CliSubcommand) {
     let usual = Targets::new().with_default(match command {
-        Command::Serve(_) => LevelFilter::INFO,
+        CliSubcommand::Serve(_) => LevelFilter::INFO,
         // The embedded nodes start on empty data directories, and start and stop one by one: each would warn about that.
-        Command::Bench(args) if args.embedded => LevelFilter::ERROR,
+        CliSubcommand::Bench(args) if args.embedded => LevelFilter::ERROR,
         _ => LevelFilter::WARN,
     });
     let filter = std::env::var("RAFTMAP_LOG").ok().filter(|filter| !filter.trim().is_empty());
     let targets = filter.as_deref().map_or_else(|| Ok(usual.clone()), parse_log_filter);
     let failed = targets.as_ref().err().cloned();
-    let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::LogWriter).with_ansi(false);
+    let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::StderrLogWriter).with_ansi(false);
     let (registry, targets) = (tracing_subscriber::registry(), targets.unwrap_or(usual));
-    if matches!(command, Command::Serve(args) if args.log_format == serve::LogFormat::Json) {
-        let targets = targets.with_target(stderr::NOTE_TARGET, LevelFilter::INFO);
+    if matches!(command, CliSubcommand::Serve(args) if args.log_format == serve::LogFormat::Json) {
+        let targets = targets.with_target(stderr::NOTE_LOG_TARGET, LevelFilter::INFO);
         registry.with(layer.json().flatten_event(true)).with(targets).init();
-        stderr::use_json();
+        stderr::use_json_on_stderr();
     } else {
         registry.with(layer).with(targets).init();
     }

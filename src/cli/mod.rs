@@ -1,7 +1,7 @@
 //! The command line: subcommands, logging and exit codes.
 //!
 //! Each subcommand has a file in `commands` with its arguments and one function that runs it. That function returns an [`Exit`]
-//! or a [`Failure`]. Only this file prints failures and sets the exit code.
+//! or a [`CliFailure`]. Only this file prints failures and sets the exit code.
 
 mod allocator;
 mod args;
@@ -24,8 +24,8 @@ use self::commands::{
     backup, bench, calls, cert, check, completions, export, import, init, lock, log, man, mapreduce, member,
     quota, restore, scan, serve, status, transact, watch,
 };
-use self::exit::{Failure, ProcessCode};
-use self::terminal::output::Style;
+use self::exit::{CliFailure, ProcessExitCode};
+use self::terminal::output::OutputStyle;
 use self::terminal::signals;
 use self::terminal::stderr;
 use self::torture::demo;
@@ -33,7 +33,7 @@ use self::torture::demo;
 /// How long the runtime waits for remaining tasks after a command has finished.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
-const EXAMPLES: &str = "\
+const HELP_EXAMPLES: &str = "\
 Examples:
   raftmap demo      three nodes, killed and restarted under load, then checked
   raftmap serve     a standalone node, which these commands find by default:
@@ -60,80 +60,80 @@ Logs go to standard error; RAFTMAP_LOG sets their level, for example `debug` or 
 
 /// A replicated map on Raft: every acknowledged write is on the disks of a quorum, and is applied exactly once.
 #[derive(Debug, Parser)]
-#[command(name = "raftmap", version, after_help = EXAMPLES, max_term_width = 110)]
+#[command(name = "raftmap", version, after_help = HELP_EXAMPLES, max_term_width = 110)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
     /// Print the result as one JSON object, on the last line of standard output
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
-    command: Command,
+    command: CliSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CliSubcommand {
     /// Run a node
-    Serve(Box<serve::Args>),
+    Serve(Box<serve::ServeArgs>),
     /// Bootstrap a cluster on nodes that were started with --join
-    Init(init::Args),
+    Init(init::InitArgs),
     /// Store a value under a key
-    Put(calls::Put),
+    Put(calls::PutArgs),
     /// Append to a key's value, creating the key if it is absent
-    Append(calls::Append),
+    Append(calls::AppendArgs),
     /// Add to the integer stored under a key
-    Add(calls::Add),
+    Add(calls::AddToCounterArgs),
     /// Print the value of a key, byte for byte
-    Get(calls::Get),
+    Get(calls::GetArgs),
     /// Delete a key, or all keys with a prefix
-    Delete(calls::Delete),
+    Delete(calls::DeleteArgs),
     /// Compare and swap: store a value if the key has the given version
-    Cas(calls::Cas),
+    Cas(calls::CompareAndSwapArgs),
     /// Change several keys atomically, if conditions are met
-    Transact(transact::Args),
+    Transact(transact::TransactArgs),
     /// Set or renew a key's TTL
-    Touch(calls::Touch),
+    Touch(calls::TouchTtlArgs),
     /// Run a command while holding a lock
-    Lock(lock::Args),
+    Lock(lock::LockArgs),
     /// Print the keys that begin with a prefix, with their values
-    Scan(scan::Args),
+    Scan(scan::ScanArgs),
     /// Watch the keys with a prefix, and print each change
-    Watch(watch::Args),
+    Watch(watch::WatchArgs),
     /// Print all pairs as JSON lines, for `import`
-    Export(export::Args),
+    Export(export::ExportArgs),
     /// Import pairs from a file: JSON lines, CSV, .env, a JSON object, or an etcd or Consul export
-    Import(import::Args),
+    Import(import::ImportArgs),
     /// Back up a running cluster to one file, or verify a backup
-    Backup(backup::Args),
+    Backup(backup::BackupArgs),
     /// Restore a cluster that has lost its quorum, from backups or data directories
-    Restore(restore::Args),
+    Restore(restore::RestoreArgs),
     /// Show the status of each node
-    Status(status::Args),
+    Status(status::StatusArgs),
     /// Show and change the cluster's membership
     #[command(subcommand)]
-    Member(member::Command),
+    Member(member::MemberSubcommand),
     /// Show or set the quota of the map
-    Quota(quota::Args),
+    Quota(quota::QuotaArgs),
     /// Verify or dump the write-ahead log of a stopped node
     #[command(subcommand)]
-    Log(log::Command),
+    Log(log::LogSubcommand),
     /// Create, rotate and revoke mTLS certificates
     #[command(subcommand)]
-    Cert(cert::Command),
+    Cert(cert::CertSubcommand),
     /// Benchmark a cluster's throughput and latency
-    Bench(bench::Args),
+    Bench(bench::BenchArgs),
     /// Run three nodes, kill them under load, and check that no write is lost or applied twice
-    Demo(demo::Args),
+    Demo(demo::DemoArgs),
     /// Inject every fault that needs no privileges into a cluster, and check for lost or duplicated writes and stale reads
-    Torture(torture::Args),
+    Torture(torture::TortureArgs),
     /// Map, group and reduce files in parallel, with programs in any language
     #[command(subcommand)]
-    Mapreduce(mapreduce::Command),
+    Mapreduce(mapreduce::MapReduceSubcommand),
     /// Check a recorded history for lost, duplicated, stale or reordered operations
-    Check(check::Args),
+    Check(check::CheckHistoryArgs),
     /// Print a shell completion script
-    Completions(completions::Args),
+    Completions(completions::ShellCompletionsArgs),
     /// Write the man pages
-    Man(man::Args),
+    Man(man::ManPagesArgs),
 }
 
 /// Uses half the CPUs (1 to 8 threads) for network I/O. Each node also has a replica thread and a log writer thread, and with
@@ -146,7 +146,7 @@ fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
 
 /// Exits with code 2 on invalid arguments.
 fn parse_command_line() -> Cli {
-    let matches = without_empty_variables(Cli::command()).try_get_matches();
+    let matches = ignore_empty_env_variables(Cli::command()).try_get_matches();
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|error| {
         if !error.use_stderr() {
             error.exit();
@@ -159,7 +159,7 @@ fn parse_command_line() -> Cli {
 
 /// Treats empty environment variables as unset, and those of switches also if they say no: a switch that is present requires or
 /// excludes other flags, whatever its value.
-fn without_empty_variables(command: clap::Command) -> clap::Command {
+fn ignore_empty_env_variables(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let Some(value) = arg.get_env().and_then(std::env::var_os) else { return arg };
         // The help shows the value, and clap prints the help itself.
@@ -173,7 +173,7 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
             false => arg,
         }
     });
-    command.mut_subcommands(without_empty_variables)
+    command.mut_subcommands(ignore_empty_env_variables)
 }
 
 /// Parses the command line, runs the command, and returns the exit code.
@@ -182,62 +182,65 @@ pub(crate) fn main() -> ExitCode {
     // These hold a whole map, and start no other program that would inherit the setting.
     if matches!(
         cli.command,
-        Command::Serve(_) | Command::Backup(_) | Command::Restore(_) | Command::Export(_)
+        CliSubcommand::Serve(_)
+            | CliSubcommand::Backup(_)
+            | CliSubcommand::Restore(_)
+            | CliSubcommand::Export(_)
     ) {
-        allocator::restart_with_one_arena();
+        allocator::reexec_with_one_malloc_arena();
     }
     stderr::install_panic_hook();
     logging::init_logging(&cli.command);
-    let style = if cli.json { Style::Json } else { Style::Human };
+    let style = if cli.json { OutputStyle::Json } else { OutputStyle::Human };
     let writes_backup_to_stdout =
-        matches!(&cli.command, Command::Backup(args) if args.writes_backup_to_stdout());
+        matches!(&cli.command, CliSubcommand::Backup(args) if args.writes_backup_to_stdout());
     let outcome = match build_runtime() {
         Ok(runtime) => {
             let outcome = runtime.block_on(dispatch(cli.command, style));
             runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
             outcome
         }
-        Err(error) => Err(Failure::not_done(format!("cannot start: {error}"))),
+        Err(error) => Err(CliFailure::not_done(format!("cannot start: {error}"))),
     };
     let exit = outcome.unwrap_or_else(|failure| {
-        failure.print(if writes_backup_to_stdout { Style::Human } else { style }).into()
+        failure.print(if writes_backup_to_stdout { OutputStyle::Human } else { style }).into()
     });
-    stderr::flush();
+    stderr::flush_stderr();
     exit.into()
 }
 
-async fn dispatch(command: Command, style: Style) -> Result<ProcessCode, Failure> {
-    signals::ignore_sigxfsz().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
+async fn dispatch(command: CliSubcommand, style: OutputStyle) -> Result<ProcessExitCode, CliFailure> {
+    signals::ignore_sigxfsz().map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
     let ended = match command {
-        Command::Serve(args) => serve::run(*args).await,
-        Command::Init(args) => init::run(args, style).await,
-        Command::Put(args) => args.run(style).await,
-        Command::Append(args) => args.run(style).await,
-        Command::Add(args) => args.run(style).await,
-        Command::Get(args) => args.run(style).await,
-        Command::Delete(args) => args.run(style).await,
-        Command::Cas(args) => args.run(style).await,
-        Command::Transact(args) => args.run(style).await,
-        Command::Touch(args) => args.run(style).await,
-        Command::Lock(args) => return args.run().await,
-        Command::Scan(args) => args.run(style).await,
-        Command::Watch(args) => args.run(style).await,
-        Command::Export(args) => export::run(args).await,
-        Command::Import(args) => import::run(args, style).await,
-        Command::Backup(args) => backup::run(args, style).await,
-        Command::Restore(args) => restore::run(args, style).await,
-        Command::Status(args) => status::run(args, style).await,
-        Command::Member(command) => member::run(command, style).await,
-        Command::Quota(args) => quota::run(args, style).await,
-        Command::Log(command) => log::run(command, style),
-        Command::Cert(command) => cert::run(command, style).await,
-        Command::Bench(args) => bench::run(args, style).await,
-        Command::Demo(args) => demo::run(args, style).await,
-        Command::Torture(args) => torture::run(args, style).await,
-        Command::Mapreduce(command) => mapreduce::run(command, style).await,
-        Command::Check(args) => check::run(&args, style),
-        Command::Completions(args) => completions::run(&args, Cli::command(), style),
-        Command::Man(args) => man::run(&args, Cli::command(), style),
+        CliSubcommand::Serve(args) => serve::run(*args).await,
+        CliSubcommand::Init(args) => init::run(args, style).await,
+        CliSubcommand::Put(args) => args.run(style).await,
+        CliSubcommand::Append(args) => args.run(style).await,
+        CliSubcommand::Add(args) => args.run(style).await,
+        CliSubcommand::Get(args) => args.run(style).await,
+        CliSubcommand::Delete(args) => args.run(style).await,
+        CliSubcommand::Cas(args) => args.run(style).await,
+        CliSubcommand::Transact(args) => args.run(style).await,
+        CliSubcommand::Touch(args) => args.run(style).await,
+        CliSubcommand::Lock(args) => return args.run().await,
+        CliSubcommand::Scan(args) => args.run(style).await,
+        CliSubcommand::Watch(args) => args.run(style).await,
+        CliSubcommand::Export(args) => export::run(args).await,
+        CliSubcommand::Import(args) => import::run(args, style).await,
+        CliSubcommand::Backup(args) => backup::run(args, style).await,
+        CliSubcommand::Restore(args) => restore::run(args, style).await,
+        CliSubcommand::Status(args) => status::run(args, style).await,
+        CliSubcommand::Member(command) => member::run(command, style).await,
+        CliSubcommand::Quota(args) => quota::run(args, style).await,
+        CliSubcommand::Log(command) => log::run(command, style),
+        CliSubcommand::Cert(command) => cert::run(command, style).await,
+        CliSubcommand::Bench(args) => bench::run(args, style).await,
+        CliSubcommand::Demo(args) => demo::run(args, style).await,
+        CliSubcommand::Torture(args) => torture::run(args, style).await,
+        CliSubcommand::Mapreduce(command) => mapreduce::run(command, style).await,
+        CliSubcommand::Check(args) => check::run(&args, style),
+        CliSubcommand::Completions(args) => completions::run(&args, Cli::command(), style),
+        CliSubcommand::Man(args) => man::run(&args, Cli::command(), style),
     };
-    ended.map(ProcessCode::from)
+    ended.map(ProcessExitCode::from)
 }

@@ -5,9 +5,9 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use raftmap::storage::random::SplitMix64;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Random(SplitMix64);
+pub(crate) struct SeededRandom(SplitMix64);
 
-impl Random {
+impl SeededRandom {
     pub(crate) fn new(seed: u64) -> Self {
         Self(SplitMix64(seed))
     }
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn bounded_random_numbers_cover_their_range_and_stay_within() {
-        let mut random = Random::branch(7, 1);
+        let mut random = SeededRandom::branch(7, 1);
         let mut seen = [false; 5];
         for _ in 0..200 {
             seen[random.below(5) as usize] = true;
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn random_streams_differ_by_seed_and_by_branch_number() {
-        assert_ne!(Random::branch(1, 0).next(), Random::branch(1, 1).next());
-        assert_ne!(Random::branch(1, 0).next(), Random::branch(2, 0).next());
+        assert_ne!(SeededRandom::branch(1, 0).next(), SeededRandom::branch(1, 1).next());
+        assert_ne!(SeededRandom::branch(1, 0).next(), SeededRandom::branch(2, 0).next());
     }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
-struct LastSeen {
+struct MemberLastSeen {
     at: Instant,
     /// False: the member has had no connection since `at`, when this node first looked for it.
     was_connected: bool,
@@ -15,14 +15,14 @@ struct LastSeen {
 
 /// When each member of the current configuration was last seen.
 #[derive(Debug, Default)]
-pub(super) struct Absences(BTreeMap<u64, LastSeen>);
+pub(super) struct MemberAbsences(BTreeMap<u64, MemberLastSeen>);
 
-impl Absences {
+impl MemberAbsences {
     /// Takes every member's id, and whether it is connected now.
     pub(super) fn record_connections(&mut self, members: impl IntoIterator<Item = (u64, bool)>) {
         let seen = |(id, is_connected): (u64, bool)| {
             let earlier = self.0.get(&id).copied().filter(|_| !is_connected);
-            (id, earlier.unwrap_or(LastSeen { at: Instant::now(), was_connected: is_connected }))
+            (id, earlier.unwrap_or(MemberLastSeen { at: Instant::now(), was_connected: is_connected }))
         };
         self.0 = members.into_iter().map(seen).collect();
     }
@@ -47,7 +47,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_status_page_counts_a_members_silence_from_its_last_connection() {
-        let mut absences = Absences::default();
+        let mut absences = MemberAbsences::default();
         for is_second_connected in [false, true, false, false] {
             absences.record_connections([(2, is_second_connected), (3, false)]);
             tokio::time::advance(Duration::from_secs(10)).await;

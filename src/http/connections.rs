@@ -20,21 +20,21 @@ use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use super::routes::Site;
+use super::routes::MonitoringSite;
 
-const CONNECTIONS_MAX: u64 = 128;
+const HTTP_CONNECTIONS_MAX: u64 = 128;
 /// Connections get at most this share of the file descriptors. The write-ahead log must never lack one.
-const FILE_LIMIT_DIVISOR: u64 = 16;
+const OPEN_FILE_LIMIT_DIVISOR: u64 = 16;
 /// The listener pauses this long after every [`ACCEPTS_AT_ONCE`] connections.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(4);
 const ACCEPTS_AT_ONCE: usize = 8;
 /// Between two requests that wait in line.
-const REQUEST_PAUSE: Duration = Duration::from_millis(1);
+const PAUSE_BETWEEN_HTTP_REQUESTS: Duration = Duration::from_millis(1);
 /// For a request's head, and so also for an idle connection.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
+const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A longer head, or one with more header fields, gets the status 431.
-const HEAD_BYTES_MAX: usize = 32 << 10;
-const HEAD_FIELDS_MAX: usize = 100;
+const HTTP_HEADER_BYTES_MAX: usize = 32 << 10;
+const HTTP_HEADER_FIELDS_MAX: usize = 100;
 
 /// What a connection is doing.
 #[derive(Default)]
@@ -43,11 +43,11 @@ struct ConnectionActivity {
     awaits_response: AtomicBool,
 }
 
-pub(super) async fn accept_connections(socket: TcpListener, site: Arc<Site>) {
+pub(super) async fn accept_connections(socket: TcpListener, site: Arc<MonitoringSite>) {
     let (mut tasks, queue) = (JoinSet::new(), Arc::new(Mutex::new(())));
     let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = (files / FILE_LIMIT_DIVISOR).clamp(2, CONNECTIONS_MAX) as usize;
+    let most = (files / OPEN_FILE_LIMIT_DIVISOR).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
     loop {
         // The latest connections have had no turn to read their request yet.
         let young = ACCEPTS_AT_ONCE.min(most / 2);
@@ -78,7 +78,7 @@ pub(super) async fn accept_connections(socket: TcpListener, site: Arc<Site>) {
 
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    site: Arc<Site>,
+    site: Arc<MonitoringSite>,
     queue: Arc<Mutex<()>>,
     activity: Arc<ConnectionActivity>,
 ) {
@@ -86,7 +86,7 @@ async fn serve_connection(
     let service = service_fn(|request: hyper::Request<_>| async move {
         if activity.has_asked.swap(true, Relaxed) {
             let _turn = queue.lock().await;
-            sleep(REQUEST_PAUSE).await;
+            sleep(PAUSE_BETWEEN_HTTP_REQUESTS).await;
         }
         activity.awaits_response.store(true, Relaxed);
         let response = site.respond(request.method(), request.uri().path()).await;
@@ -96,10 +96,10 @@ async fn serve_connection(
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .max_header_size(HEAD_BYTES_MAX)
-        .max_headers(HEAD_FIELDS_MAX)
-        .max_buf_size(HEAD_BYTES_MAX)
+        .header_read_timeout(HTTP_HEADER_TIMEOUT)
+        .max_header_size(HTTP_HEADER_BYTES_MAX)
+        .max_headers(HTTP_HEADER_FIELDS_MAX)
+        .max_buf_size(HTTP_HEADER_BYTES_MAX)
         .half_close(true);
     if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "an HTTP connection failed");

@@ -9,13 +9,13 @@ use tokio::time::Instant;
 use crate::Monitor;
 use crate::node::host::LatencyKind;
 
-pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const COUNTER_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// One more than the intervals that are shown.
-const SAMPLES_MAX: usize = 151;
+const COUNTER_SAMPLES_MAX: usize = 151;
 
 /// A node's counters at one time.
 #[derive(Debug)]
-pub(super) struct Sample {
+pub(super) struct CounterSample {
     at: Instant,
     applied: u64,
     leader: Option<u64>,
@@ -24,7 +24,7 @@ pub(super) struct Sample {
     timed: [(u64, f64); 3],
 }
 
-impl Sample {
+impl CounterSample {
     pub(super) async fn take(monitor: &Monitor) -> Option<Self> {
         let status = monitor.status().await.ok()?;
         let (applied, leader, term) = (status.applied.0, status.leader.map(|leader| leader.0), status.term.0);
@@ -57,12 +57,12 @@ impl Sample {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SampleHistory(VecDeque<Sample>);
+pub(super) struct CounterSampleHistory(VecDeque<CounterSample>);
 
-impl SampleHistory {
-    pub(super) fn add(&mut self, sample: Sample) {
+impl CounterSampleHistory {
+    pub(super) fn add(&mut self, sample: CounterSample) {
         self.0.push_back(sample);
-        self.0.drain(..self.0.len().saturating_sub(SAMPLES_MAX));
+        self.0.drain(..self.0.len().saturating_sub(COUNTER_SAMPLES_MAX));
     }
 
     /// The intervals, oldest first.

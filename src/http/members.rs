@@ -10,9 +10,9 @@ use crate::status::Row;
 use crate::{Address, Error, Monitor, NodeReport, Result, admin, chain};
 
 /// For another member's report.
-const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
+const MEMBER_REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-pub(super) async fn own_row(monitor: &Monitor) -> Result<Row> {
+pub(super) async fn own_status_row(monitor: &Monitor) -> Result<Row> {
     let report = monitor.report().await?;
     let listed = report.members.as_ref().and_then(|members| members.get(members.node)?.address.clone());
     let address = listed.unwrap_or_else(|| monitor.listen.clone());
@@ -20,8 +20,8 @@ pub(super) async fn own_row(monitor: &Monitor) -> Result<Row> {
 }
 
 /// This node's id, and a row for it and for each other member that it knows, ordered by id.
-pub(super) async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
-    let (own, mut others) = (own_row(monitor).await?, JoinSet::new());
+pub(super) async fn status_rows_of_all_members(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
+    let (own, mut others) = (own_status_row(monitor).await?, JoinSet::new());
     let (node, mut rows) = (own.members.node, Vec::new());
     for member in own.members.members.iter().filter(|member| member.id != node) {
         let (id, monitor, Some(address)) = (member.id, monitor.clone(), member.address.clone()) else {
@@ -30,7 +30,7 @@ pub(super) async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
             continue;
         };
         others.spawn(async move {
-            let report = timeout(2 * MEMBER_TIMEOUT, request_report(&monitor, &address)).await;
+            let report = timeout(2 * MEMBER_REPORT_TIMEOUT, request_report(&monitor, &address)).await;
             match report.unwrap_or_else(|_| Err(format!("{address} does not respond"))) {
                 Ok(report) if report.status.id.0 != id => {
                     let fault = AddressFault::OtherNode(report.status.id.0);
@@ -60,7 +60,7 @@ async fn request_report(monitor: &Monitor, name: &Address) -> Result<NodeReport,
     let endpoint = monitor.endpoint.as_ref().ok_or("a private map has no network")?;
     let mut why = format!("{name} cannot be resolved");
     for address in tokio::net::lookup_host(name.as_str()).await.into_iter().flatten() {
-        match admin::report_via_endpoint(endpoint.clone(), address, MEMBER_TIMEOUT).await {
+        match admin::report_via_endpoint(endpoint.clone(), address, MEMBER_REPORT_TIMEOUT).await {
             Ok(report) => return Ok(report),
             Err(Error::NoAnswer { .. }) => why = format!("{name} does not respond"),
             Err(error) => why = chain(&error),

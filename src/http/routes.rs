@@ -10,17 +10,17 @@ use hyper::header::{self, HeaderValue};
 use hyper::{Method, Response, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::absences::Absences;
-use super::history::{self, Sample, SampleHistory};
+use super::absences::MemberAbsences;
+use super::history::{self, CounterSample, CounterSampleHistory};
 use super::lock;
-use super::members::{all_rows, own_row};
+use super::members::{own_status_row, status_rows_of_all_members};
 use crate::status;
 use crate::{Error, Monitor, Result, chain, printable};
 
 /// How long a response is reused.
-const RESPONSE_REUSED_FOR: Duration = Duration::from_millis(250);
+const HTTP_RESPONSE_CACHE_TIME: Duration = Duration::from_millis(250);
 /// For the node's part of a response.
-const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The metric that has the verdict of `/readyz`, up to its value.
 const READY_METRIC: &str =
     "# HELP raftmap_ready 1 if this node is ready.\n# TYPE raftmap_ready gauge\nraftmap_ready";
@@ -28,7 +28,7 @@ const READY_METRIC: &str =
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JSON_CONTENT_TYPE: &str = "application/json";
-const CONTENT_POLICY: &str =
+const CONTENT_SECURITY_POLICY_VALUE: &str =
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:";
 
 #[derive(Clone, Debug)]
@@ -61,17 +61,17 @@ type CachedResponse = tokio::sync::Mutex<Option<(Instant, HttpReply)>>;
 type MoreMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 #[derive(Default)]
-pub(super) struct Site {
+pub(super) struct MonitoringSite {
     /// `None` while the node loads.
     pub(super) monitor: Mutex<Option<Monitor>>,
     pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
-    history: Mutex<SampleHistory>,
-    absences: Mutex<Absences>,
+    history: Mutex<CounterSampleHistory>,
+    absences: Mutex<MemberAbsences>,
     /// The latest response to each [`NodeQuery`]. Requests wait here while one of them asks the node.
     latest: [Arc<CachedResponse>; 4],
 }
 
-impl Site {
+impl MonitoringSite {
     pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let HttpReply(code, kind, body) = match path {
             _ if method != Method::GET && method != Method::HEAD => {
@@ -99,7 +99,7 @@ impl Site {
             (header::CONTENT_TYPE, kind),
             (header::ALLOW, "GET, HEAD"),
             (header::CACHE_CONTROL, "no-store"),
-            (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+            (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY_VALUE),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         ];
         response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
@@ -115,13 +115,13 @@ impl Site {
             return HttpReply::unavailable("the node is loading its data directory");
         };
         let mut latest = self.latest[query as usize].clone().lock_owned().await;
-        if let Some((_, reply)) = latest.as_ref().filter(|(at, _)| at.elapsed() < RESPONSE_REUSED_FOR) {
+        if let Some((_, reply)) = latest.as_ref().filter(|(at, _)| at.elapsed() < HTTP_RESPONSE_CACHE_TIME) {
             return reply.clone();
         }
         // In a task of its own: if it ended with this connection, the next request would start over.
         let site = self.clone();
         let refreshed = tokio::spawn(async move {
-            let reply = match timeout(NODE_TIMEOUT, site.query_node(query, &monitor)).await {
+            let reply = match timeout(NODE_QUERY_TIMEOUT, site.query_node(query, &monitor)).await {
                 Ok(reply) => reply.unwrap_or_else(|error| HttpReply::unavailable(chain(&error))),
                 Err(_) => HttpReply::unavailable("the node does not respond: its disk may hang"),
             };
@@ -149,10 +149,11 @@ impl Site {
             }
             NodeQuery::Status => {
                 let verdict = monitor.readiness().await?;
-                (status::object(&[own_row(monitor).await?])["nodes"][0].take(), verdict)
+                (status::object(&[own_status_row(monitor).await?])["nodes"][0].take(), verdict)
             }
             NodeQuery::Cluster => {
-                let (rows, verdict) = tokio::try_join!(all_rows(monitor), monitor.readiness())?;
+                let (rows, verdict) =
+                    tokio::try_join!(status_rows_of_all_members(monitor), monitor.readiness())?;
                 let mut object = status::object(&rows.1);
                 (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).to_json());
                 let nodes = object["nodes"].as_array_mut().into_iter().flatten();
@@ -166,9 +167,9 @@ impl Site {
 
     pub(super) async fn sample_periodically(self: Arc<Self>) {
         loop {
-            sleep(history::SAMPLE_INTERVAL).await;
+            sleep(history::COUNTER_SAMPLE_INTERVAL).await;
             if let Some(monitor) = self.monitor()
-                && let Some(sample) = Sample::take(&monitor).await
+                && let Some(sample) = CounterSample::take(&monitor).await
             {
                 lock(&self.history).add(sample);
                 lock(&self.absences).record_connections(monitor.connections());
@@ -177,7 +178,7 @@ impl Site {
     }
 }
 
-impl fmt::Debug for Site {
+impl fmt::Debug for MonitoringSite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Site")
     }

@@ -5,15 +5,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::control::AttemptControl;
+use super::control::TaskAttemptControl;
 use super::error::Error;
 use super::input::InputSplit;
 use super::layout::{JobPaths, sync_folder};
-use super::merge::{ListOpener, Merge};
+use super::merge::{ListOpener, SortedListMerge};
 use super::program::Program;
 use super::record::{TaskId, TaskKind};
 use super::sorted::SortedListReader;
-use super::sorter::Sorter;
+use super::sorter::MapOutputSorter;
 use super::{commands, library};
 
 pub(super) struct TaskAttempt {
@@ -26,20 +26,20 @@ pub(super) struct TaskAttempt {
     pub(super) program: Program,
     pub(super) paths: JobPaths,
     pub(super) reducers: u32,
-    pub(super) limits: AttemptLimits,
-    pub(super) control: Arc<AttemptControl>,
+    pub(super) limits: TaskAttemptLimits,
+    pub(super) control: Arc<TaskAttemptControl>,
 }
 
 /// The resource limits of one attempt.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AttemptLimits {
+pub(super) struct TaskAttemptLimits {
     pub(super) memory: usize,
     pub(super) open_files: usize,
 }
 
 /// Why an attempt did not succeed.
 #[derive(Debug)]
-pub(super) enum AttemptFailure {
+pub(super) enum TaskAttemptFailure {
     /// The program failed, with this error output.
     Program(String),
     /// A local error: this machine cannot run the task.
@@ -48,7 +48,7 @@ pub(super) enum AttemptFailure {
     Stopped,
 }
 
-impl From<Error> for AttemptFailure {
+impl From<Error> for TaskAttemptFailure {
     fn from(error: Error) -> Self {
         Self::Local(error)
     }
@@ -56,17 +56,17 @@ impl From<Error> for AttemptFailure {
 
 impl TaskAttempt {
     /// Runs the task. On success its files are durable; otherwise they are removed.
-    pub(super) fn run(&self) -> Result<(), AttemptFailure> {
+    pub(super) fn run(&self) -> Result<(), TaskAttemptFailure> {
         let result = catch_unwind(AssertUnwindSafe(|| self.run_and_sync()));
-        let result = result.unwrap_or_else(|panic| Err(AttemptFailure::Program(panic_message(&*panic))));
-        let result = if self.control.is_stopped() { Err(AttemptFailure::Stopped) } else { result };
+        let result = result.unwrap_or_else(|panic| Err(TaskAttemptFailure::Program(panic_message(&*panic))));
+        let result = if self.control.is_stopped() { Err(TaskAttemptFailure::Stopped) } else { result };
         if result.is_err() {
             self.paths.remove_attempt_files(self.number);
         }
         result
     }
 
-    fn run_and_sync(&self) -> Result<(), AttemptFailure> {
+    fn run_and_sync(&self) -> Result<(), TaskAttemptFailure> {
         match self.task.kind {
             TaskKind::Map => self.run_map(self.task.number)?,
             TaskKind::Reduce => self.run_reduce()?,
@@ -74,14 +74,14 @@ impl TaskAttempt {
         Ok(sync_folder(&self.paths.work)?)
     }
 
-    fn run_map(&self, map: u32) -> Result<(), AttemptFailure> {
+    fn run_map(&self, map: u32) -> Result<(), TaskAttemptFailure> {
         let scratch = |number| self.scratch_path(number);
-        let mut sorter = Sorter::new(self.reducers, self.limits.memory, &scratch, &self.control);
+        let mut sorter = MapOutputSorter::new(self.reducers, self.limits.memory, &scratch, &self.control);
         let part = self.parts.get(map as usize);
         let part = part.ok_or_else(|| Error::Damaged(format!("the job has no file for map {map}")))?;
         let lines = part.open(&self.paths.dir).map_err(|error| match error {
             // The input file has changed. Other workers see that too, unless this machine has a different copy.
-            Error::Refused(message) => AttemptFailure::Program(format!(
+            Error::Refused(message) => TaskAttemptFailure::Program(format!(
                 "{message}. Put it back, or, {}",
                 self.paths.restart_instructions()
             )),
@@ -102,9 +102,10 @@ impl TaskAttempt {
     }
 
     /// Runs the reduce task. If map output is unreadable, reruns those map tasks and tries once more.
-    fn run_reduce(&self) -> Result<(), AttemptFailure> {
+    fn run_reduce(&self) -> Result<(), TaskAttemptFailure> {
         let reduced = self.reduce_once();
-        let Err(AttemptFailure::Local(Error::Damaged(_) | Error::File { what: "read", .. })) = reduced else {
+        let Err(TaskAttemptFailure::Local(Error::Damaged(_) | Error::File { what: "read", .. })) = reduced
+        else {
             return reduced;
         };
         let lost: Vec<u32> = self.all_maps().filter(|map| !self.is_map_output_intact(*map)).collect();
@@ -146,12 +147,12 @@ impl TaskAttempt {
         read().is_ok()
     }
 
-    fn merge_map_outputs(&self, maps: std::ops::Range<u32>) -> Result<Merge<'_>, Error> {
+    fn merge_map_outputs(&self, maps: std::ops::Range<u32>) -> Result<SortedListMerge<'_>, Error> {
         let parts = maps.map(|map| self.map_output_opener(map));
-        Merge::new(&self.control, parts, self.limits.open_files, |number| self.scratch_path(number))
+        SortedListMerge::new(&self.control, parts, self.limits.open_files, |number| self.scratch_path(number))
     }
 
-    fn reduce_once(&self) -> Result<(), AttemptFailure> {
+    fn reduce_once(&self) -> Result<(), TaskAttemptFailure> {
         let merge = self.merge_map_outputs(self.all_maps())?;
         let path = self.paths.attempt_result_file(self.task.number, self.number);
         match &self.program {

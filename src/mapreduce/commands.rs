@@ -11,38 +11,38 @@ use memchr::memchr;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{ioctl_fionbio, retry_on_intr};
 
-use super::attempt::AttemptFailure;
-use super::control::AttemptControl;
+use super::attempt::TaskAttemptFailure;
+use super::control::TaskAttemptControl;
 use super::error::Error;
-use super::input::{InputSplit, SplitReader};
-use super::merge::Merge;
-use super::sorted::{PAIR_BYTES_MAX, Pair};
-use super::sorter::Sorter;
+use super::input::{InputSplit, InputSplitReader};
+use super::merge::SortedListMerge;
+use super::sorted::{MapOutputPair, PAIR_BYTES_MAX};
+use super::sorter::MapOutputSorter;
 
 /// The I/O buffer size.
-const BUFFER_BYTES: usize = 256 * 1024;
+const COMMAND_IO_BUFFER_BYTES: usize = 256 * 1024;
 /// Bytes kept from the end of a command's standard error, for the failure message.
 const STDERR_BYTES_MAX: usize = 2_000;
 /// The capacity of a pipe, so that one read drains it.
-const PIPE_BYTES: usize = 64 * 1024;
+const PIPE_CAPACITY_BYTES: usize = 64 * 1024;
 
 /// Runs the map command over the lines of a part, and sorts what it prints.
 pub(super) fn run_map_command(
     command: &str,
     part: &InputSplit,
-    mut lines: SplitReader,
+    mut lines: InputSplitReader,
     dir: &Path,
-    control: &AttemptControl,
-    sorter: &mut Sorter<'_>,
-) -> Result<(), AttemptFailure> {
+    control: &TaskAttemptControl,
+    sorter: &mut MapOutputSorter<'_>,
+) -> Result<(), TaskAttemptFailure> {
     let mut shell = shell_command(command, dir);
     let (number, count) = part.number;
     shell.env("RAFTMAP_FILE", &part.name).env("RAFTMAP_PART", number.to_string());
     shell.env("RAFTMAP_PARTS", count.to_string());
-    let feed = |mut stdin: Stdin<'_>| {
-        let mut file = BufReader::with_capacity(BUFFER_BYTES, &mut lines.file);
+    let feed = |mut stdin: CommandStdin<'_>| {
+        let mut file = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, &mut lines.file);
         while file.get_ref().limit() > 0 || !file.buffer().is_empty() {
-            let copied = match io::copy(&mut (&mut file).take(BUFFER_BYTES as u64), &mut stdin) {
+            let copied = match io::copy(&mut (&mut file).take(COMMAND_IO_BUFFER_BYTES as u64), &mut stdin) {
                 Ok(0) => return Err(Error::file("read", &lines.path)(io::ErrorKind::UnexpectedEof.into())),
                 Ok(copied) => copied,
                 // The command need not read all of its input.
@@ -56,7 +56,7 @@ pub(super) fn run_map_command(
     run_with_pipes(shell, control, feed, |stdout| {
         for_each_line(stdout, control, |line| {
             let (key, rest) = line.split_at(memchr(b'\t', line).unwrap_or(line.len()));
-            sorter.add(Pair { key, rest })
+            sorter.add(MapOutputPair { key, rest })
         })
     })
 }
@@ -64,14 +64,16 @@ pub(super) fn run_map_command(
 /// Runs the reduce command over the merged lines, and writes what it prints to `path`.
 pub(super) fn run_reduce_command(
     command: &str,
-    mut merge: Merge<'_>,
+    mut merge: SortedListMerge<'_>,
     path: &Path,
     dir: &Path,
-    control: &AttemptControl,
-) -> Result<(), AttemptFailure> {
-    let feed = |stdin: Stdin<'_>| {
-        let (mut stdin, mut lines) =
-            (BufWriter::with_capacity(BUFFER_BYTES, ProgressWriter(stdin, control)), Vec::new());
+    control: &TaskAttemptControl,
+) -> Result<(), TaskAttemptFailure> {
+    let feed = |stdin: CommandStdin<'_>| {
+        let (mut stdin, mut lines) = (
+            BufWriter::with_capacity(COMMAND_IO_BUFFER_BYTES, ProgressCountingWriter(stdin, control)),
+            Vec::new(),
+        );
         while let Some((pair, times)) = merge.next()? {
             lines.clear();
             for bytes in [pair.key, pair.rest, b"\n"] {
@@ -87,8 +89,9 @@ pub(super) fn run_reduce_command(
     };
     run_with_pipes(shell_command(command, dir), control, feed, |stdout| {
         let file = File::create(path).map_err(Error::file("write", path))?;
-        let mut stdout = BufReader::with_capacity(BUFFER_BYTES, stdout);
-        io::copy(&mut stdout, &mut ProgressWriter(&file, control)).map_err(Error::file("write", path))?;
+        let mut stdout = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, stdout);
+        io::copy(&mut stdout, &mut ProgressCountingWriter(&file, control))
+            .map_err(Error::file("write", path))?;
         Ok(file.sync_all().map_err(Error::file("write", path))?)
     })
 }
@@ -96,7 +99,7 @@ pub(super) fn run_reduce_command(
 /// Writes `line` `times` times, in batches.
 fn write_repeated(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Result<()> {
     let length = line.len();
-    let at_once = times.min((BUFFER_BYTES / length) as u64).max(1);
+    let at_once = times.min((COMMAND_IO_BUFFER_BYTES / length) as u64).max(1);
     for _ in 1..at_once {
         line.extend_from_within(..length);
     }
@@ -109,9 +112,9 @@ fn write_repeated(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> i
 }
 
 /// A writer that reports the written bytes as progress.
-struct ProgressWriter<'a, W>(W, &'a AttemptControl);
+struct ProgressCountingWriter<'a, W>(W, &'a TaskAttemptControl);
 
-impl<W: Write> Write for ProgressWriter<'_, W> {
+impl<W: Write> Write for ProgressCountingWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.0.write(bytes)?;
         self.1.add_progress(written as u64);
@@ -124,13 +127,13 @@ impl<W: Write> Write for ProgressWriter<'_, W> {
 }
 
 /// A command's standard input. Writes fail once the command has `ended`, even if a leftover process holds the pipe open.
-struct Stdin<'a> {
+struct CommandStdin<'a> {
     /// Non-blocking.
     pipe: ChildStdin,
     ended: &'a PipeReader,
 }
 
-impl Write for Stdin<'_> {
+impl Write for CommandStdin<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         loop {
             match self.pipe.write(bytes) {
@@ -162,20 +165,20 @@ fn shell_command(command: &str, dir: &Path) -> Command {
 /// keep running, and are waited for only while they hold its standard output.
 fn run_with_pipes(
     mut shell: Command,
-    control: &AttemptControl,
-    feed: impl FnOnce(Stdin<'_>) -> Result<(), Error> + Send,
-    read: impl FnOnce(ChildStdout) -> Result<(), AttemptFailure>,
-) -> Result<(), AttemptFailure> {
+    control: &TaskAttemptControl,
+    feed: impl FnOnce(CommandStdin<'_>) -> Result<(), Error> + Send,
+    read: impl FnOnce(ChildStdout) -> Result<(), TaskAttemptFailure>,
+) -> Result<(), TaskAttemptFailure> {
     let (ended, end) = io::pipe().map_err(Error::file("run", Path::new("sh")))?;
     let mut child = shell.spawn().map_err(Error::file("run", Path::new("sh")))?;
     control.register_child(&child);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
-        return Err(AttemptFailure::Program("it has no pipes".into()));
+        return Err(TaskAttemptFailure::Program("it has no pipes".into()));
     };
     ioctl_fionbio(&stdin, true).map_err(|error| Error::file("run", Path::new("sh"))(error.into()))?;
     thread::scope(|scope| {
-        let fed = scope.spawn(|| feed(Stdin { pipe: stdin, ended: &ended }));
+        let fed = scope.spawn(|| feed(CommandStdin { pipe: stdin, ended: &ended }));
         let stderr_output = scope.spawn(|| stderr_tail(stderr, &ended));
         let read = read(stdout);
         if read.is_err() {
@@ -190,7 +193,9 @@ fn run_with_pipes(
         read?;
         match status? {
             status if status.success() => Ok(()),
-            status => Err(AttemptFailure::Program(format!("{stderr_output}{}", format_exit_status(status)))),
+            status => {
+                Err(TaskAttemptFailure::Program(format!("{stderr_output}{}", format_exit_status(status))))
+            }
         }
     })
 }
@@ -201,7 +206,7 @@ fn format_exit_status(status: ExitStatus) -> String {
 
 /// Collects the tail of a command's standard error, from a line start on, until the command has `ended`.
 fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
-    let (mut kept, mut buffer, mut goes_on) = (Vec::new(), vec![0; PIPE_BYTES], true);
+    let (mut kept, mut buffer, mut goes_on) = (Vec::new(), vec![0; PIPE_CAPACITY_BYTES], true);
     while goes_on {
         let mut ready = [PollFd::new(&stderr, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
         let polled = retry_on_intr(|| poll(&mut ready, None));
@@ -225,10 +230,10 @@ fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
 /// Calls `take` for each line, without its newline.
 fn for_each_line(
     stdout: ChildStdout,
-    control: &AttemptControl,
-    mut take: impl FnMut(&[u8]) -> Result<(), AttemptFailure>,
-) -> Result<(), AttemptFailure> {
-    let mut stdout = BufReader::with_capacity(BUFFER_BYTES, stdout);
+    control: &TaskAttemptControl,
+    mut take: impl FnMut(&[u8]) -> Result<(), TaskAttemptFailure>,
+) -> Result<(), TaskAttemptFailure> {
+    let mut stdout = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, stdout);
     // The partial line at the end of the previous buffer.
     let mut begun = Vec::new();
     loop {
@@ -249,7 +254,7 @@ fn for_each_line(
         }
         begun.extend_from_slice(left);
         if begun.len() > PAIR_BYTES_MAX {
-            return Err(AttemptFailure::Program(format!(
+            return Err(TaskAttemptFailure::Program(format!(
                 "it printed a line of more than {PAIR_BYTES_MAX} bytes"
             )));
         }
@@ -263,27 +268,31 @@ mod tests {
     use super::*;
 
     /// Reduces nothing in `dir` with this command.
-    fn reduce_empty_input(command: &str, dir: &Path, control: &AttemptControl) -> Result<(), AttemptFailure> {
-        let merge = Merge::new(control, [], 2, |_| unreachable!()).unwrap();
+    fn reduce_empty_input(
+        command: &str,
+        dir: &Path,
+        control: &TaskAttemptControl,
+    ) -> Result<(), TaskAttemptFailure> {
+        let merge = SortedListMerge::new(control, [], 2, |_| unreachable!()).unwrap();
         run_reduce_command(command, merge, &dir.join("result"), dir, control)
     }
 
     #[test]
     fn output_of_a_reduce_command_counts_as_progress() {
-        let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
+        let (dir, control) = (tempfile::tempdir().unwrap(), TaskAttemptControl::default());
         reduce_empty_input("echo 1 2 3 4 5", dir.path(), &control).unwrap();
         assert!(control.progress() >= 10, "{}", control.progress());
     }
 
     #[test]
     fn a_task_does_not_wait_for_a_background_process_that_holds_its_stdin() {
-        let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
+        let (dir, control) = (tempfile::tempdir().unwrap(), TaskAttemptControl::default());
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("exec 3<&0; {{ {daemon}; }} <&3 > /dev/null 2>&1 &");
-        let feed = |mut stdin: Stdin<'_>| {
+        let feed = |mut stdin: CommandStdin<'_>| {
             assert_eq!(
-                stdin.write_all(&vec![0; 4 * PIPE_BYTES]).unwrap_err().kind(),
+                stdin.write_all(&vec![0; 4 * PIPE_CAPACITY_BYTES]).unwrap_err().kind(),
                 io::ErrorKind::BrokenPipe
             );
             Ok(())
@@ -298,11 +307,12 @@ mod tests {
 
     #[test]
     fn a_task_does_not_wait_for_a_background_process_that_holds_its_stderr() {
-        let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
+        let (dir, control) = (tempfile::tempdir().unwrap(), TaskAttemptControl::default());
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("{{ {daemon}; }} > /dev/null & echo its last words >&2; exit 3");
-        let Err(AttemptFailure::Program(stderr_output)) = reduce_empty_input(&command, dir.path(), &control)
+        let Err(TaskAttemptFailure::Program(stderr_output)) =
+            reduce_empty_input(&command, dir.path(), &control)
         else {
             panic!("the command must fail")
         };

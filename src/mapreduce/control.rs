@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
 #[derive(Debug, Default)]
-pub(super) struct AttemptControl {
+pub(super) struct TaskAttemptControl {
     stopped: AtomicBool,
     /// A progress counter: the program's input and output bytes, and the pairs read for it.
     progress: AtomicU64,
@@ -16,7 +16,7 @@ pub(super) struct AttemptControl {
     group: Mutex<Option<Pid>>,
 }
 
-impl AttemptControl {
+impl TaskAttemptControl {
     /// Stops the attempt: a command immediately, a Rust program when it returns.
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);

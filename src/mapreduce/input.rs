@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::error::Error;
 
 /// A file with a NUL byte among this many leading bytes is not plain text: UTF-16, compressed files and archives all have one.
-const HEAD_BYTES: u64 = 64 * 1024;
+const BINARY_DETECTION_BYTES: u64 = 64 * 1024;
 
 /// An input file: its name, its size, and whether it stays whole although it exceeds the split size. Workers of version 0.2.0,
 /// which would split it, cannot parse an entry with that third field.
@@ -53,7 +53,7 @@ impl InputFile {
 }
 
 /// All parts of all files, in order: one for each map task.
-pub(super) fn all_splits(files: &[InputFile], split: u64) -> impl Iterator<Item = InputSplit> {
+pub(super) fn all_input_splits(files: &[InputFile], split: u64) -> impl Iterator<Item = InputSplit> {
     files.iter().flat_map(move |file @ InputFile(name, size, _)| {
         let count = file.split_count(split);
         (1..=count).map(move |part| InputSplit {
@@ -78,21 +78,21 @@ pub(super) fn inspect_input_files(dir: &Path, names: &[String], split: u64) -> R
         }
         let mut head = Vec::new();
         if metadata.len() > split {
-            file.take(HEAD_BYTES).read_to_end(&mut head).map_err(refuse)?;
+            file.take(BINARY_DETECTION_BYTES).read_to_end(&mut head).map_err(refuse)?;
         }
         Ok(InputFile(name.clone(), metadata.len(), head.contains(&0)))
     };
     names.iter().map(input).collect()
 }
 
-pub(super) struct SplitReader {
+pub(super) struct InputSplitReader {
     pub(super) path: PathBuf,
     pub(super) file: io::Take<File>,
 }
 
 impl InputSplit {
     /// Opens the part. `None` if no line starts in it, so that there is nothing to do.
-    pub(super) fn open(&self, dir: &Path) -> Result<Option<SplitReader>, Error> {
+    pub(super) fn open(&self, dir: &Path) -> Result<Option<InputSplitReader>, Error> {
         let path = dir.join(&self.name);
         let mut file = File::open(&path).map_err(Error::file("read", &path))?;
         let size = file.metadata().map_err(Error::file("read", &path))?.len();
@@ -104,7 +104,8 @@ impl InputSplit {
             )));
         }
         let mut find = || {
-            let (from, to) = (line_start(&file, self.from, size)?, line_start(&file, self.to, size)?);
+            let (from, to) =
+                (line_start_offset(&file, self.from, size)?, line_start_offset(&file, self.to, size)?);
             file.seek(SeekFrom::Start(from))?;
             Ok((from, to))
         };
@@ -112,12 +113,12 @@ impl InputSplit {
         if from == to && self.from > 0 {
             return Ok(None);
         }
-        Ok(Some(SplitReader { path, file: file.take(to - from) }))
+        Ok(Some(InputSplitReader { path, file: file.take(to - from) }))
     }
 }
 
 /// The offset of the first line that starts at or after `at`.
-fn line_start(mut file: &File, at: u64, size: u64) -> io::Result<u64> {
+fn line_start_offset(mut file: &File, at: u64, size: u64) -> io::Result<u64> {
     if at == 0 || at >= size {
         return Ok(at.min(size));
     }
@@ -139,7 +140,7 @@ mod tests {
             let lines = part.open(dir.path()).unwrap()?;
             Some(io::read_to_string(lines.file).unwrap())
         };
-        assert_eq!(all_splits(&files, split).filter_map(read).collect::<Vec<_>>(), expected, "{split}");
+        assert_eq!(all_input_splits(&files, split).filter_map(read).collect::<Vec<_>>(), expected, "{split}");
     }
 
     #[test]
@@ -174,7 +175,7 @@ mod tests {
         std::fs::write(dir.path().join("file"), "one").unwrap();
         let files = inspect_input_files(dir.path(), &["file".into()], 9).unwrap();
         std::fs::write(dir.path().join("file"), "one more").unwrap();
-        let error = all_splits(&files, 9).next().unwrap().open(dir.path()).err().unwrap().to_string();
+        let error = all_input_splits(&files, 9).next().unwrap().open(dir.path()).err().unwrap().to_string();
         assert!(error.contains("had 3 bytes, and has 8"), "{error}");
         assert!(inspect_input_files(dir.path(), &["nothing".into()], 9).is_err());
         assert!(inspect_input_files(dir.path(), &[".".into()], 9).is_err());

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use super::error::Error;
 use super::input::inspect_input_files;
-use super::layout::foreign_entry_in_output;
+use super::layout::unrelated_file_in_output_folder;
 use super::program::Program;
 use super::record::{JobParameters, JobRecord};
 use super::sorter::REDUCERS_MAX;
 
 /// Byte limit of a job's name, which is part of its keys.
-const NAME_BYTES_MAX: usize = 200;
+const JOB_NAME_BYTES_MAX: usize = 200;
 /// With a shorter task timeout, a worker that merely waits for CPU time on a busy machine would lose its tasks.
 const TASK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
@@ -64,7 +64,7 @@ impl Job {
     }
 
     pub(super) fn check_output_folder(&self, out: &Path) -> Result<(), Error> {
-        let Some(other) = foreign_entry_in_output(out, &self.name)? else { return Ok(()) };
+        let Some(other) = unrelated_file_in_output_folder(out, &self.name)? else { return Ok(()) };
         Err(Error::Refused(format!(
             "{} exists and has `{other}` in it: name a new folder, or empty this one",
             self.out.display()
@@ -98,9 +98,9 @@ impl Job {
             let out = self.out.display();
             return refuse(format!("the folder `{out}` gives the job no name: add --job NAME"));
         }
-        if self.name.len() > NAME_BYTES_MAX || self.name.contains(odd) {
+        if self.name.len() > JOB_NAME_BYTES_MAX || self.name.contains(odd) {
             return refuse(format!(
-                "`{}` is not a valid job name: use 1 to {NAME_BYTES_MAX} bytes without `/`",
+                "`{}` is not a valid job name: use 1 to {JOB_NAME_BYTES_MAX} bytes without `/`",
                 self.name.escape_debug()
             ));
         }

@@ -43,7 +43,7 @@ impl JobPaths {
 
     /// Instructions for restarting the job from scratch.
     pub(super) fn restart_instructions(&self) -> String {
-        restart_instructions(&self.name, &self.out)
+        job_restart_instructions(&self.name, &self.out)
     }
 
     pub(super) fn create_work_folder(&self) -> Result<(), Error> {
@@ -73,11 +73,11 @@ impl JobPaths {
     }
 
     pub(super) fn attempt_map_output(&self, map: u32, reduce: u32, attempt: u64) -> PathBuf {
-        with_attempt(&self.map_output(map, reduce), attempt)
+        path_with_attempt_suffix(&self.map_output(map, reduce), attempt)
     }
 
     pub(super) fn attempt_result_file(&self, reduce: u32, attempt: u64) -> PathBuf {
-        with_attempt(&self.work.join(format!("mr-out-{reduce}")), attempt)
+        path_with_attempt_suffix(&self.work.join(format!("mr-out-{reduce}")), attempt)
     }
 
     /// Opens the committed output of a finished map task, under its final or its temporary name.
@@ -141,12 +141,12 @@ impl JobPaths {
 }
 
 /// Instructions for restarting a job from scratch.
-pub(super) fn restart_instructions(name: &str, out: &Path) -> String {
+pub(super) fn job_restart_instructions(name: &str, out: &Path) -> String {
     let (out, key) = (out.display(), job_key(name));
     format!("to start over, remove {out} and, in a cluster, call `raftmap delete {key}`")
 }
 
-fn with_attempt(path: &Path, attempt: u64) -> PathBuf {
+fn path_with_attempt_suffix(path: &Path, attempt: u64) -> PathBuf {
     path.with_extension(attempt.to_string())
 }
 
@@ -168,18 +168,18 @@ pub(super) fn sync_folder(folder: &Path) -> Result<(), Error> {
 }
 
 /// An entry of `out` that prevents the job `name` from using that folder: anything except the job's own leftovers.
-pub(super) fn foreign_entry_in_output(out: &Path, name: &str) -> Result<Option<String>, Error> {
-    if let Some(entry) = entry_names(out)?.into_iter().find(|entry| entry != FOLDER) {
+pub(super) fn unrelated_file_in_output_folder(out: &Path, name: &str) -> Result<Option<String>, Error> {
+    if let Some(entry) = directory_entry_names(out)?.into_iter().find(|entry| entry != FOLDER) {
         return Ok(Some(entry));
     }
     let others = |entry: &String| entry != NODE && job_name_in_folder_name(entry) != Some(name);
-    Ok(entry_names(&out.join(FOLDER))?.into_iter().find(others))
+    Ok(directory_entry_names(&out.join(FOLDER))?.into_iter().find(others))
 }
 
 /// Removes the folders of processes that lost the race to create this job.
 pub(super) fn remove_stale_work_folders(name: &str, paths: &JobPaths) {
     let folder = paths.out.join(FOLDER);
-    for entry in entry_names(&folder).unwrap_or_default() {
+    for entry in directory_entry_names(&folder).unwrap_or_default() {
         let path = folder.join(&entry);
         if job_name_in_folder_name(&entry) == Some(name) && path != paths.work {
             let _left = fs::remove_dir_all(path);
@@ -193,7 +193,7 @@ fn job_name_in_folder_name(folder: &str) -> Option<&str> {
 }
 
 /// Names in a folder; none where it does not exist.
-fn entry_names(folder: &Path) -> Result<Vec<String>, Error> {
+fn directory_entry_names(folder: &Path) -> Result<Vec<String>, Error> {
     let names = fs::read_dir(folder).and_then(|entries| {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     });
@@ -243,12 +243,16 @@ mod tests {
     #[test]
     fn an_output_folder_is_usable_only_if_empty_apart_from_the_jobs_own_leftovers() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(foreign_entry_in_output(&dir.path().join("new"), "job").unwrap(), None);
+        assert_eq!(unrelated_file_in_output_folder(&dir.path().join("new"), "job").unwrap(), None);
         let paths = create_test_paths(dir.path());
-        assert_eq!(foreign_entry_in_output(&paths.out, "job").unwrap(), None, "the job's own leftovers");
-        assert_eq!(foreign_entry_in_output(&paths.out, "other").unwrap().as_deref(), Some("ab-job"));
+        assert_eq!(
+            unrelated_file_in_output_folder(&paths.out, "job").unwrap(),
+            None,
+            "the job's own leftovers"
+        );
+        assert_eq!(unrelated_file_in_output_folder(&paths.out, "other").unwrap().as_deref(), Some("ab-job"));
         fs::write(paths.result_file(0), "").unwrap();
-        assert_eq!(foreign_entry_in_output(&paths.out, "job").unwrap().as_deref(), Some("mr-out-0"));
-        assert!(foreign_entry_in_output(&paths.result_file(0), "job").is_err(), "it is a file");
+        assert_eq!(unrelated_file_in_output_folder(&paths.out, "job").unwrap().as_deref(), Some("mr-out-0"));
+        assert!(unrelated_file_in_output_folder(&paths.result_file(0), "job").is_err(), "it is a file");
     }
 }

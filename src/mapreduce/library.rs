@@ -6,23 +6,23 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::attempt::AttemptFailure;
-use super::control::AttemptControl;
+use super::attempt::TaskAttemptFailure;
+use super::control::TaskAttemptControl;
 use super::error::Error;
-use super::input::SplitReader;
-use super::merge::Merge;
+use super::input::InputSplitReader;
+use super::merge::SortedListMerge;
 use super::program::{MapReduce, Values};
-use super::sorted::Pair;
-use super::sorter::Sorter;
+use super::sorted::MapOutputPair;
+use super::sorter::MapOutputSorter;
 
 /// Maps some lines of the file `name`.
 pub(super) fn run_map_function(
     program: &dyn MapReduce,
     name: &str,
-    mut lines: SplitReader,
-    control: &AttemptControl,
-    sorter: &mut Sorter<'_>,
-) -> Result<(), AttemptFailure> {
+    mut lines: InputSplitReader,
+    control: &TaskAttemptControl,
+    sorter: &mut MapOutputSorter<'_>,
+) -> Result<(), TaskAttemptFailure> {
     let mut content = Vec::new();
     lines.file.read_to_end(&mut content).map_err(Error::file("read", &lines.path))?;
     let mut result = Ok(());
@@ -30,7 +30,7 @@ pub(super) fn run_map_function(
         control.add_progress(1);
         // The program cannot be interrupted, so after an error its output is discarded.
         if result.is_ok() {
-            result = sorter.add(Pair { key, rest });
+            result = sorter.add(MapOutputPair { key, rest });
         }
     });
     result
@@ -39,15 +39,15 @@ pub(super) fn run_map_function(
 /// Reduces each key in turn, and writes the results to `path`.
 pub(super) fn run_reduce_function(
     program: &dyn MapReduce,
-    merge: Merge<'_>,
+    merge: SortedListMerge<'_>,
     path: &Path,
-) -> Result<(), AttemptFailure> {
+) -> Result<(), TaskAttemptFailure> {
     let mut file = BufWriter::new(File::create(path).map_err(Error::file("write", path))?);
-    let mut pairs = GroupedPairs { merge, next: None, left: 0, error: None };
+    let mut pairs = PairsGroupedByKey { merge, next: None, left: 0, error: None };
     pairs.advance();
     while let Some((key, _)) = pairs.next.clone() {
         if pairs.merge.control.is_stopped() {
-            return Err(AttemptFailure::Stopped);
+            return Err(TaskAttemptFailure::Stopped);
         }
         let mut values = pairs.values_of(&key);
         let value = program.reduce(&key, Values(&mut values));
@@ -63,8 +63,8 @@ pub(super) fn run_reduce_function(
     Ok(file.sync_all().map_err(Error::file("write", path))?)
 }
 
-struct GroupedPairs<'w> {
-    merge: Merge<'w>,
+struct PairsGroupedByKey<'w> {
+    merge: SortedListMerge<'w>,
     /// The next key and value. `left` is the number of its remaining repetitions.
     next: Option<(Bytes, Bytes)>,
     left: u64,
@@ -72,7 +72,7 @@ struct GroupedPairs<'w> {
     error: Option<Error>,
 }
 
-impl GroupedPairs<'_> {
+impl PairsGroupedByKey<'_> {
     fn advance(&mut self) {
         self.next = match self.merge.next() {
             Ok(Some((pair, times))) => {
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     /// Stops its own attempt while it reduces the first key.
-    struct SelfStoppingProgram(Arc<AttemptControl>);
+    struct SelfStoppingProgram(Arc<TaskAttemptControl>);
 
     impl MapReduce for SelfStoppingProgram {
         fn map(&self, _file: &str, _content: &[u8], _emit: &mut dyn FnMut(&[u8], &[u8])) {}
@@ -125,19 +125,20 @@ mod tests {
 
     #[test]
     fn a_rust_reduce_program_reports_progress_and_can_be_stopped_between_keys() {
-        let (dir, control) = (tempfile::tempdir().unwrap(), Arc::new(AttemptControl::default()));
+        let (dir, control) = (tempfile::tempdir().unwrap(), Arc::new(TaskAttemptControl::default()));
         let path = dir.path().join("sorted");
         let mut writer = SortedListWriter::create(&path).unwrap();
         for (key, times) in [(b"a", 1_000), (b"b", 1), (b"c", 1)] {
-            writer.add(Pair { key, rest: b"" }, times).unwrap();
+            writer.add(MapOutputPair { key, rest: b"" }, times).unwrap();
         }
         writer.end_list().unwrap();
         writer.finish(false).unwrap();
         let source = || SortedListReader::open(File::open(&path).unwrap(), path.clone(), 0);
         let merge =
-            Merge::new(&control, [Box::new(source) as ListOpener<'_>], 2, |_| unreachable!()).unwrap();
+            SortedListMerge::new(&control, [Box::new(source) as ListOpener<'_>], 2, |_| unreachable!())
+                .unwrap();
         let reduced =
             run_reduce_function(&SelfStoppingProgram(control.clone()), merge, &dir.path().join("result"));
-        assert!(matches!(reduced, Err(AttemptFailure::Stopped)), "{reduced:?}");
+        assert!(matches!(reduced, Err(TaskAttemptFailure::Stopped)), "{reduced:?}");
     }
 }

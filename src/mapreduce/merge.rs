@@ -6,33 +6,33 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use super::control::AttemptControl;
+use super::control::TaskAttemptControl;
 use super::error::Error;
-use super::sorted::{Pair, SortedListReader, SortedListWriter};
+use super::sorted::{MapOutputPair, SortedListReader, SortedListWriter};
 
 /// A list that is not open yet. An empty one opens as [`None`].
 pub(super) type ListOpener<'a> = Box<dyn FnOnce() -> Result<Option<SortedListReader>, Error> + 'a>;
 
-pub(super) struct Merge<'w> {
+pub(super) struct SortedListMerge<'w> {
     /// The progress and stop state of the attempt that reads the merge.
-    pub(super) control: &'w AttemptControl,
+    pub(super) control: &'w TaskAttemptControl,
     /// The list with the smallest pair is on top.
-    lists: BinaryHeap<List>,
+    lists: BinaryHeap<MergeHeapEntry>,
     /// Whether the pair on top has been returned already.
     seen: bool,
     _scratch: ScratchFiles,
 }
 
-struct List(SortedListReader);
+struct MergeHeapEntry(SortedListReader);
 
 /// Temporary files, removed on drop.
 #[derive(Default)]
 struct ScratchFiles(Vec<PathBuf>);
 
-impl<'w> Merge<'w> {
+impl<'w> SortedListMerge<'w> {
     /// Merges `sources`, with at most `open_max` open at once. `scratch` names the intermediate files.
     pub(super) fn new<'a>(
-        control: &'w AttemptControl,
+        control: &'w TaskAttemptControl,
         sources: impl IntoIterator<Item = ListOpener<'a>>,
         open_max: usize,
         scratch: impl Fn(usize) -> PathBuf,
@@ -52,16 +52,16 @@ impl<'w> Merge<'w> {
     }
 
     fn open<'a>(
-        control: &'w AttemptControl,
+        control: &'w TaskAttemptControl,
         sources: impl IntoIterator<Item = ListOpener<'a>>,
     ) -> Result<Self, Error> {
         let lists = sources.into_iter().filter_map(|open| open().transpose());
-        let lists = lists.map(|list| list.map(List)).collect::<Result<_, _>>()?;
+        let lists = lists.map(|list| list.map(MergeHeapEntry)).collect::<Result<_, _>>()?;
         Ok(Self { control, lists, seen: false, _scratch: ScratchFiles::default() })
     }
 
     /// The next pair and its count in its list. Equal pairs are consecutive. Fails once the attempt is told to stop.
-    pub(super) fn next(&mut self) -> Result<Option<(Pair<'_>, u64)>, Error> {
+    pub(super) fn next(&mut self) -> Result<Option<(MapOutputPair<'_>, u64)>, Error> {
         self.control.add_progress(1);
         if self.control.is_stopped() {
             return Err(Error::Stopped);
@@ -101,25 +101,25 @@ impl Drop for ScratchFiles {
 }
 
 /// Reversed, because `BinaryHeap` is a max-heap and the list with the smallest pair must be on top.
-impl Ord for List {
+impl Ord for MergeHeapEntry {
     fn cmp(&self, other: &Self) -> Ordering {
         other.0.pair().cmp(&self.0.pair())
     }
 }
 
-impl PartialOrd for List {
+impl PartialOrd for MergeHeapEntry {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for List {
+impl PartialEq for MergeHeapEntry {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for List {}
+impl Eq for MergeHeapEntry {}
 
 #[cfg(test)]
 mod tests {
@@ -134,20 +134,20 @@ mod tests {
             for number in 0..u8::min(list, 9) {
                 let (key, rest) = ([number * (1 + list % 3)], [list % 2]);
                 expected.push((key, rest));
-                writer.add(Pair { key: &key, rest: &rest }, 1).unwrap();
+                writer.add(MapOutputPair { key: &key, rest: &rest }, 1).unwrap();
             }
             writer.end_list().unwrap();
             writer.finish(false).unwrap();
         }
         expected.sort_unstable();
-        let control = AttemptControl::default();
+        let control = TaskAttemptControl::default();
         for open_max in [1, 2, 3, 19, 20, 64] {
             let source = |list: u8| -> ListOpener<'_> {
                 let path = dir.path().join(list.to_string());
                 Box::new(move || SortedListReader::open(File::open(&path).unwrap(), path, 0))
             };
             let scratch = |number: usize| dir.path().join(format!("scratch-{number}"));
-            let mut merge = Merge::new(&control, (0..20).map(source), open_max, scratch).unwrap();
+            let mut merge = SortedListMerge::new(&control, (0..20).map(source), open_max, scratch).unwrap();
             let mut found = Vec::new();
             while let Some((pair, times)) = merge.next().unwrap() {
                 found.extend((0..times).map(|_| ([pair.key[0]], [pair.rest[0]])));

@@ -68,20 +68,22 @@ pub use self::error::Error;
 pub use self::job::Job;
 pub use self::layout::{FOLDER, NODE};
 pub use self::program::{MapReduce, Program, Values};
-pub use self::status::{Hand, Progress, Stage, status};
+#[doc(hidden)]
+pub use self::status::TaskAssignment as Hand;
+pub use self::status::{Progress, Stage, TaskAssignment, status};
 pub use self::tasks::Tally;
 
-use self::attempt::AttemptLimits;
+use self::attempt::TaskAttemptLimits;
 use self::layout::JobPaths;
 use self::record::JobRecord;
 use self::store::RetryingClient;
-use self::worker::Worker;
+use self::worker::MapReduceWorker;
 use crate::Clerk;
 
 /// A job stops once its program has failed this many times at one task.
 pub const TRIES: u32 = 3;
 /// The number of lists that one attempt merges at once. The open file limit decides within this range.
-const OPEN_FILES: std::ops::RangeInclusive<usize> = 8..=128;
+const MERGE_OPEN_FILES_RANGE: std::ops::RangeInclusive<usize> = 8..=128;
 
 /// The resources that this process contributes to a job.
 #[derive(Clone, Debug)]
@@ -118,12 +120,13 @@ impl Workers {
         self.stopped.load(Ordering::Relaxed)
     }
 
-    fn attempt_limits(&self) -> AttemptLimits {
+    fn attempt_limits(&self) -> TaskAttemptLimits {
         // Leave half of the file descriptors to the rest of this process.
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2 / self.count.max(1) as u64;
-        let open_files =
-            usize::try_from(files).unwrap_or(usize::MAX).clamp(*OPEN_FILES.start(), *OPEN_FILES.end());
-        AttemptLimits { memory: self.memory, open_files }
+        let open_files = usize::try_from(files)
+            .unwrap_or(usize::MAX)
+            .clamp(*MERGE_OPEN_FILES_RANGE.start(), *MERGE_OPEN_FILES_RANGE.end());
+        TaskAttemptLimits { memory: self.memory, open_files }
     }
 
     fn report_progress(&self, progress: impl FnOnce() -> Progress) {
@@ -146,7 +149,7 @@ pub async fn run(
     workers: &Workers,
 ) -> Result<Progress, Error> {
     let (store, program) = (RetryingClient::new(clerk), program.into());
-    let record = submit::create_or_resume(&store, job, &program).await?;
+    let record = submit::create_or_resume_job(&store, job, &program).await?;
     let (before, paths) = (record.is_done(), JobPaths::for_job(&job.name, &record));
     if before {
         check_results_exist(&paths, &record)?;
@@ -186,7 +189,7 @@ async fn work_until_done(
     let worked = if record.is_done() {
         Ok(record)
     } else {
-        match Worker::new(store.clone(), name, record, program, workers.clone()).await {
+        match MapReduceWorker::new(store.clone(), name, record, program, workers.clone()).await {
             Ok(worker) => worker.run().await,
             Err(error) => Err(error),
         }
@@ -250,7 +253,7 @@ mod tests {
         std::fs::write(dir.path().join("text"), "a\n").unwrap();
         let job = Job::new([dir.path().join("text")], dir.path().join("late"));
         let (program, workers) = (Program::commands("cat", "uniq -c"), Workers::default());
-        let seen = submit::create_or_resume(&RetryingClient::new(&node), &job, &program).await.unwrap();
+        let seen = submit::create_or_resume_job(&RetryingClient::new(&node), &job, &program).await.unwrap();
         run(&node, &job, program.clone(), &workers).await.unwrap();
         let late =
             work_until_done(RetryingClient::new(&node), "late", seen, program, &workers).await.unwrap();

@@ -4,7 +4,7 @@
 //! |-----------------------------------|-----------------------------------------------------------------------------|
 //! | `mapreduce/job/NAME`              | [`JobRecord`]: its parameters, and whether it is running, failed or done        |
 //! | `mapreduce/task/NAME/RUN/input/N` | [`InputPage`] N of the names and sizes of its files; written once                 |
-//! | `mapreduce/task/NAME/RUN/map/N`   | [`Task`] N; absent until it is first claimed                                 |
+//! | `mapreduce/task/NAME/RUN/map/N`   | [`TaskRecord`] N; absent until it is first claimed                           |
 //! | `mapreduce/task/NAME/RUN/reduce/N`| as for `map/N`                                                              |
 //!
 //! A job exists exactly while its job key does: the key is written after all pages, and removed with one `delete`. `RUN` is a
@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 use super::input::InputFile;
 
 /// The format version of all records here. A job with another format is left untouched.
-pub(super) const FORMAT: u32 = 1;
+pub(super) const JOB_RECORD_FORMAT_VERSION: u32 = 1;
 /// Limit on the bytes of file names in a page, small enough for any reasonable cluster limits.
-const PAGE_BYTES: usize = 32 * 1024;
+const INPUT_LIST_PAGE_BYTES: usize = 32 * 1024;
 
 /// The key prefix of all jobs.
 pub(super) const JOB_KEY_PREFIX: &str = "mapreduce/job/";
@@ -93,7 +93,7 @@ pub(super) enum TaskKind {
 
 /// The stored state of a task. Each change is one `compare_and_put`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Task {
+pub(super) struct TaskRecord {
     #[serde(flatten)]
     pub(super) state: TaskState,
     /// How often the task was assigned to a worker.
@@ -147,7 +147,7 @@ impl JobRecord {
     }
 }
 
-impl Task {
+impl TaskRecord {
     /// The number of failures in `round`.
     pub(super) fn failures_in_round(&self, round: u32) -> u32 {
         if self.round == round { self.failed } else { 0 }
@@ -208,35 +208,35 @@ pub(super) fn job_key(name: &str) -> String {
 }
 
 /// The name of the job with this key.
-pub(super) fn job_name(key: &[u8]) -> Option<&str> {
+pub(super) fn job_name_in_key(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key).ok()?.strip_prefix(JOB_KEY_PREFIX)
 }
 
 /// The key prefix of the tasks of this job and of earlier jobs with its name.
-pub(super) fn all_runs_prefix(name: &str) -> String {
+pub(super) fn job_runs_key_prefix(name: &str) -> String {
     format!("{TASK_KEY_PREFIX}{name}/")
 }
 
 /// The key prefix of one job's pages and tasks.
-pub(super) fn run_prefix(name: &str, run: &str) -> String {
+pub(super) fn job_run_key_prefix(name: &str, run: &str) -> String {
     format!("{TASK_KEY_PREFIX}{name}/{run}/")
 }
 
-pub(super) fn page_key(name: &str, run: &str, page: u32) -> String {
-    format!("{}input/{page:06}", run_prefix(name, run))
+pub(super) fn input_list_page_key(name: &str, run: &str, page: u32) -> String {
+    format!("{}input/{page:06}", job_run_key_prefix(name, run))
 }
 
 /// The key prefix of the tasks of one kind.
-pub(super) fn tasks_prefix(name: &str, run: &str, kind: TaskKind) -> String {
-    format!("{}{}/", run_prefix(name, run), kind.name())
+pub(super) fn tasks_key_prefix(name: &str, run: &str, kind: TaskKind) -> String {
+    format!("{}{}/", job_run_key_prefix(name, run), kind.name())
 }
 
 /// Task numbers are zero-padded, so that keys sort numerically.
 pub(super) fn task_key(name: &str, run: &str, task: TaskId) -> String {
-    format!("{}{:010}", tasks_prefix(name, run, task.kind), task.number)
+    format!("{}{:010}", tasks_key_prefix(name, run, task.kind), task.number)
 }
 
-pub(super) fn task_number(key: &[u8]) -> Option<u32> {
+pub(super) fn task_number_in_key(key: &[u8]) -> Option<u32> {
     std::str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
 }
 
@@ -245,7 +245,7 @@ pub(super) fn split_into_pages(files: &[InputFile]) -> Vec<InputPage> {
     let (mut pages, mut bytes) = (Vec::new(), usize::MAX);
     for file in files {
         let more = file.0.len() + 24;
-        if bytes.saturating_add(more) > PAGE_BYTES {
+        if bytes.saturating_add(more) > INPUT_LIST_PAGE_BYTES {
             pages.push(InputPage::new());
             bytes = 0;
         }
@@ -262,27 +262,27 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn assert_json(task: &Task, json: &str) {
+    fn assert_json(task: &TaskRecord, json: &str) {
         assert_eq!(serde_json::to_string(task).unwrap(), json);
-        assert_eq!(&serde_json::from_str::<Task>(json).unwrap(), task, "{json}");
+        assert_eq!(&serde_json::from_str::<TaskRecord>(json).unwrap(), task, "{json}");
     }
 
     /// Later releases must read these records.
     #[test]
     fn task_records_match_their_golden_json() {
-        let task = Task::default().claimed_by("here");
+        let task = TaskRecord::default().claimed_by("here");
         assert_json(&task, r#"{"state":"running","by":"here","beat":0,"given":1}"#);
         assert_json(
             &task.after_failure("here", 2, "no".into()),
             r#"{"state":"waiting","given":1,"failed":1,"round":2,"failed_by":"here","said":"no"}"#,
         );
         let state = TaskState::Done { by: "here".into(), attempt: 7 };
-        assert_json(&Task { state, ..task }, r#"{"state":"done","by":"here","attempt":7,"given":1}"#);
+        assert_json(&TaskRecord { state, ..task }, r#"{"state":"done","by":"here","attempt":7,"given":1}"#);
         assert_eq!(
             task_key("wc", "ab", TaskId { kind: TaskKind::Reduce, number: 12 }),
             "mapreduce/task/wc/ab/reduce/0000000012"
         );
-        assert_eq!(task_number(b"mapreduce/task/wc/ab/reduce/0000000012"), Some(12));
+        assert_eq!(task_number_in_key(b"mapreduce/task/wc/ab/reduce/0000000012"), Some(12));
     }
 
     #[test]
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn task_failures_count_only_until_the_job_is_resumed() {
-        let twice = Task::default()
+        let twice = TaskRecord::default()
             .claimed_by("a")
             .after_failure("a", 0, "1".into())
             .claimed_by("b")
@@ -333,7 +333,7 @@ mod tests {
             (0..5_000).map(|number| InputFile(format!("file-{number}"), number, false)).collect();
         let pages = split_into_pages(&files);
         assert!(pages.len() > 3);
-        assert!(pages.iter().all(|page| serde_json::to_vec(page).unwrap().len() <= PAGE_BYTES));
+        assert!(pages.iter().all(|page| serde_json::to_vec(page).unwrap().len() <= INPUT_LIST_PAGE_BYTES));
         assert_eq!(pages.concat(), files);
     }
 }

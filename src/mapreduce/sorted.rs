@@ -18,13 +18,13 @@ use super::error::Error;
 /// A key and its value may take 16 MiB together.
 pub(super) const PAIR_BYTES_MAX: usize = 16 << 20;
 /// A block is closed once it reaches this size.
-const BLOCK_BYTES: usize = 64 * 1024;
+const SORTED_LIST_BLOCK_BYTES: usize = 64 * 1024;
 /// Three numbers of ten bytes at most.
 const PAIR_HEADER_BYTES_MAX: usize = 30;
 
 /// Ordered bytewise by key, then by value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Pair<'a> {
+pub(super) struct MapOutputPair<'a> {
     pub(super) key: &'a [u8],
     pub(super) rest: &'a [u8],
 }
@@ -47,7 +47,7 @@ impl SortedListWriter {
     }
 
     /// Pairs must be added in sorted order.
-    pub(super) fn add(&mut self, pair: Pair<'_>, times: u64) -> Result<(), Error> {
+    pub(super) fn add(&mut self, pair: MapOutputPair<'_>, times: u64) -> Result<(), Error> {
         if self.times > 0 && self.last_pair() == pair {
             self.times += times;
             return Ok(());
@@ -59,9 +59,9 @@ impl SortedListWriter {
         Ok(())
     }
 
-    fn last_pair(&self) -> Pair<'_> {
+    fn last_pair(&self) -> MapOutputPair<'_> {
         let (key, rest) = self.last.split_at(self.key);
-        Pair { key, rest }
+        MapOutputPair { key, rest }
     }
 
     fn flush_last_pair(&mut self) -> Result<(), Error> {
@@ -72,7 +72,7 @@ impl SortedListWriter {
             self.block.append(&mut self.last);
             self.times = 0;
         }
-        if self.block.len() >= BLOCK_BYTES { self.write_block() } else { Ok(()) }
+        if self.block.len() >= SORTED_LIST_BLOCK_BYTES { self.write_block() } else { Ok(()) }
     }
 
     fn write_block(&mut self) -> Result<(), Error> {
@@ -131,9 +131,9 @@ impl SortedListReader {
         Ok(reader.advance()?.then_some(reader))
     }
 
-    pub(super) fn pair(&self) -> Pair<'_> {
+    pub(super) fn pair(&self) -> MapOutputPair<'_> {
         let [key, rest, end] = self.bounds;
-        Pair { key: &self.block[key..rest], rest: &self.block[rest..end] }
+        MapOutputPair { key: &self.block[key..rest], rest: &self.block[rest..end] }
     }
 
     pub(super) fn repeat_count(&self) -> u64 {
@@ -164,7 +164,7 @@ impl SortedListReader {
         let [a, b, c, d, crc @ ..] = header;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         let damaged = |what| Error::Damaged(format!("{} has {what}", self.path.display()));
-        if length > BLOCK_BYTES + PAIR_BYTES_MAX + PAIR_HEADER_BYTES_MAX {
+        if length > SORTED_LIST_BLOCK_BYTES + PAIR_BYTES_MAX + PAIR_HEADER_BYTES_MAX {
             return Err(damaged("a block that is too long"));
         }
         self.block.resize(length, 0);
@@ -199,7 +199,7 @@ mod tests {
         let mut starts = vec![0];
         for list in lists {
             for (key, rest) in *list {
-                writer.add(Pair { key: key.as_bytes(), rest: rest.as_bytes() }, 1).unwrap();
+                writer.add(MapOutputPair { key: key.as_bytes(), rest: rest.as_bytes() }, 1).unwrap();
             }
             starts.push(writer.end_list().unwrap());
         }

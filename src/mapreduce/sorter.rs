@@ -9,11 +9,11 @@ use std::path::PathBuf;
 
 use hashbrown::HashTable;
 
-use super::attempt::AttemptFailure;
-use super::control::AttemptControl;
+use super::attempt::TaskAttemptFailure;
+use super::control::TaskAttemptControl;
 use super::error::Error;
-use super::merge::{ListOpener, Merge};
-use super::sorted::{PAIR_BYTES_MAX, Pair, SortedListReader, SortedListWriter};
+use super::merge::{ListOpener, SortedListMerge};
+use super::sorted::{MapOutputPair, PAIR_BYTES_MAX, SortedListReader, SortedListWriter};
 
 /// Reduce tasks are numbered in two bytes.
 pub(super) const REDUCERS_MAX: u32 = u16::MAX as u32;
@@ -22,7 +22,7 @@ const DEDUPLICATION_SAMPLE_PAIRS: usize = 1 << 16;
 /// Pairs of up to this many bytes are stored inline, which saves a second cache miss.
 const INLINE_PAIR_BYTES: usize = 16;
 
-pub(super) struct Sorter<'a> {
+pub(super) struct MapOutputSorter<'a> {
     reducers: u32,
     memory: usize,
     /// The bytes of pairs that are not stored inline.
@@ -32,9 +32,9 @@ pub(super) struct Sorter<'a> {
     repeated: usize,
     /// The pairs that are not in `seen`.
     pairs: Vec<BufferedPair>,
-    spills: Vec<Spill>,
+    spills: Vec<SpillFile>,
     spill_path: &'a dyn Fn(usize) -> PathBuf,
-    control: &'a AttemptControl,
+    control: &'a TaskAttemptControl,
 }
 
 /// A pair in memory.
@@ -47,19 +47,19 @@ struct BufferedPair {
     reducer: u32,
 }
 
-struct Spill {
+struct SpillFile {
     path: PathBuf,
     /// Where the list of each reduce task begins.
     starts: Vec<u64>,
 }
 
-impl<'a> Sorter<'a> {
+impl<'a> MapOutputSorter<'a> {
     /// Uses about `memory` bytes at most. `spill_path` names the spill files.
     pub(super) fn new(
         reducers: u32,
         memory: usize,
         spill_path: &'a dyn Fn(usize) -> PathBuf,
-        control: &'a AttemptControl,
+        control: &'a TaskAttemptControl,
     ) -> Self {
         Self {
             reducers,
@@ -74,14 +74,14 @@ impl<'a> Sorter<'a> {
         }
     }
 
-    pub(super) fn add(&mut self, pair: Pair<'_>) -> Result<(), AttemptFailure> {
+    pub(super) fn add(&mut self, pair: MapOutputPair<'_>) -> Result<(), TaskAttemptFailure> {
         let hash = if self.seen.is_some() { hash_pair(pair) } else { 0 };
         if self.count_if_duplicate(pair, hash) {
             return Ok(());
         }
         let length = pair.key.len() + pair.rest.len();
         if length > PAIR_BYTES_MAX {
-            return Err(AttemptFailure::Program(format!(
+            return Err(TaskAttemptFailure::Program(format!(
                 "it made a key and value of {length} bytes; the limit is {PAIR_BYTES_MAX}"
             )));
         }
@@ -93,7 +93,7 @@ impl<'a> Sorter<'a> {
     }
 
     /// Increments the count of a duplicate pair. Returns `false` if the pair is not in the table.
-    fn count_if_duplicate(&mut self, pair: Pair<'_>, hash: u64) -> bool {
+    fn count_if_duplicate(&mut self, pair: MapOutputPair<'_>, hash: u64) -> bool {
         let (Some(seen), text) = (&mut self.seen, &self.text) else { return false };
         let same = |kept: &BufferedPair| kept.pair(text) == pair && kept.times < u32::MAX;
         let Some(kept) = seen.find_mut(hash, same) else { return false };
@@ -111,7 +111,7 @@ impl<'a> Sorter<'a> {
         pairs > 0 && (pairs >= room || self.text.len() + more > self.memory / 4)
     }
 
-    fn buffer_pair(&mut self, pair: Pair<'_>, of_pair: u64) {
+    fn buffer_pair(&mut self, pair: MapOutputPair<'_>, of_pair: u64) {
         let (mut start, length) = ([0; INLINE_PAIR_BYTES], pair.key.len() + pair.rest.len());
         if length <= INLINE_PAIR_BYTES {
             start[..pair.key.len()].copy_from_slice(pair.key);
@@ -148,10 +148,10 @@ impl<'a> Sorter<'a> {
         let path = (self.spill_path)(self.spills.len());
         let mut writer = SortedListWriter::create(&path)?;
         // Register the file first, so that it is removed even if writing fails.
-        self.spills.push(Spill { path, starts: Vec::new() });
+        self.spills.push(SpillFile { path, starts: Vec::new() });
         let (mut starts, mut left) = (vec![0], self.pairs.as_slice());
         for reducer in 0..self.reducers {
-            left = write_list(&mut writer, left, reducer, &self.text)?;
+            left = write_pairs_of_reducer(&mut writer, left, reducer, &self.text)?;
             starts.push(writer.end_list()?);
         }
         writer.finish(false)?;
@@ -176,7 +176,7 @@ impl<'a> Sorter<'a> {
             // Report progress: each file is fsynced, and there may be many.
             self.control.add_progress(1);
             let mut writer = SortedListWriter::create(&path_of(reducer))?;
-            left = write_list(&mut writer, left, reducer, &self.text)?;
+            left = write_pairs_of_reducer(&mut writer, left, reducer, &self.text)?;
             writer.end_list()?;
             writer.finish(true)?;
         }
@@ -186,7 +186,7 @@ impl<'a> Sorter<'a> {
     fn merge_spills(&self, reducer: u32, open_max: usize, path: PathBuf) -> Result<(), Error> {
         let scratch = |number| (self.spill_path)(self.spills.len() + number);
         let mut writer = SortedListWriter::create(&path)?;
-        Merge::new(
+        SortedListMerge::new(
             self.control,
             self.spills.iter().map(|spill| spill.list_opener(reducer)),
             open_max,
@@ -197,7 +197,7 @@ impl<'a> Sorter<'a> {
     }
 }
 
-impl Drop for Sorter<'_> {
+impl Drop for MapOutputSorter<'_> {
     fn drop(&mut self) {
         for spill in &self.spills {
             let _left = std::fs::remove_file(&spill.path);
@@ -205,7 +205,7 @@ impl Drop for Sorter<'_> {
     }
 }
 
-impl Spill {
+impl SpillFile {
     fn list_opener(&self, reducer: u32) -> ListOpener<'_> {
         Box::new(move || {
             let file = File::open(&self.path).map_err(Error::file("read", &self.path))?;
@@ -219,7 +219,7 @@ impl Spill {
 }
 
 impl BufferedPair {
-    fn pair<'t>(&'t self, text: &'t [u8]) -> Pair<'t> {
+    fn pair<'t>(&'t self, text: &'t [u8]) -> MapOutputPair<'t> {
         let length = (self.key + self.rest) as usize;
         let [a, b, c, d, ..] = self.start;
         let bytes = match self.start.get(..length) {
@@ -227,12 +227,12 @@ impl BufferedPair {
             None => &text[u32::from_le_bytes([a, b, c, d]) as usize..][..length],
         };
         let (key, rest) = bytes.split_at(self.key as usize);
-        Pair { key, rest }
+        MapOutputPair { key, rest }
     }
 }
 
 /// Writes the pairs of one reduce task, which come first, and returns the others.
-fn write_list<'p>(
+fn write_pairs_of_reducer<'p>(
     writer: &mut SortedListWriter,
     pairs: &'p [BufferedPair],
     reducer: u32,
@@ -249,7 +249,7 @@ fn reducer_of(key: &[u8], reducers: u32) -> u32 {
 }
 
 /// The hash for the deduplication table, which uses the highest and the lowest bits.
-fn hash_pair(pair: Pair<'_>) -> u64 {
+fn hash_pair(pair: MapOutputPair<'_>) -> u64 {
     u64::from(fnv1a(fnv1a(FNV_OFFSET_BASIS, pair.key), pair.rest)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
@@ -272,11 +272,11 @@ mod tests {
     fn assert_sorts_like_model(pairs: &[(Vec<u8>, Vec<u8>)], memory: usize, spills: bool) {
         let dir = tempfile::tempdir().unwrap();
         let spill = |number: usize| dir.path().join(format!("spill-{number}"));
-        let control = AttemptControl::default();
-        let mut sorter = Sorter::new(3, memory, &spill, &control);
+        let control = TaskAttemptControl::default();
+        let mut sorter = MapOutputSorter::new(3, memory, &spill, &control);
         let mut expected: BTreeMap<u32, Vec<_>> = (0..3).map(|reducer| (reducer, Vec::new())).collect();
         for (key, rest) in pairs {
-            assert!(sorter.add(Pair { key, rest }).is_ok());
+            assert!(sorter.add(MapOutputPair { key, rest }).is_ok());
             expected.get_mut(&reducer_of(key, 3)).unwrap().push((key.clone(), rest.clone()));
         }
         assert_eq!(!sorter.spills.is_empty(), spills);
@@ -286,7 +286,7 @@ mod tests {
             let path = dir.path().join(reducer.to_string());
             let source = || SortedListReader::open(File::open(&path).unwrap(), path.clone(), 0);
             let source = [Box::new(source) as ListOpener<'_>];
-            let mut merge = Merge::new(&control, source, 2, |_| unreachable!()).unwrap();
+            let mut merge = SortedListMerge::new(&control, source, 2, |_| unreachable!()).unwrap();
             let mut found = Vec::new();
             while let Some((pair, times)) = merge.next().unwrap() {
                 found.extend((0..times).map(|_| (pair.key.to_vec(), pair.rest.to_vec())));

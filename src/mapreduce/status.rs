@@ -1,13 +1,13 @@
 //! The status and progress of jobs.
 
 use super::error::Error;
-use super::layout::restart_instructions;
+use super::layout::job_restart_instructions;
 use super::record::{
-    JOB_KEY_PREFIX, JobRecord, JobState, Task, TaskId, TaskKind, TaskState, job_name, task_number,
-    tasks_prefix,
+    JOB_KEY_PREFIX, JobRecord, JobState, TaskId, TaskKind, TaskRecord, TaskState, job_name_in_key,
+    task_number_in_key, tasks_key_prefix,
 };
 use super::store::{RetryingClient, parse_json};
-use super::submit::{check_format, find_job};
+use super::submit::{check_job_record_format, find_job};
 use super::tasks::{Tally, TaskTable};
 use crate::{Clerk, Scan};
 
@@ -32,7 +32,7 @@ pub struct Progress {
     /// The size of the input files has changed since the job ran: the results are those of the old input.
     pub changed: bool,
     /// The running tasks and their workers, as recorded in the map. Only [`status`] fills this in.
-    pub hands: Vec<Hand>,
+    pub hands: Vec<TaskAssignment>,
 }
 
 /// The state of a job.
@@ -51,7 +51,7 @@ pub enum Stage {
 /// The assignment of a task to a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Hand {
+pub struct TaskAssignment {
     /// The task, as in `map 3`.
     pub task: String,
     /// The worker: host name, process, and a sequence number of the tasks that it has claimed.
@@ -71,7 +71,7 @@ impl Progress {
 
     /// Instructions, as text, for running the same job again from scratch.
     pub fn anew(&self) -> String {
-        restart_instructions(&self.name, self.out.as_ref())
+        job_restart_instructions(&self.name, self.out.as_ref())
     }
 
     /// The progress of a finished job, whose task keys are deleted.
@@ -96,9 +96,9 @@ pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, 
     let Some(name) = name else {
         let mut all = Vec::new();
         for pair in store.scan_all(Scan::prefix(JOB_KEY_PREFIX)).await? {
-            let Some(name) = job_name(&pair.key) else { continue };
+            let Some(name) = job_name_in_key(&pair.key) else { continue };
             let record = parse_json(name, &pair.value)?;
-            check_format(name, &record)?;
+            check_job_record_format(name, &record)?;
             let record: JobRecord =
                 serde_json::from_value(record).map_err(|error| Error::Damaged(error.to_string()))?;
             all.push(read_progress(&store, name, &record).await?);
@@ -116,11 +116,11 @@ async fn read_progress(store: &RetryingClient, name: &str, record: &JobRecord) -
     let (mut tallies, mut hands, mut failed) = (Vec::new(), Vec::new(), 0);
     for kind in [TaskKind::Map, TaskKind::Reduce] {
         let mut tasks = TaskTable::new(record.task_count(kind));
-        for pair in store.scan_all(Scan::prefix(tasks_prefix(name, &record.run, kind))).await? {
-            let Some(number) = task_number(&pair.key) else { continue };
-            let task: Task = parse_json(&String::from_utf8_lossy(&pair.key), &pair.value)?;
+        for pair in store.scan_all(Scan::prefix(tasks_key_prefix(name, &record.run, kind))).await? {
+            let Some(number) = task_number_in_key(&pair.key) else { continue };
+            let task: TaskRecord = parse_json(&String::from_utf8_lossy(&pair.key), &pair.value)?;
             if let TaskState::Running { by, .. } = &task.state {
-                hands.push(Hand { task: TaskId { kind, number }.to_string(), by: by.clone() });
+                hands.push(TaskAssignment { task: TaskId { kind, number }.to_string(), by: by.clone() });
             }
             tasks.record_state(number, pair.version, task);
         }

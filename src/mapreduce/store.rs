@@ -12,9 +12,9 @@ use crate::{Clerk, Compared, Pair, Scan, Written};
 /// The deadline of one attempt. The next attempt goes to another server.
 const CALL_DEADLINE: Duration = Duration::from_secs(2);
 /// The pause before retrying a call that was refused immediately.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const CALL_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A worker gives up after this long without a response. Other workers continue, or the job resumes when it is run again.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const CALL_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limit on concurrent deletes.
 const DELETES_IN_FLIGHT_MAX: usize = 64;
@@ -53,8 +53,8 @@ impl RetryingClient {
         version: u64,
         value: &impl Serialize,
     ) -> Result<Option<u64>, Error> {
-        let value = serde_json::to_vec(value).map_err(|error| damage_error(key, &error))?;
-        let end = Instant::now() + RETRY_TIMEOUT;
+        let value = serde_json::to_vec(value).map_err(|error| corrupt_record_error(key, &error))?;
+        let end = Instant::now() + CALL_RETRY_TIMEOUT;
         let mut result = self.clerk.compare_and_put(key, version, &value).await;
         loop {
             result = match result {
@@ -75,7 +75,7 @@ impl RetryingClient {
                     }
                 }
                 Err(error) if is_retryable(&self.clerk, &error) && Instant::now() < end => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(CALL_RETRY_PAUSE).await;
                     self.clerk.compare_and_put(key, version, &value).await
                 }
                 Err(error) => return Err(error.into()),
@@ -94,14 +94,14 @@ impl RetryingClient {
         let mut deleting = JoinSet::new();
         for pair in pairs.into_iter().filter(|pair| pair.version < before && unwanted(&pair.key)) {
             if deleting.len() == DELETES_IN_FLIGHT_MAX {
-                delete_task_result(deleting.join_next().await)?;
+                flatten_delete_result(deleting.join_next().await)?;
             }
             let clerk = self.clerk.clone();
             // Deletes are idempotent, so retrying is safe.
             deleting.spawn(async move { retry_idempotent(&clerk, || clerk.delete(&pair.key)).await });
         }
         while !deleting.is_empty() {
-            delete_task_result(deleting.join_next().await)?;
+            flatten_delete_result(deleting.join_next().await)?;
         }
         Ok(())
     }
@@ -118,16 +118,16 @@ impl RetryingClient {
     }
 }
 
-fn delete_task_result(deleted: Option<Result<Result<bool, Error>, JoinError>>) -> Result<(), Error> {
+fn flatten_delete_result(deleted: Option<Result<Result<bool, Error>, JoinError>>) -> Result<(), Error> {
     // The delete tasks do not panic, and only a runtime shutdown cancels them.
     deleted.and_then(Result::ok).transpose().map(|_| ())
 }
 
 pub(super) fn parse_json<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(value).map_err(|error| damage_error(key, &error))
+    serde_json::from_slice(value).map_err(|error| corrupt_record_error(key, &error))
 }
 
-fn damage_error(key: &str, error: &serde_json::Error) -> Error {
+fn corrupt_record_error(key: &str, error: &serde_json::Error) -> Error {
     Error::Damaged(format!("the map's `{key}`: {error}"))
 }
 
@@ -136,13 +136,13 @@ async fn retry_idempotent<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> R
 where
     F: Future<Output = crate::Result<T>>,
 {
-    let end = Instant::now() + RETRY_TIMEOUT;
+    let end = Instant::now() + CALL_RETRY_TIMEOUT;
     loop {
         match call().await {
             Ok(value) => return Ok(value),
             Err(error) if error.is_in_doubt() && Instant::now() < end => {}
             Err(error) if is_retryable(clerk, &error) && Instant::now() < end => {
-                tokio::time::sleep(RETRY_PAUSE).await
+                tokio::time::sleep(CALL_RETRY_PAUSE).await
             }
             Err(error) => return Err(error.into()),
         }

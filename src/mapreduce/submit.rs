@@ -9,17 +9,17 @@ use super::job::{Job, canonical_or_same, random_id};
 use super::layout::{JobPaths, remove_stale_work_folders};
 use super::program::Program;
 use super::record::{
-    FORMAT, JobParameters, JobRecord, JobState, Task, TaskKind, all_runs_prefix, job_key, page_key,
-    run_prefix, split_into_pages, tasks_prefix,
+    JOB_RECORD_FORMAT_VERSION, JobParameters, JobRecord, JobState, TaskKind, TaskRecord, input_list_page_key,
+    job_key, job_run_key_prefix, job_runs_key_prefix, split_into_pages, tasks_key_prefix,
 };
 use super::store::{RetryingClient, VersionedValue, parse_json};
 use crate::Scan;
 
 /// Limit on the map tasks of one job.
-const MAPS_MAX: u64 = 1_000_000;
+const MAP_TASKS_MAX: u64 = 1_000_000;
 
 /// Finds or creates the job. A failed job is resumed.
-pub(super) async fn create_or_resume(
+pub(super) async fn create_or_resume_job(
     store: &RetryingClient,
     job: &Job,
     program: &Program,
@@ -44,21 +44,21 @@ pub(super) async fn find_job(
 ) -> Result<Option<VersionedValue<JobRecord>>, Error> {
     let found: Option<VersionedValue<serde_json::Value>> = store.get(&job_key(name)).await?;
     let Some(found) = found else { return Ok(None) };
-    check_format(name, &found.value)?;
+    check_job_record_format(name, &found.value)?;
     let value = serde_json::from_value(found.value);
     let value = value.map_err(|error| Error::Damaged(format!("the map's `{}`: {error}", job_key(name))))?;
     Ok(Some(VersionedValue { version: found.version, value }))
 }
 
 /// Checks the format number before the record is parsed, because another format may have other fields.
-pub(super) fn check_format(name: &str, record: &serde_json::Value) -> Result<(), Error> {
+pub(super) fn check_job_record_format(name: &str, record: &serde_json::Value) -> Result<(), Error> {
     let format = record.get("format").and_then(serde_json::Value::as_u64);
-    if format == Some(FORMAT.into()) {
+    if format == Some(JOB_RECORD_FORMAT_VERSION.into()) {
         return Ok(());
     }
     let format = format.map_or("none".into(), |format| format.to_string());
     Err(Error::Refused(format!(
-        "the job `{name}` has format {format}, this program supports {FORMAT}: use the version that created it"
+        "the job `{name}` has format {format}, this program supports {JOB_RECORD_FORMAT_VERSION}: use the version that created it"
     )))
 }
 
@@ -123,16 +123,16 @@ async fn reset_tasks(
 ) -> Result<bool, Error> {
     loop {
         let mut all = true;
-        for pair in store.scan_all(Scan::prefix(tasks_prefix(name, &record.run, kind))).await? {
+        for pair in store.scan_all(Scan::prefix(tasks_key_prefix(name, &record.run, kind))).await? {
             let key = String::from_utf8_lossy(&pair.key);
-            let task: Task = parse_json(&key, &pair.value)?;
+            let task: TaskRecord = parse_json(&key, &pair.value)?;
             if task.is_done() {
                 return Ok(false);
             }
-            let next = Task {
+            let next = TaskRecord {
                 assignments: task.assignments,
                 round: record.round.saturating_add(1),
-                ..Task::default()
+                ..TaskRecord::default()
             };
             all &= next == task || store.compare_and_swap(&key, pair.version, &next).await?.is_some();
         }
@@ -179,15 +179,15 @@ async fn create_job(
 ) -> Result<Option<JobRecord>, Error> {
     let files = inspect_input_files(Path::new(&parameters.dir), &job.input_names()?, job.split)?;
     let maps: u64 = files.iter().map(|file| file.split_count(job.split)).sum();
-    if maps > MAPS_MAX {
+    if maps > MAP_TASKS_MAX {
         return Err(Error::Refused(format!(
-            "{maps} map tasks: the limit is {MAPS_MAX}, so choose a larger split"
+            "{maps} map tasks: the limit is {MAP_TASKS_MAX}, so choose a larger split"
         )));
     }
     job.check_output_folder(Path::new(&parameters.out))?;
     let pages = split_into_pages(&files);
     let record = JobRecord {
-        format: FORMAT,
+        format: JOB_RECORD_FORMAT_VERSION,
         state: JobState::Running,
         run: format!("{:016x}", random_id()),
         round: 0,
@@ -204,7 +204,7 @@ async fn create_job(
         // Check again: another job may have claimed the output folder concurrently.
         job.check_output_folder(&paths.out)?;
         for (number, page) in (0..).zip(&pages) {
-            store.compare_and_swap(&page_key(&job.name, &record.run, number), 0, page).await?;
+            store.compare_and_swap(&input_list_page_key(&job.name, &record.run, number), 0, page).await?;
         }
         store.compare_and_swap(key, 0, &record).await
     };
@@ -214,7 +214,7 @@ async fn create_job(
             // Remove the folders and pages left by crashed attempts to create this job, and tasks written late by workers of an
             // earlier job with this name.
             remove_stale_work_folders(&job.name, &paths);
-            let (all, ours) = (all_runs_prefix(&job.name), run_prefix(&job.name, &record.run));
+            let (all, ours) = (job_runs_key_prefix(&job.name), job_run_key_prefix(&job.name, &record.run));
             store.delete_matching(&all, |key| !key.starts_with(ours.as_bytes()), version).await?;
             Ok(Some(record))
         }
@@ -225,7 +225,7 @@ async fn create_job(
             if is_new {
                 let _used = fs::remove_dir(&paths.out);
             }
-            store.delete_matching(&run_prefix(&job.name, &record.run), |_| true, u64::MAX).await?;
+            store.delete_matching(&job_run_key_prefix(&job.name, &record.run), |_| true, u64::MAX).await?;
             made.map(|_| None)
         }
     }

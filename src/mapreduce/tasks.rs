@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
-use super::record::{Task, TaskState};
+use super::record::{TaskRecord, TaskState};
 
 /// One poll adds at most the task timeout divided by this to the observed time. A worker that has not polled for long has no
 /// evidence that others were silent; yet if every poll is slow, this many polls still suffice.
-const POLLS_PER_TIMEOUT_MIN: u32 = 4;
+const POLLS_PER_TASK_TIMEOUT_MIN: u32 = 4;
 
 /// The tasks of one kind, by number.
 #[derive(Debug)]
 pub(super) struct TaskTable {
-    known: Vec<KnownTask>,
+    known: Vec<ObservedTask>,
     /// All tasks below this number are done.
     first_open: usize,
     /// No task from this number on is known to have a key.
@@ -27,12 +27,12 @@ pub(super) struct TaskTable {
 
 /// A task as it was last seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct KnownTask {
+pub(super) struct ObservedTask {
     /// 0 if the task has no key because it was never claimed.
     pub(super) version: u64,
     /// The observed time at which this version was first seen.
     since: Duration,
-    pub(super) task: Task,
+    pub(super) task: TaskRecord,
 }
 
 /// Task counts by state.
@@ -51,18 +51,18 @@ pub struct Tally {
 
 impl TaskTable {
     pub(super) fn new(count: u32) -> Self {
-        let known = vec![KnownTask::default(); count as usize];
+        let known = vec![ObservedTask::default(); count as usize];
         Self { known, first_open: 0, end: 0, last_poll: Duration::ZERO, observed: Duration::ZERO }
     }
 
     /// Records a task's state as read from the map. Returns whether it is newer than the known state.
-    pub(super) fn record_state(&mut self, number: u32, version: u64, task: Task) -> bool {
+    pub(super) fn record_state(&mut self, number: u32, version: u64, task: TaskRecord) -> bool {
         let number = number as usize;
         let Some(known) = self.known.get_mut(number) else { return false };
         // A response may be stale, and done is final.
         let is_news = version > known.version && !known.task.is_done();
         if is_news {
-            *known = KnownTask { version, since: self.observed, task };
+            *known = ObservedTask { version, since: self.observed, task };
         }
         self.end = self.end.max(number + 1);
         while self.known.get(self.first_open).is_some_and(|known| known.task.is_done()) {
@@ -73,7 +73,7 @@ impl TaskTable {
 
     /// Advances the observed time. Call it before each poll of the map.
     pub(super) fn record_poll(&mut self, now: Duration, timeout: Duration) {
-        self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TIMEOUT_MIN);
+        self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TASK_TIMEOUT_MIN);
         self.last_poll = now;
     }
 
@@ -92,25 +92,25 @@ impl TaskTable {
         &self,
         timeout: Duration,
         left: Duration,
-        failed_here: impl Fn(&Task) -> bool,
-    ) -> Option<(u32, &KnownTask)> {
-        let waits = |known: &KnownTask| {
+        failed_here: impl Fn(&TaskRecord) -> bool,
+    ) -> Option<(u32, &ObservedTask)> {
+        let waits = |known: &ObservedTask| {
             known.task.state == TaskState::Waiting
                 && (self.observed.saturating_sub(known.since) >= left || !failed_here(&known.task))
         };
-        let silent = |known: &KnownTask| {
+        let silent = |known: &ObservedTask| {
             matches!(known.task.state, TaskState::Running { .. })
                 && self.observed.saturating_sub(known.since) >= timeout
         };
         self.find_unfinished(waits).or_else(|| self.find_unfinished(silent))
     }
 
-    fn find_unfinished(&self, wanted: impl Fn(&KnownTask) -> bool) -> Option<(u32, &KnownTask)> {
+    fn find_unfinished(&self, wanted: impl Fn(&ObservedTask) -> bool) -> Option<(u32, &ObservedTask)> {
         let open = self.known.iter().enumerate().skip(self.first_open);
         open.map(|(number, known)| (number as u32, known)).find(|(_, known)| wanted(known))
     }
 
-    pub(super) fn get(&self, number: u32) -> KnownTask {
+    pub(super) fn get(&self, number: u32) -> ObservedTask {
         self.known.get(number as usize).cloned().unwrap_or_default()
     }
 
@@ -133,7 +133,7 @@ impl TaskTable {
 
     /// The committed attempt of each task; 0 for a task that is not done.
     pub(super) fn committed_attempts(&self) -> Vec<u64> {
-        let attempt = |known: &KnownTask| match known.task.state {
+        let attempt = |known: &ObservedTask| match known.task.state {
             TaskState::Done { attempt, .. } => attempt,
             TaskState::Waiting | TaskState::Running { .. } => 0,
         };
@@ -142,7 +142,7 @@ impl TaskTable {
 
     pub(super) fn tally(&self) -> Tally {
         let mut tally = Tally { all: self.known.len() as u32, ..Tally::default() };
-        for KnownTask { task, .. } in &self.known {
+        for ObservedTask { task, .. } in &self.known {
             match task.state {
                 TaskState::Waiting => {}
                 TaskState::Running { .. } => tally.under_way += 1,
@@ -183,10 +183,10 @@ mod tests {
     fn waiting_tasks_are_claimed_in_order_and_a_done_task_stays_done() {
         let mut tasks = TaskTable::new(3);
         assert_eq!(next_task_number(&tasks), Some(0));
-        let taken = Task::default().claimed_by("a");
+        let taken = TaskRecord::default().claimed_by("a");
         tasks.record_state(0, 5, taken.clone());
         assert_eq!(next_task_number(&tasks), Some(1));
-        let done = Task { state: TaskState::Done { by: "a".into(), attempt: 5 }, ..taken.clone() };
+        let done = TaskRecord { state: TaskState::Done { by: "a".into(), attempt: 5 }, ..taken.clone() };
         tasks.record_state(0, 9, done);
         tasks.record_state(0, 12, taken.clone());
         tasks.record_state(2, 7, taken);
@@ -202,12 +202,12 @@ mod tests {
     #[test]
     fn a_worker_keeps_its_task_while_it_sends_heartbeats_and_loses_it_after_the_timeout() {
         let mut tasks = TaskTable::new(1);
-        let taken = Task::default().claimed_by("a");
+        let taken = TaskRecord::default().claimed_by("a");
         poll_every_second(&mut tasks, 0, 3);
         tasks.record_state(0, 5, taken.clone());
         poll_every_second(&mut tasks, 4, 12);
         assert_eq!(next_task_number(&tasks), None);
-        let asked = Task { state: TaskState::Running { by: "a".into(), beat: 1 }, ..taken };
+        let asked = TaskRecord { state: TaskState::Running { by: "a".into(), beat: 1 }, ..taken };
         tasks.record_state(0, 6, asked);
         poll_every_second(&mut tasks, 13, 21);
         assert_eq!(next_task_number(&tasks), None);
@@ -220,7 +220,7 @@ mod tests {
     fn time_without_polls_does_not_count_toward_another_workers_task_timeout() {
         let mut tasks = TaskTable::new(1);
         poll_every_second(&mut tasks, 0, 1);
-        tasks.record_state(0, 5, Task::default().claimed_by("a"));
+        tasks.record_state(0, 5, TaskRecord::default().claimed_by("a"));
         poll_every_second(&mut tasks, 100, 107);
         assert_eq!(next_task_number(&tasks), None);
         poll_every_second(&mut tasks, 108, 108);
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn a_dead_workers_task_times_out_even_if_polls_are_slow() {
         let mut tasks = TaskTable::new(1);
-        tasks.record_state(0, 5, Task::default().claimed_by("a"));
+        tasks.record_state(0, 5, TaskRecord::default().claimed_by("a"));
         for now in [8, 16, 24] {
             tasks.record_poll(seconds(now), TASK_TIMEOUT);
             assert_eq!(next_task_number(&tasks), None);
@@ -244,12 +244,12 @@ mod tests {
     fn a_task_that_failed_on_this_worker_is_left_to_other_workers_for_a_while() {
         let mut tasks = TaskTable::new(2);
         let next = |tasks: &TaskTable| {
-            let failed_here = |task: &Task| task.failed_by == "a";
+            let failed_here = |task: &TaskRecord| task.failed_by == "a";
             tasks.next_claimable(TASK_TIMEOUT, seconds(5), failed_here).map(|(number, _)| number)
         };
-        tasks.record_state(0, 5, Task::default().claimed_by("a").after_failure("a", 0, "no".into()));
+        tasks.record_state(0, 5, TaskRecord::default().claimed_by("a").after_failure("a", 0, "no".into()));
         assert_eq!(next(&tasks), Some(1));
-        tasks.record_state(1, 6, Task::default().claimed_by("b"));
+        tasks.record_state(1, 6, TaskRecord::default().claimed_by("b"));
         poll_every_second(&mut tasks, 0, 4);
         assert_eq!(next(&tasks), None);
         poll_every_second(&mut tasks, 5, 5);
@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn tasks_of_workers_known_to_be_dead_are_claimable_without_a_timeout() {
         let mut tasks = TaskTable::new(1);
-        tasks.record_state(0, 5, Task::default().claimed_by("a"));
+        tasks.record_state(0, 5, TaskRecord::default().claimed_by("a"));
         tasks.mark_running_as_waiting();
         let (number, known) = tasks.next_claimable(TASK_TIMEOUT, Duration::ZERO, |_| false).unwrap();
         assert_eq!((number, known.version, known.task.assignments), (0, 5, 1));

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use super::attempt::{AttemptFailure, AttemptLimits, TaskAttempt};
-use super::control::AttemptControl;
+use super::attempt::{TaskAttempt, TaskAttemptFailure, TaskAttemptLimits};
+use super::control::TaskAttemptControl;
 use super::error::Error;
-use super::input::{InputSplit, all_splits};
+use super::input::{InputSplit, all_input_splits};
 use super::layout::{JobPaths, attempt_in_file_name};
 use super::program::Program;
 use super::record::{
-    InputPage, JobRecord, JobState, Task, TaskId, TaskKind, TaskState, page_key, run_prefix, task_key,
-    task_number, tasks_prefix,
+    InputPage, JobRecord, JobState, TaskId, TaskKind, TaskRecord, TaskState, input_list_page_key,
+    job_run_key_prefix, task_key, task_number_in_key, tasks_key_prefix,
 };
 use super::store::{RetryingClient, parse_json};
 use super::tasks::TaskTable;
@@ -24,22 +24,22 @@ use super::{Progress, TRIES, Workers, job, submit};
 use crate::Scan;
 
 /// The interval at which a worker polls the map.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a task that failed here is left to other workers, which may be idle.
-const FAILED_TASK_DELAY: Duration = POLL_INTERVAL.saturating_mul(5);
+const FAILED_TASK_RETRY_DELAY: Duration = TASK_POLL_INTERVAL.saturating_mul(5);
 /// A worker keeps sending heartbeats for a program that makes no progress for this many task timeouts.
-const STALLED_TIMEOUTS_MAX: u32 = 6;
+const TASK_TIMEOUTS_WITHOUT_PROGRESS_MAX: u32 = 6;
 /// The grace period for stopped attempts. A Rust program may not notice the stop.
-const STOP_GRACE: Duration = Duration::from_secs(2);
+const TASK_STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-pub(super) struct Worker {
+pub(super) struct MapReduceWorker {
     store: RetryingClient,
     name: String,
     record: JobRecord,
     paths: JobPaths,
     program: Program,
     workers: Workers,
-    limits: AttemptLimits,
+    limits: TaskAttemptLimits,
     /// This worker's name in the map.
     worker_name: String,
     begun: Instant,
@@ -51,19 +51,19 @@ pub(super) struct Worker {
     reduces: TaskTable,
     /// The committed attempt of each map task, once all are done.
     attempts: Arc<Vec<u64>>,
-    local: Vec<LocalAttempt>,
-    threads: JoinSet<(u64, Result<(), AttemptFailure>)>,
+    local: Vec<LocalTaskAttempt>,
+    threads: JoinSet<(u64, Result<(), TaskAttemptFailure>)>,
     /// The number of tasks claimed so far.
     taken: u64,
 }
 
 /// A task that is running in this process.
-struct LocalAttempt {
+struct LocalTaskAttempt {
     task: TaskId,
     /// The attempt number.
     number: u64,
     by: String,
-    control: Arc<AttemptControl>,
+    control: Arc<TaskAttemptControl>,
     /// The time of the last heartbeat.
     last_heartbeat: Duration,
     /// When the program last made progress, and its progress counter at that time.
@@ -72,13 +72,13 @@ struct LocalAttempt {
 }
 
 /// Stops the attempt, however the worker ends.
-impl Drop for LocalAttempt {
+impl Drop for LocalTaskAttempt {
     fn drop(&mut self) {
         self.control.stop();
     }
 }
 
-impl Worker {
+impl MapReduceWorker {
     pub(super) async fn new(
         store: RetryingClient,
         name: &str,
@@ -90,11 +90,11 @@ impl Worker {
         paths.check_visible()?;
         let mut files = InputPage::new();
         for page in 0..record.pages {
-            let key = page_key(name, &record.run, page);
+            let key = input_list_page_key(name, &record.run, page);
             let page: Option<super::store::VersionedValue<InputPage>> = store.get(&key).await?;
             files.append(&mut page.ok_or_else(|| Error::Damaged(format!("the map has no `{key}`")))?.value);
         }
-        let parts: Vec<InputSplit> = all_splits(&files, record.parameters.split).collect();
+        let parts: Vec<InputSplit> = all_input_splits(&files, record.parameters.split).collect();
         if parts.len() != record.maps as usize {
             return Err(Error::Damaged(format!(
                 "the job `{name}` has {} map tasks and files for {}",
@@ -158,9 +158,9 @@ impl Worker {
                 Some(Ok((number, result))) = self.threads.join_next(), if !self.threads.is_empty() => {
                     self.record_attempt_result(number, result).await?;
                 }
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = tokio::time::sleep(TASK_POLL_INTERVAL) => {}
             }
-            if self.now() >= self.last_poll + POLL_INTERVAL {
+            if self.now() >= self.last_poll + TASK_POLL_INTERVAL {
                 self.send_heartbeats().await?;
                 self.poll_job_and_tasks().await?;
             }
@@ -198,12 +198,12 @@ impl Worker {
             let end = self.tasks_of_kind(kind).first_unseen_number();
             let after =
                 end.checked_sub(1).map(|number| Bytes::from(self.key_of_task(TaskId { kind, number })));
-            let prefix = tasks_prefix(&self.name, &self.record.run, kind);
+            let prefix = tasks_key_prefix(&self.name, &self.record.run, kind);
             let scan = Scan { after, ..Scan::prefix(prefix) };
             for pair in self.store.scan_all(scan).await? {
                 let key = String::from_utf8_lossy(&pair.key);
-                let number =
-                    task_number(&pair.key).ok_or_else(|| Error::Damaged(format!("the map's `{key}`")))?;
+                let number = task_number_in_key(&pair.key)
+                    .ok_or_else(|| Error::Damaged(format!("the map's `{key}`")))?;
                 self.record_task_state(TaskId { kind, number }, pair.version, parse_json(&key, &pair.value)?);
             }
         }
@@ -231,7 +231,7 @@ impl Worker {
         Ok(read.map(|read| self.record_task_state(task, read.version, read.value)).is_some())
     }
 
-    fn record_task_state(&mut self, id: TaskId, version: u64, task: Task) {
+    fn record_task_state(&mut self, id: TaskId, version: u64, task: TaskRecord) {
         if task.is_done() {
             // The task is committed, so stop any local attempt at it.
             self.local.iter().filter(|local| local.task == id).for_each(|local| local.control.stop());
@@ -265,7 +265,7 @@ impl Worker {
                 self.record.round,
                 self.worker_name.clone(),
             );
-            let failed_here = |task: &Task| {
+            let failed_here = |task: &TaskRecord| {
                 (1..TRIES).contains(&task.failures_in_round(round))
                     && task.failed_by.starts_with(&worker_name)
             };
@@ -304,12 +304,12 @@ impl Worker {
         match self.others_seen_at {
             _ if self.workers.alone => Duration::ZERO,
             Some(seen) if self.now() < seen + self.record.task_timeout() => Duration::MAX,
-            Some(_) | None => FAILED_TASK_DELAY,
+            Some(_) | None => FAILED_TASK_RETRY_DELAY,
         }
     }
 
     fn start_attempt(&mut self, task: TaskId, number: u64, by: String) {
-        let (control, now) = (Arc::new(AttemptControl::default()), self.now());
+        let (control, now) = (Arc::new(TaskAttemptControl::default()), self.now());
         let attempt = TaskAttempt {
             task,
             number,
@@ -322,7 +322,7 @@ impl Worker {
             control: control.clone(),
         };
         self.threads.spawn_blocking(move || (number, attempt.run()));
-        self.local.push(LocalAttempt {
+        self.local.push(LocalTaskAttempt {
             task,
             number,
             by,
@@ -337,7 +337,7 @@ impl Worker {
     async fn record_attempt_result(
         &mut self,
         number: u64,
-        result: Result<(), AttemptFailure>,
+        result: Result<(), TaskAttemptFailure>,
     ) -> Result<(), Error> {
         let Some(at) = self.local.iter().position(|local| local.number == number) else { return Ok(()) };
         let local = self.local.swap_remove(at);
@@ -345,8 +345,11 @@ impl Worker {
         let concluded = match result {
             Ok(()) => {
                 let state = TaskState::Done { by: by.clone(), attempt: number };
-                let done =
-                    |task: &Task| Task { state: state.clone(), error_output: String::new(), ..task.clone() };
+                let done = |task: &TaskRecord| TaskRecord {
+                    state: state.clone(),
+                    error_output: String::new(),
+                    ..task.clone()
+                };
                 let counts = self.update_task(id, done).await?;
                 let (paths, reducers) = (self.paths.clone(), self.record.parameters.reducers);
                 run_blocking(move || {
@@ -358,12 +361,12 @@ impl Worker {
                 })
                 .await
             }
-            Err(AttemptFailure::Program(error_output)) => self
+            Err(TaskAttemptFailure::Program(error_output)) => self
                 .update_task(id, |task| task.after_failure(&by, round, error_output.clone()))
                 .await
                 .map(|_| ()),
-            Err(AttemptFailure::Local(error)) => Err(error),
-            Err(AttemptFailure::Stopped) => Ok(()),
+            Err(TaskAttemptFailure::Local(error)) => Err(error),
+            Err(TaskAttemptFailure::Stopped) => Ok(()),
         };
         self.release_task(id, &by).await.and(concluded)
     }
@@ -388,7 +391,11 @@ impl Worker {
     }
 
     /// Updates a task. Returns `false` if the task is already done or the job is no longer running.
-    async fn update_task(&mut self, id: TaskId, next: impl Fn(&Task) -> Task) -> Result<bool, Error> {
+    async fn update_task(
+        &mut self,
+        id: TaskId,
+        next: impl Fn(&TaskRecord) -> TaskRecord,
+    ) -> Result<bool, Error> {
         loop {
             let known = self.tasks_of_kind(id.kind).get(id.number);
             if known.task.is_done() || self.record.state != JobState::Running {
@@ -423,7 +430,7 @@ impl Worker {
             if progress != local.progress {
                 (local.progress, local.last_progress) = (progress, now);
             }
-            if now < local.last_progress + timeout * STALLED_TIMEOUTS_MAX {
+            if now < local.last_progress + timeout * TASK_TIMEOUTS_WITHOUT_PROGRESS_MAX {
                 local.last_heartbeat = now;
                 due.push((local.task, local.by.clone()));
             }
@@ -434,8 +441,10 @@ impl Worker {
             if *holder != by {
                 continue;
             }
-            let task =
-                Task { state: TaskState::Running { by, beat: beat.wrapping_add(1) }, ..known.task.clone() };
+            let task = TaskRecord {
+                state: TaskState::Running { by, beat: beat.wrapping_add(1) },
+                ..known.task.clone()
+            };
             match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
                 Some(version) => self.record_task_state(id, version, task),
                 None => {
@@ -485,7 +494,7 @@ impl Worker {
     async fn stop_attempts_and_release(&mut self, silent: bool) {
         self.local.iter().for_each(|local| local.control.stop());
         let ended = async { while self.threads.join_next().await.is_some() {} };
-        let _cut_off = tokio::time::timeout(STOP_GRACE, ended).await;
+        let _cut_off = tokio::time::timeout(TASK_STOP_GRACE_PERIOD, ended).await;
         if silent {
             return;
         }
@@ -512,7 +521,7 @@ pub(super) async fn clean_up_done_job(store: &RetryingClient, name: &str, record
         Ok(())
     };
     let _left = run_blocking(clean).await;
-    let _left = store.delete_matching(&run_prefix(name, &record.run), |_| true, u64::MAX).await;
+    let _left = store.delete_matching(&job_run_key_prefix(name, &record.run), |_| true, u64::MAX).await;
 }
 
 /// Runs file I/O on a blocking thread, to keep the runtime's few threads free.

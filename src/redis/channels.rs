@@ -1,6 +1,6 @@
 //! `PUBLISH`. Messages travel through the log, so that subscribers on every member get them, in one order.
 //!
-//! A transaction stores its messages as the value of one key, [`MESSAGES_KEY`] in database 0, which subscribers watch. The value is a
+//! A transaction stores its messages as the value of one key, [`PUBSUB_MESSAGES_KEY`] in database 0, which subscribers watch. The value is a
 //! sequence of RESP arrays, each with a channel and a payload. The key has a short TTL. Redis clients do not see it in lists
 //! of keys, and cannot store a message in it except by `PUBLISH`.
 
@@ -10,35 +10,35 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::commands::Command;
-use super::draft::Draft;
+use super::commands::RedisCommand;
+use super::draft::TransactionDraft;
 use super::glob::Glob;
-use super::reply::{CommandResult, Reply, RespVersion, err_reply};
-use super::resp::Parser;
+use super::reply::{CommandResult, RespReply, RespVersion, err_reply};
+use super::resp::RespParser;
 
-pub(super) const MESSAGES_KEY: &[u8] = b"__raftmap__:published";
+pub(super) const PUBSUB_MESSAGES_KEY: &[u8] = b"__raftmap__:published";
 /// Watches read the history of changes, so delivery does not depend on this TTL.
-pub(super) const MESSAGES_TTL: Duration = Duration::from_secs(1);
+pub(super) const PUBSUB_MESSAGES_TTL: Duration = Duration::from_secs(1);
 /// The longest channel name: that of the longest pattern.
-const NAME_BYTES_MAX: usize = 1_024;
+const CHANNEL_NAME_BYTES_MAX: usize = 1_024;
 
 /// Whether a subscription names a channel or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum TopicKind {
+pub(super) enum PubSubTopicKind {
     Channel,
     Pattern,
 }
 
 /// The number of one listener's subscribers to each channel and pattern.
 #[derive(Debug, Default)]
-pub(super) struct SubscriberCounts(Mutex<BTreeMap<(TopicKind, Bytes), usize>>);
+pub(super) struct SubscriberCounts(Mutex<BTreeMap<(PubSubTopicKind, Bytes), usize>>);
 
 impl SubscriberCounts {
-    pub(super) fn add_subscriber(&self, topic: (TopicKind, Bytes)) {
+    pub(super) fn add_subscriber(&self, topic: (PubSubTopicKind, Bytes)) {
         *self.lock_counts().entry(topic).or_default() += 1;
     }
 
-    pub(super) fn remove_subscriber(&self, topic: (TopicKind, Bytes)) {
+    pub(super) fn remove_subscriber(&self, topic: (PubSubTopicKind, Bytes)) {
         let mut counts = self.lock_counts();
         if let Some(count @ 2..) = counts.remove(&topic) {
             counts.insert(topic, count - 1);
@@ -50,10 +50,10 @@ impl SubscriberCounts {
     }
 
     /// The subscribers to `channel`. Each match is charged to the draft beforehand, because nothing can interrupt it.
-    fn count_for_channel(&self, channel: &Bytes, draft: &mut Draft) -> crate::Result<usize> {
+    fn count_for_channel(&self, channel: &Bytes, draft: &mut TransactionDraft) -> crate::Result<usize> {
         let counts = self.lock_counts();
-        let mut sum = counts.get(&(TopicKind::Channel, channel.clone())).copied().unwrap_or(0);
-        for ((_, name), count) in counts.range((TopicKind::Pattern, Bytes::new())..) {
+        let mut sum = counts.get(&(PubSubTopicKind::Channel, channel.clone())).copied().unwrap_or(0);
+        for ((_, name), count) in counts.range((PubSubTopicKind::Pattern, Bytes::new())..) {
             let Ok(glob) = Glob::new(name) else { continue };
             let rest = channel.strip_prefix(glob.literal_prefix()).unwrap_or_default();
             draft.charge_bytes(1 + rest.len() * (name.len() - glob.literal_prefix().len()))?;
@@ -62,7 +62,7 @@ impl SubscriberCounts {
         Ok(sum)
     }
 
-    fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<(TopicKind, Bytes), usize>> {
+    fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<(PubSubTopicKind, Bytes), usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -73,23 +73,23 @@ pub(super) fn is_keyspace_channel(name: &[u8]) -> bool {
 }
 
 /// Replies with the number of subscribers on this member, as Redis Cluster does.
-pub(super) fn publish(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(super) fn publish(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([channel, payload], _) = command.split_args()?;
-    if channel.len() > NAME_BYTES_MAX {
-        return Err(err_reply(format!("a channel's name has {NAME_BYTES_MAX} bytes at most")));
+    if channel.len() > CHANNEL_NAME_BYTES_MAX {
+        return Err(err_reply(format!("a channel's name has {CHANNEL_NAME_BYTES_MAX} bytes at most")));
     }
     if is_keyspace_channel(channel) {
         return Err(err_reply("only the server publishes on the channels of keyspace events"));
     }
     let mut message = BytesMut::new();
-    Reply::Array(vec![Reply::Bulk(channel.clone()), Reply::Bulk(payload.clone())])
+    RespReply::Array(vec![RespReply::Bulk(channel.clone()), RespReply::Bulk(payload.clone())])
         .encode(RespVersion::Two, &mut message);
     draft.publish(message.freeze());
-    Ok(Reply::count(draft.database.subscriber_counts.clone().count_for_channel(channel, draft)?))
+    Ok(RespReply::count(draft.database.subscriber_counts.clone().count_for_channel(channel, draft)?))
 }
 
-/// The channels and payloads in a value of [`MESSAGES_KEY`]. Any client can write that key, so the first malformed message ends them.
-pub(super) fn decode_messages(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
-    let (mut parser, mut input) = (Parser::default(), BytesMut::from(value));
+/// The channels and payloads in a value of [`PUBSUB_MESSAGES_KEY`]. Any client can write that key, so the first malformed message ends them.
+pub(super) fn decode_pubsub_messages(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
+    let (mut parser, mut input) = (RespParser::default(), BytesMut::from(value));
     std::iter::from_fn(move || parser.next_command(&mut input, 2 << 20).ok()??.try_into().ok())
 }

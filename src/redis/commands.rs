@@ -6,26 +6,26 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use self::CommandKind::{Local, Read, Write};
-use super::channels::{self, TopicKind};
-use super::draft::Draft;
+use self::RedisCommandKind::{Local, Read, Write};
+use super::channels::{self, PubSubTopicKind};
+use super::draft::TransactionDraft;
 use super::handlers::expiry::{self, ExpiryUnit};
 use super::handlers::{command_info, float, server_info, strings};
 use super::reply::{CommandResult, ErrorReply, err_reply};
-use super::resp::{WORD_BYTES, parse_integer_arg, upper_case_arg};
+use super::resp::{ARG_OVERHEAD_BYTES, parse_integer_arg, upper_case_arg};
 
 /// Applies a command to a draft. The command's arity has been checked.
-pub(super) type DraftHandler = fn(&mut Draft, &Command) -> CommandResult;
+pub(super) type DraftHandler = fn(&mut TransactionDraft, &RedisCommand) -> CommandResult;
 
 /// Selects a command's handler.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum CommandKind {
+pub(super) enum RedisCommandKind {
     /// Reads specific keys.
     Read(DraftHandler),
     /// May write specific keys, or publish.
     Write(DraftHandler),
     /// Needs neither the cluster nor the connection's state.
-    Local(fn(&Command) -> CommandResult),
+    Local(fn(&RedisCommand) -> CommandResult),
     /// `EVAL` and its variants.
     Eval,
     Script,
@@ -38,8 +38,8 @@ pub(super) enum CommandKind {
     Multi,
     Exec,
     Discard,
-    Subscribe(TopicKind),
-    Unsubscribe(TopicKind),
+    Subscribe(PubSubTopicKind),
+    Unsubscribe(PubSubTopicKind),
     Ping,
     Info,
     Role,
@@ -55,7 +55,7 @@ pub(super) enum CommandKind {
 
 /// Which arguments are keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeysAt {
+pub(super) enum KeyArgPositions {
     None,
     First,
     FirstTwo,
@@ -67,124 +67,164 @@ pub(super) enum KeysAt {
 }
 
 /// A command's name, the number of its arguments, its keys and its handler.
-pub(super) type CommandSpec = (&'static str, RangeInclusive<usize>, KeysAt, CommandKind);
+pub(super) type CommandSpec = (&'static str, RangeInclusive<usize>, KeyArgPositions, RedisCommandKind);
 
 /// A known command with a valid number of arguments.
 #[derive(Clone, Debug)]
-pub(super) struct Command {
+pub(super) struct RedisCommand {
     /// In upper case.
     pub(super) name: &'static str,
     pub(super) args: Vec<Bytes>,
-    pub(super) kind: CommandKind,
-    keys: KeysAt,
+    pub(super) kind: RedisCommandKind,
+    keys: KeyArgPositions,
 }
 
-const ANY_NUMBER: usize = usize::MAX;
+const UNLIMITED_ARG_COUNT: usize = usize::MAX;
 
 pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
-    ("GET", 1..=1, KeysAt::First, Read(strings::get)),
-    ("MGET", 1..=ANY_NUMBER, KeysAt::All, Read(strings::mget)),
-    ("STRLEN", 1..=1, KeysAt::First, Read(strings::strlen)),
-    ("GETRANGE", 3..=3, KeysAt::First, Read(strings::getrange)),
-    ("EXISTS", 1..=ANY_NUMBER, KeysAt::All, Read(strings::exists)),
-    ("TYPE", 1..=1, KeysAt::First, Read(strings::type_of_key)),
-    ("SET", 2..=ANY_NUMBER, KeysAt::First, Write(strings::set)),
-    ("SETNX", 2..=2, KeysAt::First, Write(strings::msetnx)),
-    ("SETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Ex))),
-    ("PSETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Px))),
-    ("MSET", 2..=ANY_NUMBER, KeysAt::Pairs, Write(strings::mset)),
-    ("MSETNX", 2..=ANY_NUMBER, KeysAt::Pairs, Write(strings::msetnx)),
-    ("GETSET", 2..=2, KeysAt::First, Write(strings::getset)),
-    ("GETDEL", 1..=1, KeysAt::First, Write(strings::getdel)),
-    ("GETEX", 1..=ANY_NUMBER, KeysAt::First, Write(strings::getex)),
-    ("APPEND", 2..=2, KeysAt::First, Write(strings::append)),
-    ("SETRANGE", 3..=3, KeysAt::First, Write(strings::setrange)),
-    ("INCR", 1..=1, KeysAt::First, Write(strings::incrby)),
-    ("DECR", 1..=1, KeysAt::First, Write(strings::incrby)),
-    ("INCRBY", 2..=2, KeysAt::First, Write(strings::incrby)),
-    ("DECRBY", 2..=2, KeysAt::First, Write(strings::incrby)),
-    ("INCRBYFLOAT", 2..=2, KeysAt::First, Write(float::incrbyfloat)),
-    ("DEL", 1..=ANY_NUMBER, KeysAt::All, Write(strings::del)),
-    ("UNLINK", 1..=ANY_NUMBER, KeysAt::All, Write(strings::del)),
-    ("DELEX", 1..=3, KeysAt::First, Write(strings::delex)),
-    ("DELIFEQ", 2..=2, KeysAt::First, Write(strings::delifeq)),
-    ("RENAME", 2..=2, KeysAt::FirstTwo, Write(strings::rename)),
-    ("RENAMENX", 2..=2, KeysAt::FirstTwo, Write(strings::renamenx)),
-    ("COPY", 2..=ANY_NUMBER, KeysAt::FirstTwo, Write(strings::copy)),
+    ("GET", 1..=1, KeyArgPositions::First, Read(strings::get)),
+    ("MGET", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::All, Read(strings::mget)),
+    ("STRLEN", 1..=1, KeyArgPositions::First, Read(strings::strlen)),
+    ("GETRANGE", 3..=3, KeyArgPositions::First, Read(strings::getrange)),
+    ("EXISTS", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::All, Read(strings::exists)),
+    ("TYPE", 1..=1, KeyArgPositions::First, Read(strings::type_of_key)),
+    ("SET", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::First, Write(strings::set)),
+    ("SETNX", 2..=2, KeyArgPositions::First, Write(strings::msetnx)),
+    (
+        "SETEX",
+        3..=3,
+        KeyArgPositions::First,
+        Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Ex)),
+    ),
+    (
+        "PSETEX",
+        3..=3,
+        KeyArgPositions::First,
+        Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Px)),
+    ),
+    ("MSET", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Pairs, Write(strings::mset)),
+    ("MSETNX", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Pairs, Write(strings::msetnx)),
+    ("GETSET", 2..=2, KeyArgPositions::First, Write(strings::getset)),
+    ("GETDEL", 1..=1, KeyArgPositions::First, Write(strings::getdel)),
+    ("GETEX", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::First, Write(strings::getex)),
+    ("APPEND", 2..=2, KeyArgPositions::First, Write(strings::append)),
+    ("SETRANGE", 3..=3, KeyArgPositions::First, Write(strings::setrange)),
+    ("INCR", 1..=1, KeyArgPositions::First, Write(strings::incrby)),
+    ("DECR", 1..=1, KeyArgPositions::First, Write(strings::incrby)),
+    ("INCRBY", 2..=2, KeyArgPositions::First, Write(strings::incrby)),
+    ("DECRBY", 2..=2, KeyArgPositions::First, Write(strings::incrby)),
+    ("INCRBYFLOAT", 2..=2, KeyArgPositions::First, Write(float::incrbyfloat)),
+    ("DEL", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::All, Write(strings::del)),
+    ("UNLINK", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::All, Write(strings::del)),
+    ("DELEX", 1..=3, KeyArgPositions::First, Write(strings::delex)),
+    ("DELIFEQ", 2..=2, KeyArgPositions::First, Write(strings::delifeq)),
+    ("RENAME", 2..=2, KeyArgPositions::FirstTwo, Write(strings::rename)),
+    ("RENAMENX", 2..=2, KeyArgPositions::FirstTwo, Write(strings::renamenx)),
+    ("COPY", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::FirstTwo, Write(strings::copy)),
     (
         "EXPIRE",
-        2..=ANY_NUMBER,
-        KeysAt::First,
+        2..=UNLIMITED_ARG_COUNT,
+        KeyArgPositions::First,
         Write(|draft, command| strings::expire(draft, command, ExpiryUnit::Ex)),
     ),
     (
         "PEXPIRE",
-        2..=ANY_NUMBER,
-        KeysAt::First,
+        2..=UNLIMITED_ARG_COUNT,
+        KeyArgPositions::First,
         Write(|draft, command| strings::expire(draft, command, ExpiryUnit::Px)),
     ),
     (
         "EXPIREAT",
-        2..=ANY_NUMBER,
-        KeysAt::First,
+        2..=UNLIMITED_ARG_COUNT,
+        KeyArgPositions::First,
         Write(|draft, command| strings::expire(draft, command, ExpiryUnit::ExAt)),
     ),
     (
         "PEXPIREAT",
-        2..=ANY_NUMBER,
-        KeysAt::First,
+        2..=UNLIMITED_ARG_COUNT,
+        KeyArgPositions::First,
         Write(|draft, command| strings::expire(draft, command, ExpiryUnit::PxAt)),
     ),
-    ("PERSIST", 1..=1, KeysAt::First, Write(strings::persist)),
-    ("TTL", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::Ex))),
-    ("PTTL", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::Px))),
+    ("PERSIST", 1..=1, KeyArgPositions::First, Write(strings::persist)),
+    (
+        "TTL",
+        1..=1,
+        KeyArgPositions::First,
+        Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::Ex)),
+    ),
+    (
+        "PTTL",
+        1..=1,
+        KeyArgPositions::First,
+        Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::Px)),
+    ),
     (
         "EXPIRETIME",
         1..=1,
-        KeysAt::First,
+        KeyArgPositions::First,
         Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::ExAt)),
     ),
     (
         "PEXPIRETIME",
         1..=1,
-        KeysAt::First,
+        KeyArgPositions::First,
         Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::PxAt)),
     ),
-    ("PUBLISH", 2..=2, KeysAt::None, Write(channels::publish)),
-    ("EVAL", 2..=ANY_NUMBER, KeysAt::Counted, CommandKind::Eval),
-    ("EVAL_RO", 2..=ANY_NUMBER, KeysAt::Counted, CommandKind::Eval),
-    ("EVALSHA", 2..=ANY_NUMBER, KeysAt::Counted, CommandKind::Eval),
-    ("EVALSHA_RO", 2..=ANY_NUMBER, KeysAt::Counted, CommandKind::Eval),
-    ("SCRIPT", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Script),
-    ("ECHO", 1..=1, KeysAt::None, Local(server_info::ping)),
-    ("TIME", 0..=0, KeysAt::None, Local(expiry::time)),
-    ("COMMAND", 0..=ANY_NUMBER, KeysAt::None, Local(command_info::command)),
-    ("PING", 0..=1, KeysAt::None, CommandKind::Ping),
-    ("INFO", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Info),
-    ("ROLE", 0..=0, KeysAt::None, CommandKind::Role),
-    ("SENTINEL", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Sentinel),
-    ("SELECT", 1..=1, KeysAt::None, CommandKind::Select),
-    ("CONFIG", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Config),
-    ("DBSIZE", 0..=0, KeysAt::None, CommandKind::Dbsize),
-    ("KEYS", 1..=1, KeysAt::None, CommandKind::Keys),
-    ("SCAN", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Scan),
-    ("FLUSHDB", 0..=1, KeysAt::None, CommandKind::Flush),
-    ("FLUSHALL", 0..=1, KeysAt::None, CommandKind::Flush),
-    ("WATCH", 1..=ANY_NUMBER, KeysAt::All, CommandKind::Watch),
-    ("UNWATCH", 0..=0, KeysAt::None, CommandKind::Unwatch),
-    ("MULTI", 0..=0, KeysAt::None, CommandKind::Multi),
+    ("PUBLISH", 2..=2, KeyArgPositions::None, Write(channels::publish)),
+    ("EVAL", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Counted, RedisCommandKind::Eval),
+    ("EVAL_RO", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Counted, RedisCommandKind::Eval),
+    ("EVALSHA", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Counted, RedisCommandKind::Eval),
+    ("EVALSHA_RO", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Counted, RedisCommandKind::Eval),
+    ("SCRIPT", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Script),
+    ("ECHO", 1..=1, KeyArgPositions::None, Local(server_info::ping)),
+    ("TIME", 0..=0, KeyArgPositions::None, Local(expiry::time)),
+    ("COMMAND", 0..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, Local(command_info::command_introspection)),
+    ("PING", 0..=1, KeyArgPositions::None, RedisCommandKind::Ping),
+    ("INFO", 0..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Info),
+    ("ROLE", 0..=0, KeyArgPositions::None, RedisCommandKind::Role),
+    ("SENTINEL", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Sentinel),
+    ("SELECT", 1..=1, KeyArgPositions::None, RedisCommandKind::Select),
+    ("CONFIG", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Config),
+    ("DBSIZE", 0..=0, KeyArgPositions::None, RedisCommandKind::Dbsize),
+    ("KEYS", 1..=1, KeyArgPositions::None, RedisCommandKind::Keys),
+    ("SCAN", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Scan),
+    ("FLUSHDB", 0..=1, KeyArgPositions::None, RedisCommandKind::Flush),
+    ("FLUSHALL", 0..=1, KeyArgPositions::None, RedisCommandKind::Flush),
+    ("WATCH", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::All, RedisCommandKind::Watch),
+    ("UNWATCH", 0..=0, KeyArgPositions::None, RedisCommandKind::Unwatch),
+    ("MULTI", 0..=0, KeyArgPositions::None, RedisCommandKind::Multi),
     // With arguments it is refused by its handler, which also ends the transaction.
-    ("EXEC", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Exec),
-    ("DISCARD", 0..=0, KeysAt::None, CommandKind::Discard),
-    ("SUBSCRIBE", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Subscribe(TopicKind::Channel)),
-    ("PSUBSCRIBE", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Subscribe(TopicKind::Pattern)),
-    ("UNSUBSCRIBE", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Unsubscribe(TopicKind::Channel)),
-    ("PUNSUBSCRIBE", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Unsubscribe(TopicKind::Pattern)),
-    ("AUTH", 1..=2, KeysAt::None, CommandKind::Auth),
-    ("HELLO", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Hello),
-    ("CLIENT", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Client),
-    ("RESET", 0..=0, KeysAt::None, CommandKind::Reset),
-    ("QUIT", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Quit),
+    ("EXEC", 0..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Exec),
+    ("DISCARD", 0..=0, KeyArgPositions::None, RedisCommandKind::Discard),
+    (
+        "SUBSCRIBE",
+        1..=UNLIMITED_ARG_COUNT,
+        KeyArgPositions::None,
+        RedisCommandKind::Subscribe(PubSubTopicKind::Channel),
+    ),
+    (
+        "PSUBSCRIBE",
+        1..=UNLIMITED_ARG_COUNT,
+        KeyArgPositions::None,
+        RedisCommandKind::Subscribe(PubSubTopicKind::Pattern),
+    ),
+    (
+        "UNSUBSCRIBE",
+        0..=UNLIMITED_ARG_COUNT,
+        KeyArgPositions::None,
+        RedisCommandKind::Unsubscribe(PubSubTopicKind::Channel),
+    ),
+    (
+        "PUNSUBSCRIBE",
+        0..=UNLIMITED_ARG_COUNT,
+        KeyArgPositions::None,
+        RedisCommandKind::Unsubscribe(PubSubTopicKind::Pattern),
+    ),
+    ("AUTH", 1..=2, KeyArgPositions::None, RedisCommandKind::Auth),
+    ("HELLO", 0..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Hello),
+    ("CLIENT", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Client),
+    ("RESET", 0..=0, KeyArgPositions::None, RedisCommandKind::Reset),
+    ("QUIT", 0..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Quit),
 ];
 
 /// The row of an upper-case name.
@@ -194,7 +234,7 @@ pub(super) fn find_command(name: &str) -> Option<&'static CommandSpec> {
     BY_NAME.get(name).copied()
 }
 
-impl CommandKind {
+impl RedisCommandKind {
     /// Whether the command is evaluated on a draft, and so can share a transaction with others.
     pub(super) fn runs_on_draft(self) -> bool {
         matches!(self, Read(_) | Write(_) | Self::Eval)
@@ -205,7 +245,7 @@ impl CommandKind {
     }
 }
 
-impl Command {
+impl RedisCommand {
     pub(super) fn parse(args: Vec<Bytes>) -> Result<Self, ErrorReply> {
         let mut args = args.into_iter();
         let arg = args.next().unwrap_or_default();
@@ -231,12 +271,12 @@ impl Command {
     pub(super) fn keys(&self) -> Result<Vec<Bytes>, ErrorReply> {
         let args = self.args.iter().cloned();
         Ok(match self.keys {
-            KeysAt::None => Vec::new(),
-            KeysAt::First => args.take(1).collect(),
-            KeysAt::FirstTwo => args.take(2).collect(),
-            KeysAt::All => args.collect(),
-            KeysAt::Pairs => args.step_by(2).collect(),
-            KeysAt::Counted => {
+            KeyArgPositions::None => Vec::new(),
+            KeyArgPositions::First => args.take(1).collect(),
+            KeyArgPositions::FirstTwo => args.take(2).collect(),
+            KeyArgPositions::All => args.collect(),
+            KeyArgPositions::Pairs => args.step_by(2).collect(),
+            KeyArgPositions::Counted => {
                 let ([_, count], rest) = self.split_args()?;
                 let count = usize::try_from(parse_integer_arg(count)?)
                     .map_err(|_| err_reply("Number of keys can't be negative"))?;
@@ -252,7 +292,7 @@ impl Command {
 
     /// The command's approximate memory usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        size_of::<Self>() + self.args.iter().map(|arg| WORD_BYTES + arg.len()).sum::<usize>()
+        size_of::<Self>() + self.args.iter().map(|arg| ARG_OVERHEAD_BYTES + arg.len()).sum::<usize>()
     }
 }
 

@@ -13,38 +13,38 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::LOGIN_TIMEOUT;
 use super::connection_limit::ConnectionPermit;
-use super::resp::Parser;
-use super::session::Session;
+use super::resp::RespParser;
+use super::session::RedisSession;
 
-const READ_BYTES: usize = 16 << 10;
+const SOCKET_READ_BYTES: usize = 16 << 10;
 /// An output buffer of up to this size is used again.
-const OUTPUT_CAPACITY_KEPT: usize = 1 << 10;
+const OUTPUT_BUFFER_CAPACITY_KEPT: usize = 1 << 10;
 /// How long a client has to read one batch of replies before the next batch is produced.
 const CLIENT_READ_GRACE: Duration = Duration::from_millis(50);
 /// How long replies are held back while the rest of a pipeline is refused.
-const HOLD_REPLIES_MAX: Duration = Duration::from_millis(100);
+const REPLY_BUFFERING_TIME_MAX: Duration = Duration::from_millis(100);
 /// How long a closing connection waits for the client to read its last replies.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a closed connection discards what the client still sends.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER_AFTER_CLOSE: Duration = Duration::from_secs(2);
 
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send {}
+pub(super) trait ClientStream: AsyncRead + AsyncWrite + Send {}
 
-impl<S: AsyncRead + AsyncWrite + Send> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Send> ClientStream for S {}
 
 /// Once `cut_off` returns, the connection ends between two commands, without an error that a client could take for a reply.
-pub(super) async fn serve(
-    stream: Pin<Box<dyn Stream>>,
-    mut session: Session,
+pub(super) async fn serve_redis_session(
+    stream: Pin<Box<dyn ClientStream>>,
+    mut session: RedisSession,
     mut permit: ConnectionPermit,
     cut_off: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut cut_off = pin!(cut_off);
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let (mut parser, mut input, mut unsent) = (Parser::default(), BytesMut::new(), false);
+    let (mut parser, mut input, mut unsent) = (RespParser::default(), BytesMut::new(), false);
     let (mut login_ends, mut has_more) = (Instant::now() + LOGIN_TIMEOUT, false);
     while session.is_open() {
-        input.reserve(READ_BYTES);
+        input.reserve(SOCKET_READ_BYTES);
         unsent |= !session.output.is_empty();
         let (is_authenticated, is_subscribed) =
             (session.is_authenticated(), !session.subscriptions.is_empty());
@@ -81,10 +81,10 @@ pub(super) async fn serve(
         writer.write_all(&session.output).await?;
         writer.shutdown().await
     };
-    timeout(CLOSE_TIMEOUT, close).await??;
+    timeout(CONNECTION_CLOSE_TIMEOUT, close).await??;
     if !input.is_empty() {
         // Closing a socket with unread input resets it, and a client that is still sending would never see the reason.
-        let _ended = timeout(LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
+        let _ended = timeout(LINGER_AFTER_CLOSE, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
     }
     Ok(())
 }
@@ -92,8 +92,8 @@ pub(super) async fn serve(
 /// Executes the commands in `input`, and returns whether more may remain. After a timeout it goes on with the input that has
 /// already arrived, which belongs to the same pipeline.
 async fn execute_input(
-    session: &mut Session,
-    parser: &mut Parser,
+    session: &mut RedisSession,
+    parser: &mut RespParser,
     input: &mut BytesMut,
     reader: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<bool> {
@@ -102,12 +102,12 @@ async fn execute_input(
         return Ok(has_more);
     }
     // No reply leaves meanwhile, so what arrives is not yet the client's reaction to the timeout.
-    let flush_at = Instant::now() + HOLD_REPLIES_MAX;
+    let flush_at = Instant::now() + REPLY_BUFFERING_TIME_MAX;
     while session.is_open() && session.is_refusing_pipeline() {
         if Instant::now() > flush_at {
             return Ok(true);
         }
-        input.reserve(READ_BYTES);
+        input.reserve(SOCKET_READ_BYTES);
         if !has_more && timeout(Duration::ZERO, reader.read_buf(input)).await.unwrap_or(Ok(0))? == 0 {
             session.end_pipeline();
             break;
@@ -130,7 +130,7 @@ fn poll_write_all(
         }
     }
     // Frees the buffer if a large reply has grown it.
-    if output.try_reclaim(OUTPUT_CAPACITY_KEPT + 1) {
+    if output.try_reclaim(OUTPUT_BUFFER_CAPACITY_KEPT + 1) {
         *output = BytesMut::new();
     }
     Pin::new(writer).poll_flush(context)

@@ -12,11 +12,11 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
 /// The most authenticated clients.
-const CLIENTS_MAX: usize = 1_024;
+const REDIS_CLIENTS_MAX: usize = 1_024;
 /// A quarter of the file descriptors, and at least this many, are reserved for the rest of the process.
-const RESERVE_MIN: u64 = 64;
+const RESERVED_FILE_DESCRIPTORS_MIN: u64 = 64;
 /// The minimum interval between warnings.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const CONNECTION_LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The connections of one listener.
 pub(super) struct ConnectionLimiter {
@@ -48,10 +48,10 @@ impl ConnectionLimiter {
     /// Derives the limits from the process's limit on open files.
     pub(super) fn new() -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let room = files.saturating_sub(RESERVE_MIN.max(files / 4));
-        let connections_max = room.clamp(2, 2 * CLIENTS_MAX as u64) as usize;
-        let clients_max = CLIENTS_MAX.min(connections_max - connections_max.div_ceil(8));
-        if clients_max < CLIENTS_MAX {
+        let room = files.saturating_sub(RESERVED_FILE_DESCRIPTORS_MIN.max(files / 4));
+        let connections_max = room.clamp(2, 2 * REDIS_CLIENTS_MAX as u64) as usize;
+        let clients_max = REDIS_CLIENTS_MAX.min(connections_max - connections_max.div_ceil(8));
+        if clients_max < REDIS_CLIENTS_MAX {
             tracing::warn!(
                 "the limit of {files} open files leaves room for {clients_max} Redis clients: raise `ulimit -n`"
             );
@@ -82,7 +82,7 @@ impl ConnectionLimiter {
 
 impl ConnectionCounts {
     fn warn_rate_limited(&mut self, what: &str) {
-        if self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+        if self.warned.is_none_or(|at| at.elapsed() >= CONNECTION_LIMIT_WARNING_INTERVAL) {
             self.warned = Some(Instant::now());
             tracing::warn!(clients = self.clients, "{what}");
         }

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use super::ListenError;
 use super::channels::{self, SubscriberCounts};
 
-const DATABASES_MAX: usize = 16;
-const PREFIX_BYTES_MAX: usize = 256;
+const REDIS_DATABASES_MAX: usize = 16;
+const DATABASE_PREFIX_BYTES_MAX: usize = 256;
 
 #[derive(Debug)]
-pub(super) struct Database {
+pub(super) struct RedisDatabase {
     pub(super) number: usize,
     pub(super) prefix: Bytes,
     /// The key of published messages, with its prefix. It is the same for all databases, as channels are.
@@ -19,14 +19,14 @@ pub(super) struct Database {
     pub(super) subscriber_counts: Arc<SubscriberCounts>,
 }
 
-impl Database {
+impl RedisDatabase {
     /// One database for each prefix. Without prefixes, database 0 has all keys.
     pub(super) fn from_prefixes(prefixes: &[String]) -> Result<Vec<Self>, ListenError> {
-        check_prefixes(prefixes).map_err(|why| ListenError::Prefixes { why })?;
+        check_database_prefixes(prefixes).map_err(|why| ListenError::Prefixes { why })?;
         let whole = [String::new()];
         let (prefixes, subscriber_counts) =
             (if prefixes.is_empty() { &whole } else { prefixes }, Arc::default());
-        let messages = Bytes::from([prefixes[0].as_bytes(), channels::MESSAGES_KEY].concat());
+        let messages = Bytes::from([prefixes[0].as_bytes(), channels::PUBSUB_MESSAGES_KEY].concat());
         let database = |(number, prefix): (usize, &String)| Self {
             number,
             prefix: prefix.clone().into(),
@@ -41,13 +41,13 @@ impl Database {
     }
 }
 
-fn check_prefixes(prefixes: &[String]) -> Result<(), String> {
-    if prefixes.len() > DATABASES_MAX {
-        return Err(format!("there are {}, and {DATABASES_MAX} at most", prefixes.len()));
+fn check_database_prefixes(prefixes: &[String]) -> Result<(), String> {
+    if prefixes.len() > REDIS_DATABASES_MAX {
+        return Err(format!("there are {}, and {REDIS_DATABASES_MAX} at most", prefixes.len()));
     }
     for (at, one) in prefixes.iter().enumerate() {
-        if !(1..=PREFIX_BYTES_MAX).contains(&one.len()) {
-            return Err(format!("a prefix has 1 to {PREFIX_BYTES_MAX} bytes"));
+        if !(1..=DATABASE_PREFIX_BYTES_MAX).contains(&one.len()) {
+            return Err(format!("a prefix has 1 to {DATABASE_PREFIX_BYTES_MAX} bytes"));
         }
         let overlaps = |other: &&String| one.starts_with(*other) || other.starts_with(one);
         if let Some(other) = prefixes[..at].iter().find(overlaps) {

@@ -10,17 +10,18 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::channels;
-use super::commands::{Command, CommandKind};
-use super::database::Database;
+use super::commands::{RedisCommand, RedisCommandKind};
+use super::database::RedisDatabase;
 use super::handlers::server_info;
-use super::reply::{OK, Reply};
+use super::reply::{OK_REPLY, RespReply};
 use crate::{Condition, Error, Transaction, WithTtl};
 
 /// The most bytes that the commands of one draft may read and write in total.
-const HANDLED_BYTES_MAX: usize = 16 << 20;
+const TRANSACTION_BYTES_HANDLED_MAX: usize = 16 << 20;
 
-/// [`Draft::evaluate`], or a function that also runs scripts.
-pub(super) type EvaluateFn<'a> = dyn FnMut(&mut Draft, &Command) -> crate::Result<Reply> + 'a;
+/// [`TransactionDraft::evaluate`], or a function that also runs scripts.
+pub(super) type EvaluateFn<'a> =
+    dyn FnMut(&mut TransactionDraft, &RedisCommand) -> crate::Result<RespReply> + 'a;
 
 /// The TTL of a written value. `Unchanged` keeps the key's current TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +33,8 @@ pub(super) enum NewTtl {
 
 /// The keys read so far, and the pending writes.
 #[derive(Debug)]
-pub(super) struct Draft {
-    pub(super) database: Arc<Database>,
+pub(super) struct TransactionDraft {
+    pub(super) database: Arc<RedisDatabase>,
     read: Arc<BTreeMap<Bytes, Option<WithTtl>>>,
     /// `None`: removed.
     written: BTreeMap<Bytes, Option<(Bytes, NewTtl)>>,
@@ -50,8 +51,8 @@ pub(super) struct Savepoint {
     published: usize,
 }
 
-impl Draft {
-    pub(super) fn new(database: Arc<Database>, read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
+impl TransactionDraft {
+    pub(super) fn new(database: Arc<RedisDatabase>, read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
         let (written, published, missing_keys) = Default::default();
         Self { database, read: read.into(), written, published, missing_keys, handled: 0 }
     }
@@ -64,16 +65,16 @@ impl Draft {
     }
 
     /// Evaluates a command that is not a script.
-    pub(super) fn evaluate(&mut self, command: &Command) -> crate::Result<Reply> {
+    pub(super) fn evaluate(&mut self, command: &RedisCommand) -> crate::Result<RespReply> {
         let outcome = match command.kind {
-            CommandKind::Read(run) | CommandKind::Write(run) => run(self, command),
-            CommandKind::Local(run) => run(command),
-            CommandKind::Ping => server_info::ping(command),
+            RedisCommandKind::Read(run) | RedisCommandKind::Write(run) => run(self, command),
+            RedisCommandKind::Local(run) => run(command),
+            RedisCommandKind::Ping => server_info::ping(command),
             // The session answers a transaction's other commands, after the commit.
-            _ => Ok(OK),
+            _ => Ok(OK_REPLY),
         };
         // The replies of `COMMAND` are large, and come from no key.
-        let unread = if let (CommandKind::Local(_), Ok(reply)) = (command.kind, &outcome) {
+        let unread = if let (RedisCommandKind::Local(_), Ok(reply)) = (command.kind, &outcome) {
             reply.memory_bytes()
         } else {
             0
@@ -85,7 +86,7 @@ impl Draft {
     pub(super) fn charge_bytes(&mut self, bytes: usize) -> crate::Result<()> {
         self.handled += bytes;
         match self.handled {
-            ..=HANDLED_BYTES_MAX => Ok(()),
+            ..=TRANSACTION_BYTES_HANDLED_MAX => Ok(()),
             _ => Err(Error::TooLarge(
                 "these commands read, write or match patterns on more than 16 MiB".into(),
             )),
@@ -162,7 +163,7 @@ impl Draft {
     }
 
     /// Whether this removes a key that `earlier` stores, or stores one that it removes. One commit would hide that from watches.
-    pub(super) fn reverses_existence_in(&self, earlier: &Self) -> bool {
+    pub(super) fn undoes_creation_or_deletion_in(&self, earlier: &Self) -> bool {
         let mut written = earlier.written.iter();
         written
             .any(|(key, before)| self.written.get(key).is_some_and(|now| now.is_some() != before.is_some()))
@@ -178,7 +179,7 @@ impl Draft {
             return Err(Error::TooLarge("a key cannot be empty".into()));
         }
         let database = &self.database;
-        if database.number == 0 && self.written.contains_key(channels::MESSAGES_KEY) {
+        if database.number == 0 && self.written.contains_key(channels::PUBSUB_MESSAGES_KEY) {
             return Err(Error::TooLarge("the key __raftmap__:published is reserved for PUBLISH".into()));
         }
         let at = |(key, found): (&Bytes, &Option<WithTtl>)| {
@@ -194,7 +195,7 @@ impl Draft {
         });
         Ok(match self.published.is_empty() {
             true => all,
-            false => all.put_for(&database.messages, self.published.concat(), channels::MESSAGES_TTL),
+            false => all.put_for(&database.messages, self.published.concat(), channels::PUBSUB_MESSAGES_TTL),
         })
     }
 }

@@ -8,19 +8,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::channels::{self, SubscriberCounts, TopicKind};
+use super::channels::{self, PubSubTopicKind, SubscriberCounts};
 use super::glob::Glob;
-use super::reply::{ErrorReply, Reply, err_reply};
+use super::reply::{ErrorReply, RespReply, err_reply};
 use crate::{Change, Clerk, Event, Keys, Watch};
 
 const KEYSPACE_CHANNEL_PREFIX: &[u8] = b"__keyspace@0__:";
 const KEYEVENT_CHANNEL_PREFIX: &[u8] = b"__keyevent@0__:";
 /// The most channels and patterns per connection.
-const TOPICS_MAX: usize = 1_024;
+const SUBSCRIBED_TOPICS_MAX: usize = 1_024;
 
 /// The subscriptions of one connection.
-pub(super) struct Subscriptions {
-    topics: BTreeMap<(TopicKind, Bytes), Subscription>,
+pub(super) struct PubSubSubscriptions {
+    topics: BTreeMap<(PubSubTopicKind, Bytes), PubSubSubscription>,
     subscriber_counts: Arc<SubscriberCounts>,
     /// Pinned to the cluster whose log the indexes belong to, while there are subscriptions.
     clerk: Option<Clerk>,
@@ -29,23 +29,23 @@ pub(super) struct Subscriptions {
     messages: Option<Watch>,
 }
 
-struct Subscription {
+struct PubSubSubscription {
     pattern: Glob,
     /// Only entries after this log index are delivered.
     after: u64,
 }
 
 /// What one log entry has published.
-pub(super) struct Published {
+pub(super) struct PublishedMessages {
     pub(super) index: u64,
     /// Channels and payloads.
     pub(super) messages: Vec<[Bytes; 2]>,
 }
 
 /// A watch has a gap, or has ended.
-pub(super) struct MissedMessages;
+pub(super) struct MissedPubSubMessages;
 
-impl Subscriptions {
+impl PubSubSubscriptions {
     pub(super) fn new(subscriber_counts: Arc<SubscriberCounts>) -> Self {
         Self { topics: BTreeMap::new(), subscriber_counts, clerk: None, events: None, messages: None }
     }
@@ -58,11 +58,11 @@ impl Subscriptions {
     pub(super) async fn subscribe(
         &mut self,
         clerk: &Clerk,
-        topic: TopicKind,
+        topic: PubSubTopicKind,
         names: &[Bytes],
-    ) -> Result<Vec<Reply>, ErrorReply> {
-        if self.topics.len() + names.len() > TOPICS_MAX {
-            return Err(err_reply(format!("a connection has {TOPICS_MAX} subscriptions at most")));
+    ) -> Result<Vec<RespReply>, ErrorReply> {
+        if self.topics.len() + names.len() > SUBSCRIBED_TOPICS_MAX {
+            return Err(err_reply(format!("a connection has {SUBSCRIBED_TOPICS_MAX} subscriptions at most")));
         }
         let patterns =
             names.iter().map(|name| checked_pattern(topic, name)).collect::<Result<Vec<_>, _>>()?;
@@ -76,13 +76,13 @@ impl Subscriptions {
             events = Some(clerk.watch(Keys::prefix(""), after).await?);
         }
         if self.messages.is_none() && !names.iter().all(|name| channels::is_keyspace_channel(name)) {
-            self.messages = Some(clerk.watch(Keys::prefix(channels::MESSAGES_KEY), after).await?);
+            self.messages = Some(clerk.watch(Keys::prefix(channels::PUBSUB_MESSAGES_KEY), after).await?);
         }
         (self.events, self.clerk) = (self.events.take().or(events), Some(clerk));
         let add = |(name, pattern): (&Bytes, Glob)| {
             self.topics.entry((topic, name.clone())).or_insert_with(|| {
                 self.subscriber_counts.add_subscriber((topic, name.clone()));
-                Subscription { pattern, after: after.unwrap_or(0) }
+                PubSubSubscription { pattern, after: after.unwrap_or(0) }
             });
             self.confirmation(topic, "subscribe", Some(name.clone()))
         };
@@ -96,7 +96,7 @@ impl Subscriptions {
     }
 
     /// With no names, removes all subscriptions of this kind. What they have not been given yet is lost.
-    pub(super) fn unsubscribe(&mut self, topic: TopicKind, mut names: Vec<Bytes>) -> Vec<Reply> {
+    pub(super) fn unsubscribe(&mut self, topic: PubSubTopicKind, mut names: Vec<Bytes>) -> Vec<RespReply> {
         if names.is_empty() {
             names.extend(self.topics.keys().filter(|(kind, _)| *kind == topic).map(|(_, name)| name.clone()));
         }
@@ -115,13 +115,17 @@ impl Subscriptions {
         names.into_iter().map(remove).collect()
     }
 
-    fn confirmation(&self, topic: TopicKind, verb: &str, name: Option<Bytes>) -> Reply {
-        let verb = if topic == TopicKind::Pattern { format!("p{verb}") } else { verb.into() };
-        Reply::Push(vec![Reply::text(verb), Reply::bulk_or_nil(name), Reply::count(self.topics.len())])
+    fn confirmation(&self, topic: PubSubTopicKind, verb: &str, name: Option<Bytes>) -> RespReply {
+        let verb = if topic == PubSubTopicKind::Pattern { format!("p{verb}") } else { verb.into() };
+        RespReply::Push(vec![
+            RespReply::text(verb),
+            RespReply::bulk_or_nil(name),
+            RespReply::count(self.topics.len()),
+        ])
     }
 
     /// The next log entry that has published anything. Never returns without subscriptions.
-    pub(super) async fn next_published(&mut self) -> Result<Published, MissedMessages> {
+    pub(super) async fn next_published(&mut self) -> Result<PublishedMessages, MissedPubSubMessages> {
         tokio::select! {
             event = next_event_if_watching(&mut self.events) => decode_event(event, keyspace_events),
             event = next_event_if_watching(&mut self.messages) => decode_event(event, published_messages),
@@ -132,7 +136,7 @@ impl Subscriptions {
     pub(super) async fn next_published_until(
         &mut self,
         index: u64,
-    ) -> Result<Option<Published>, MissedMessages> {
+    ) -> Result<Option<PublishedMessages>, MissedPubSubMessages> {
         for (watch, decode) in
             [(&mut self.events, keyspace_events as DecodeFn), (&mut self.messages, published_messages)]
         {
@@ -146,21 +150,24 @@ impl Subscriptions {
     }
 
     /// One push for each subscription that matches the channel, and that began before the entry at `index`.
-    pub(super) fn pushes_for(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<Reply> {
-        let push = |((topic, own), Subscription { pattern, .. }): (&(TopicKind, Bytes), &Subscription)| {
+    pub(super) fn pushes_for(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<RespReply> {
+        let push = |((topic, own), PubSubSubscription { pattern, .. }): (
+            &(PubSubTopicKind, Bytes),
+            &PubSubSubscription,
+        )| {
             let head = match topic {
-                TopicKind::Channel if own == channel => vec!["message".into()],
-                TopicKind::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
-                TopicKind::Channel | TopicKind::Pattern => return None,
+                PubSubTopicKind::Channel if own == channel => vec!["message".into()],
+                PubSubTopicKind::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
+                PubSubTopicKind::Channel | PubSubTopicKind::Pattern => return None,
             };
             let args = head.into_iter().chain([channel.clone(), payload.clone()]);
-            Some(Reply::Push(args.map(Reply::Bulk).collect()))
+            Some(RespReply::Push(args.map(RespReply::Bulk).collect()))
         };
         self.topics.iter().filter(|(_, subscription)| subscription.after < index).filter_map(push).collect()
     }
 }
 
-impl Drop for Subscriptions {
+impl Drop for PubSubSubscriptions {
     fn drop(&mut self) {
         std::mem::take(&mut self.topics)
             .into_keys()
@@ -176,23 +183,26 @@ async fn next_event_if_watching(watch: &mut Option<Watch>) -> crate::Result<Even
 /// The channels and payloads that one watch finds in a change.
 type DecodeFn = fn(&Change) -> Vec<[Bytes; 2]>;
 
-fn decode_event(event: crate::Result<Event>, decode: DecodeFn) -> Result<Published, MissedMessages> {
+fn decode_event(
+    event: crate::Result<Event>,
+    decode: DecodeFn,
+) -> Result<PublishedMessages, MissedPubSubMessages> {
     match event {
         Ok(Event::Changes { index, changes }) => {
-            Ok(Published { index, messages: changes.iter().flat_map(decode).collect() })
+            Ok(PublishedMessages { index, messages: changes.iter().flat_map(decode).collect() })
         }
-        Ok(Event::Gap { .. }) | Err(_) => Err(MissedMessages),
+        Ok(Event::Gap { .. }) | Err(_) => Err(MissedPubSubMessages),
     }
 }
 
 fn published_messages(change: &Change) -> Vec<[Bytes; 2]> {
-    let stored = change.now.iter().filter(|_| change.key == channels::MESSAGES_KEY);
-    stored.flat_map(|now| channels::decode_messages(&now.value)).collect()
+    let stored = change.now.iter().filter(|_| change.key == channels::PUBSUB_MESSAGES_KEY);
+    stored.flat_map(|now| channels::decode_pubsub_messages(&now.value)).collect()
 }
 
 /// Two for each change, except of the key that carries messages.
 fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
-    if change.key == channels::MESSAGES_KEY {
+    if change.key == channels::PUBSUB_MESSAGES_KEY {
         return Vec::new();
     }
     let event = Bytes::from(match change.now {
@@ -205,16 +215,16 @@ fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
         .into()
 }
 
-fn may_match_keyspace_events(topic: TopicKind, name: &[u8], pattern: &Glob) -> bool {
+fn may_match_keyspace_events(topic: PubSubTopicKind, name: &[u8], pattern: &Glob) -> bool {
     let fits = |family: &[u8]| {
         name.starts_with(family)
-            || topic == TopicKind::Pattern && family.starts_with(pattern.literal_prefix())
+            || topic == PubSubTopicKind::Pattern && family.starts_with(pattern.literal_prefix())
     };
     fits(KEYSPACE_CHANNEL_PREFIX) || fits(KEYEVENT_CHANNEL_PREFIX)
 }
 
 /// Rejects a channel or pattern that can never receive a message.
-fn checked_pattern(topic: TopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
+fn checked_pattern(topic: PubSubTopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
     let pattern = Glob::new(name)?;
     match !channels::is_keyspace_channel(name) || may_match_keyspace_events(topic, name, &pattern) {
         true => Ok(pattern),

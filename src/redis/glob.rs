@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::reply::{ErrorReply, err_reply};
 
 /// The longest pattern. Matching takes up to pattern length times key length steps.
-const BYTES_MAX: usize = 1_024;
+const GLOB_PATTERN_BYTES_MAX: usize = 1_024;
 
 #[derive(Debug)]
 pub(super) struct Glob(Bytes);
@@ -13,8 +13,8 @@ pub(super) struct Glob(Bytes);
 impl Glob {
     pub(super) fn new(pattern: &Bytes) -> Result<Self, ErrorReply> {
         match pattern.len() {
-            ..=BYTES_MAX => Ok(Self(pattern.clone())),
-            _ => Err(err_reply(format!("a pattern has {BYTES_MAX} bytes at most"))),
+            ..=GLOB_PATTERN_BYTES_MAX => Ok(Self(pattern.clone())),
+            _ => Err(err_reply(format!("a pattern has {GLOB_PATTERN_BYTES_MAX} bytes at most"))),
         }
     }
 
@@ -32,7 +32,7 @@ impl Glob {
                 continue;
             }
             let [byte, behind @ ..] = text else { return pattern.is_empty() };
-            match (match_one_byte(pattern, *byte), star) {
+            match (match_glob_byte(pattern, *byte), star) {
                 (Some(rest), _) => (pattern, text) = (rest, behind),
                 (None, Some((rest, [_, again @ ..]))) => {
                     (pattern, text, star) = (rest, again, Some((rest, again)))
@@ -44,21 +44,21 @@ impl Glob {
 }
 
 /// If the pattern's first element matches `byte`, returns the rest of the pattern.
-fn match_one_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+fn match_glob_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     let (fits, rest) = match pattern {
         [] => return None,
         [b'?', rest @ ..] => (true, rest),
         [b'[', b'^', rest @ ..] => {
-            let (is_among, rest) = match_class(rest, byte);
+            let (is_among, rest) = match_glob_class(rest, byte);
             (!is_among, rest)
         }
-        [b'[', rest @ ..] => match_class(rest, byte),
+        [b'[', rest @ ..] => match_glob_class(rest, byte),
         [b'\\', own, rest @ ..] | [own, rest @ ..] => (*own == byte, rest),
     };
     fits.then_some(rest)
 }
 
-fn match_class(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
+fn match_glob_class(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut is_among = false;
     loop {
         let (one, other, rest) = match pattern {

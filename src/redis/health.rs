@@ -12,7 +12,7 @@ use super::channels::SubscriberCounts;
 use crate::{Clerk, Error};
 
 /// How long a confirmation is reused, so that most `PING`s need no round of heartbeats.
-const CONFIRMATION_REUSED_FOR: Duration = Duration::from_millis(250);
+const QUORUM_CONFIRMATION_CACHE_TIME: Duration = Duration::from_millis(250);
 /// The time between checks while there are subscribers, who send nothing that could time out.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,7 +39,7 @@ impl QuorumHealth {
     pub(super) async fn confirm_quorum(&self, end: Instant) -> crate::Result<()> {
         let confirmed = || self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        if confirmed().is_none_or(|at| now > at + CONFIRMATION_REUSED_FOR) {
+        if confirmed().is_none_or(|at| now > at + QUORUM_CONFIRMATION_CACHE_TIME) {
             self.clerk.with_deadline(end - now).read_index().await?;
             *confirmed() = Some(now);
         }

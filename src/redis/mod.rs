@@ -72,18 +72,18 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use self::connection_limit::{ConnectionLimiter, ConnectionPermit};
-use self::database::Database;
-use self::handlers::cursors::Cursors;
-use self::handlers::sentinel::Endpoint;
+use self::database::RedisDatabase;
+use self::handlers::cursors::ScanCursors;
+use self::handlers::sentinel::HostAndPort;
 use self::health::QuorumHealth;
 #[cfg(not(feature = "redis-scripts"))]
-use self::no_scripts::Scripts;
+use self::no_scripts::LuaScriptEngine;
 use self::options::AccessControl;
 pub use self::options::{ListenError, Options};
 #[cfg(feature = "redis-scripts")]
-use self::scripts::Scripts;
-use self::session::Session;
-use self::store::DatabaseStore;
+use self::scripts::LuaScriptEngine;
+use self::session::RedisSession;
+use self::store::RedisDatabaseStore;
 use crate::Clerk;
 
 /// The timeout of the TLS handshake, and separately of authentication.
@@ -92,7 +92,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A longer time for a command counts as this one, which an `Instant` can hold.
-const DEADLINE_MAX: Duration = Duration::from_secs(365 * 86_400);
+const COMMAND_DEADLINE_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// Serves clients until it is dropped.
 #[derive(Debug)]
@@ -103,13 +103,13 @@ pub struct Listener {
 }
 
 /// What all connections share.
-struct Server {
+struct RedisServerState {
     access: AccessControl,
     /// One for each database; never empty.
-    stores: Vec<DatabaseStore>,
-    cursors: Cursors,
+    stores: Vec<RedisDatabaseStore>,
+    cursors: ScanCursors,
     health: QuorumHealth,
-    advertised: Option<Endpoint>,
+    advertised: Option<HostAndPort>,
 }
 
 /// Serves the keys of `clerk` on the current Tokio runtime: all of a node's keys, or those [`within`](Clerk::within) a prefix.
@@ -117,17 +117,17 @@ struct Server {
 /// # Errors
 /// See [`ListenError`].
 pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, ListenError> {
-    let options = &Options { deadline: options.deadline.min(DEADLINE_MAX), ..options.clone() };
-    let scripts = Scripts::new(options).map(Arc::new);
-    let databases = Database::from_prefixes(&options.prefixes)?.into_iter();
-    let server = Server {
+    let options = &Options { deadline: options.deadline.min(COMMAND_DEADLINE_MAX), ..options.clone() };
+    let scripts = LuaScriptEngine::new(options).map(Arc::new);
+    let databases = RedisDatabase::from_prefixes(&options.prefixes)?.into_iter();
+    let server = RedisServerState {
         access: options.load_access_control()?,
         stores: databases
-            .map(|database| DatabaseStore::new(clerk, database, scripts.clone(), options.deadline))
+            .map(|database| RedisDatabaseStore::new(clerk, database, scripts.clone(), options.deadline))
             .collect(),
-        cursors: Cursors::new(),
+        cursors: ScanCursors::new(),
         health: QuorumHealth::new(clerk),
-        advertised: options.advertise.as_ref().and_then(Endpoint::from_address),
+        advertised: options.advertise.as_ref().and_then(HostAndPort::from_address),
     };
     let unbound = |source| ListenError::Bind { address: options.address, source };
     let socket = TcpListener::bind(options.address).await.map_err(unbound)?;
@@ -155,7 +155,7 @@ impl Drop for Listener {
     }
 }
 
-async fn accept_connections(socket: TcpListener, server: Arc<Server>) {
+async fn accept_connections(socket: TcpListener, server: Arc<RedisServerState>) {
     let (mut connections, limiter) = (JoinSet::new(), Arc::new(ConnectionLimiter::new()));
     for id in 1.. {
         let accepted = socket.accept().await;
@@ -176,18 +176,24 @@ async fn accept_connections(socket: TcpListener, server: Arc<Server>) {
     }
 }
 
-async fn serve_connection(stream: TcpStream, server: Arc<Server>, id: i64, permit: ConnectionPermit) {
+async fn serve_connection(
+    stream: TcpStream,
+    server: Arc<RedisServerState>,
+    id: i64,
+    permit: ConnectionPermit,
+) {
     let (evicted, opened) = (permit.evicted.clone(), tokio::time::Instant::now());
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
         let own = server.advertised.clone().unwrap_or(stream.local_addr()?.into());
-        let stream: Pin<Box<dyn connection::Stream>> = match &server.access.tls {
+        let stream: Pin<Box<dyn connection::ClientStream>> = match &server.access.tls {
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
         let cut_off = server.health.wait_until_cut_off(opened);
-        connection::serve(stream, Session::new(server.clone(), id, own), permit, cut_off).await
+        connection::serve_redis_session(stream, RedisSession::new(server.clone(), id, own), permit, cut_off)
+            .await
     };
     let ended = tokio::select! {
         ended = served => ended,

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 use super::Options;
 use super::draft::EvaluateFn;
 
-pub(super) enum Scripts {}
+pub(super) enum LuaScriptEngine {}
 
-impl Scripts {
+impl LuaScriptEngine {
     pub(super) fn new(_: &Options) -> Option<Self> {
         None
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap_net::identity::tcp::{TcpTls, TcpTlsError};
 use raftmap_net::is_loopback;
 
-use super::database::Database;
+use super::database::RedisDatabase;
 use super::store;
 use crate::Address;
 
@@ -92,7 +92,7 @@ impl Options {
             advertise: None,
             #[cfg(feature = "redis-scripts")]
             scripts: true,
-            deadline: store::DEADLINE,
+            deadline: store::DEFAULT_COMMAND_DEADLINE,
         }
     }
 
@@ -101,7 +101,7 @@ impl Options {
     /// # Errors
     /// As [`listen`](super::listen).
     pub fn validate(&self) -> Result<(), ListenError> {
-        Database::from_prefixes(&self.prefixes).and(self.load_access_control()).map(drop)
+        RedisDatabase::from_prefixes(&self.prefixes).and(self.load_access_control()).map(drop)
     }
 
     pub(super) fn load_access_control(&self) -> Result<AccessControl, ListenError> {

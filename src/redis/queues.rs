@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 /// Names a queue while a task works it off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct QueueId(u64);
+pub(super) struct KeyQueueId(u64);
 
-struct Queue<T> {
+struct KeyQueue<T> {
     waiting: Vec<T>,
     /// The keys that it has claimed for the waiting items, and for those that were taken last.
     claimed: Vec<Bytes>,
@@ -17,27 +17,27 @@ struct Queue<T> {
 }
 
 /// Queues of items, and for each of the items' keys the queue that a new item joins.
-pub(super) struct Queues<T> {
-    queues: BTreeMap<QueueId, Queue<T>>,
+pub(super) struct KeyQueues<T> {
+    queues: BTreeMap<KeyQueueId, KeyQueue<T>>,
     /// With the number of times that the queue has claimed the key.
-    by_key: BTreeMap<Bytes, (QueueId, usize)>,
+    by_key: BTreeMap<Bytes, (KeyQueueId, usize)>,
     next: u64,
 }
 
-impl<T> Default for Queues<T> {
+impl<T> Default for KeyQueues<T> {
     fn default() -> Self {
         Self { queues: BTreeMap::new(), by_key: BTreeMap::new(), next: 0 }
     }
 }
 
-impl<T> Queues<T> {
+impl<T> KeyQueues<T> {
     /// Adds an item to a queue that has one of its keys. Returns the id of a new queue, which needs a task.
-    pub(super) fn push(&mut self, item: T, keys: Vec<Bytes>) -> Option<QueueId> {
+    pub(super) fn push(&mut self, item: T, keys: Vec<Bytes>) -> Option<KeyQueueId> {
         let found = keys.iter().find_map(|key| Some(self.by_key.get(key)?.0));
-        let id = found.unwrap_or(QueueId(self.next));
+        let id = found.unwrap_or(KeyQueueId(self.next));
         self.next += 1;
         let queue =
-            self.queues.entry(id).or_insert(Queue { waiting: Vec::new(), claimed: Vec::new(), taken: 0 });
+            self.queues.entry(id).or_insert(KeyQueue { waiting: Vec::new(), claimed: Vec::new(), taken: 0 });
         queue.waiting.push(item);
         for key in keys {
             let (owner, claims) = self.by_key.entry(key.clone()).or_insert((id, 0));
@@ -50,7 +50,7 @@ impl<T> Queues<T> {
     }
 
     /// Takes the waiting items that are `wanted` now, beside those that were taken last.
-    pub(super) fn take_matching(&mut self, id: QueueId, wanted: impl FnMut(&mut T) -> bool) -> Vec<T> {
+    pub(super) fn take_matching(&mut self, id: KeyQueueId, wanted: impl FnMut(&mut T) -> bool) -> Vec<T> {
         self.queues
             .get_mut(&id)
             .map(|queue| queue.waiting.extract_if(.., wanted).collect())
@@ -58,7 +58,7 @@ impl<T> Queues<T> {
     }
 
     /// The waiting items, now that those taken before are finished. `None`: the queue has ended.
-    pub(super) fn take_waiting(&mut self, id: QueueId) -> Option<Vec<T>> {
+    pub(super) fn take_waiting(&mut self, id: KeyQueueId) -> Option<Vec<T>> {
         let queue = self.queues.get_mut(&id)?;
         let finished = if queue.waiting.is_empty() { queue.claimed.len() } else { queue.taken };
         for key in queue.claimed.drain(..finished) {
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn items_with_a_common_key_share_a_queue_and_finished_items_release_their_keys() {
-        let mut queues = Queues::default();
+        let mut queues = KeyQueues::default();
         let id = queues.push(1, vec!["a".into(), "total".into()]).unwrap();
         assert_eq!(queues.take_waiting(id), Some(vec![1]));
         assert_eq!(queues.push(2, vec!["b".into(), "total".into()]), None);

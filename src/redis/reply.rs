@@ -12,7 +12,7 @@ pub(super) enum RespVersion {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Reply {
+pub(super) enum RespReply {
     Status(&'static str),
     /// A status that a script has made.
     ScriptStatus(String),
@@ -21,19 +21,19 @@ pub(super) enum Reply {
     Bulk(Bytes),
     Nil,
     NilArray,
-    Array(Vec<Reply>),
+    Array(Vec<RespReply>),
     /// Alternating names and values.
-    Map(Vec<Reply>),
-    Push(Vec<Reply>),
+    Map(Vec<RespReply>),
+    Push(Vec<RespReply>),
 }
 
 /// An error reply. The text starts with its error code, such as `ERR`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ErrorReply(pub(super) String);
 
-pub(super) type CommandResult = Result<Reply, ErrorReply>;
+pub(super) type CommandResult = Result<RespReply, ErrorReply>;
 
-pub(super) const OK: Reply = Reply::Status("OK");
+pub(super) const OK_REPLY: RespReply = RespReply::Status("OK");
 
 /// An error reply with the code `ERR`.
 pub(super) fn err_reply(message: impl Display) -> ErrorReply {
@@ -48,7 +48,7 @@ pub(super) fn not_an_integer_error() -> ErrorReply {
     err_reply("value is not an integer or out of range")
 }
 
-impl Reply {
+impl RespReply {
     pub(super) fn text(text: impl Into<Bytes>) -> Self {
         Self::Bulk(text.into())
     }
@@ -99,7 +99,7 @@ impl Reply {
     }
 }
 
-impl From<CommandResult> for Reply {
+impl From<CommandResult> for RespReply {
     fn from(outcome: CommandResult) -> Self {
         outcome.unwrap_or_else(Self::Error)
     }

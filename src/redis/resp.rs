@@ -5,75 +5,77 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::reply::{ErrorReply, not_an_integer_error};
 
 /// The overhead charged for each word (command name or argument), in addition to its length.
-pub const WORD_BYTES: usize = 32;
+pub const ARG_OVERHEAD_BYTES: usize = 32;
 /// The longest line: an inline command, or a length header.
-const LINE_MAX: usize = 64 << 10;
+const RESP_LINE_BYTES_MAX: usize = 64 << 10;
 
 /// A protocol error, after which the rest of the connection's input cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Protocol error: {0}")]
-pub struct Malformed(&'static str);
+pub struct RespProtocolError(&'static str);
 
-const TOO_LONG: Malformed = Malformed("the command is too long: a value has 1 MiB at most, a command 4 MiB");
+const TOO_LONG: RespProtocolError =
+    RespProtocolError("the command is too long: a value has 1 MiB at most, a command 4 MiB");
 
 /// An incremental command parser. Input may arrive in arbitrary fragments.
 #[derive(Debug, Default)]
-pub struct Parser {
+pub struct RespParser {
     args: Vec<Bytes>,
     /// The number of words still missing from the current command.
     missing: usize,
     bytes: usize,
 }
 
-impl Parser {
+impl RespParser {
     /// Removes the next command from `input` if it is complete: one or more words, of at most `bytes_max` bytes in total.
     ///
     /// # Errors
-    /// See [`Malformed`].
+    /// See [`RespProtocolError`].
     pub fn next_command(
         &mut self,
         input: &mut BytesMut,
         bytes_max: usize,
-    ) -> Result<Option<Vec<Bytes>>, Malformed> {
-        let line_max = LINE_MAX.min(bytes_max);
+    ) -> Result<Option<Vec<Bytes>>, RespProtocolError> {
+        let line_max = RESP_LINE_BYTES_MAX.min(bytes_max);
         while self.missing > 0 || self.args.is_empty() {
             let Some(end) = input.iter().take(line_max).position(|byte| *byte == b'\n') else {
                 return if input.len() < line_max {
                     Ok(None)
                 } else {
-                    Err(Malformed("too big inline request"))
+                    Err(RespProtocolError("too big inline request"))
                 };
             };
             let line = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
             let mut taken = end + 1;
             match (self.missing, line) {
                 (0, [b'*', count @ ..]) => {
-                    let count =
-                        parse_canonical_integer(count).ok_or(Malformed("invalid multibulk length"))?;
+                    let count = parse_canonical_integer(count)
+                        .ok_or(RespProtocolError("invalid multibulk length"))?;
                     self.missing = usize::try_from(count).unwrap_or(0);
-                    self.bytes = Some(self.missing.saturating_mul(WORD_BYTES))
+                    self.bytes = Some(self.missing.saturating_mul(ARG_OVERHEAD_BYTES))
                         .filter(|bytes| *bytes <= bytes_max)
                         .ok_or(TOO_LONG)?;
                 }
                 (0, typed) => {
-                    self.args =
-                        split_inline_command(typed).ok_or(Malformed("unbalanced quotes in request"))?
+                    self.args = split_inline_command(typed)
+                        .ok_or(RespProtocolError("unbalanced quotes in request"))?
                 }
                 (_, [b'$', length @ ..]) => {
                     let length =
                         parse_canonical_integer(length).and_then(|length| usize::try_from(length).ok());
-                    let length = length.ok_or(Malformed("invalid bulk length"))?;
+                    let length = length.ok_or(RespProtocolError("invalid bulk length"))?;
                     if length > bytes_max.saturating_sub(self.bytes) {
                         return Err(TOO_LONG);
                     }
                     let Some(arg) = input.get(taken..taken + length + 2) else { return Ok(None) };
-                    let arg =
-                        arg.strip_suffix(b"\r\n").ok_or(Malformed("a word is longer than its length"))?;
+                    let arg = arg
+                        .strip_suffix(b"\r\n")
+                        .ok_or(RespProtocolError("a word is longer than its length"))?;
                     self.args.push(Bytes::copy_from_slice(arg));
                     (self.missing, self.bytes, taken) =
                         (self.missing - 1, self.bytes + length, taken + length + 2);
                 }
-                (_, _) => return Err(Malformed("expected '$'")),
+                (_, _) => return Err(RespProtocolError("expected '$'")),
             }
             input.advance(taken);
         }

@@ -9,31 +9,31 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Scripts;
-use super::commands::{Command, CommandKind};
-use super::database::Database;
-use super::draft::{Draft, EvaluateFn};
-use super::queues::{QueueId, Queues};
-use super::reply::Reply;
+use super::LuaScriptEngine;
+use super::commands::{RedisCommand, RedisCommandKind};
+use super::database::RedisDatabase;
+use super::draft::{EvaluateFn, TransactionDraft};
+use super::queues::{KeyQueueId, KeyQueues};
+use super::reply::RespReply;
 use crate::{Clerk, Error, Result, Transacted, Turn};
 
 /// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.
-pub(super) const COMMIT_TIME_MIN: Duration = Duration::from_millis(300);
+pub(super) const TIME_LEFT_TO_COMMIT_MIN: Duration = Duration::from_millis(300);
 /// A round takes in no further command once it has this many commands or keys, or has evaluated for this long.
-const ROUND_MAX: (usize, Duration) = (256, Duration::from_millis(50));
+const ROUND_COMMANDS_AND_TIME_MAX: (usize, Duration) = (256, Duration::from_millis(50));
 /// For this long after a conflict, a key's rounds begin with a turn.
 const HOT_KEY_DURATION: Duration = Duration::from_secs(1);
 /// The most keys that are remembered as hot.
 const HOT_KEYS_MAX: usize = 1_024;
 /// The most reads of one round. A script may find out from one value which key it needs next.
-const READS_MAX: usize = 3;
+const READS_PER_ROUND_MAX: usize = 3;
 
 /// The replies of commands that were executed atomically. `None`: a watched key has changed, and nothing was applied.
-pub(super) type Replies = Option<Vec<Reply>>;
+pub(super) type Replies = Option<Vec<RespReply>>;
 
 /// Commands that are executed atomically: a single one, a `MULTI`, or a part of a pipeline.
 struct AtomicCommands {
-    commands: Vec<Command>,
+    commands: Vec<RedisCommand>,
     /// The versions that keys must have.
     watched: BTreeMap<Bytes, u64>,
     /// The client's count of cluster changes, if the commands must run in that cluster.
@@ -50,7 +50,7 @@ struct QueuedCommands {
 }
 
 /// How a round has ended.
-enum RoundOutcome {
+enum BatchRoundOutcome {
     /// For each of its first jobs the result, or `None` if the job is left for the next round.
     Done(Vec<Option<Result<Replies>>>),
     /// Nothing was applied: this key has changed, this long after the read began.
@@ -60,19 +60,23 @@ enum RoundOutcome {
 }
 
 /// The rounds of one database.
-pub(super) struct Rounds {
+pub(super) struct CommandBatcher {
     /// Without the database's prefix, because a transaction may also publish.
     root: Clerk,
-    database: Arc<Database>,
-    scripts: Option<Arc<Scripts>>,
+    database: Arc<RedisDatabase>,
+    scripts: Option<Arc<LuaScriptEngine>>,
     /// The jobs that wait for the next round.
-    waiting: Mutex<Queues<QueuedCommands>>,
+    waiting: Mutex<KeyQueues<QueuedCommands>>,
     /// Until when each key is hot, and the length of its turns.
     hot: Mutex<BTreeMap<Bytes, (Instant, Duration)>>,
 }
 
-impl Rounds {
-    pub(super) fn new(root: Clerk, database: Arc<Database>, scripts: Option<Arc<Scripts>>) -> Arc<Self> {
+impl CommandBatcher {
+    pub(super) fn new(
+        root: Clerk,
+        database: Arc<RedisDatabase>,
+        scripts: Option<Arc<LuaScriptEngine>>,
+    ) -> Arc<Self> {
         Arc::new(Self { root, database, scripts, waiting: Mutex::default(), hot: Mutex::default() })
     }
 
@@ -84,12 +88,12 @@ impl Rounds {
     pub(super) async fn execute(
         self: &Arc<Self>,
         bound: Option<&Clerk>,
-        commands: &[Command],
+        commands: &[RedisCommand],
         watched: &BTreeMap<Bytes, u64>,
         end: Instant,
     ) -> Result<Replies> {
         let (done, result) = oneshot::channel();
-        let scripts = commands.iter().filter(|command| matches!(command.kind, CommandKind::Eval));
+        let scripts = commands.iter().filter(|command| matches!(command.kind, RedisCommandKind::Eval));
         let keys = scripts
             .flat_map(|script| script.keys().unwrap_or_default())
             .filter(|key| !key.is_empty())
@@ -105,7 +109,8 @@ impl Rounds {
         );
         // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
         if jobs.iter().all(|job| job.keys.is_empty()) {
-            let RoundOutcome::Done(mut results) = self.run_round(&clerk, &mut jobs, None, None).await? else {
+            let BatchRoundOutcome::Done(mut results) = self.run_round(&clerk, &mut jobs, None, None).await?
+            else {
                 return Err(too_late_error());
             };
             if let Some(result) = results.pop().flatten() {
@@ -152,31 +157,31 @@ impl Rounds {
         &self,
         clerk: &Clerk,
         jobs: VecDeque<QueuedCommands>,
-        queue: Option<QueueId>,
+        queue: Option<KeyQueueId>,
     ) {
         let is_here =
             |job: &QueuedCommands| job.work.cluster.is_none_or(|cluster| cluster == clerk.cluster_changes());
         let (mut jobs, of_other_cluster): (VecDeque<QueuedCommands>, VecDeque<QueuedCommands>) =
             jobs.into_iter().partition(is_here);
         of_other_cluster.into_iter().for_each(|job| _ = job.done.send(Err(Error::ClusterChanged)));
-        let (mut turn, mut most) = (self.initial_turn_length(&jobs), ROUND_MAX.0);
+        let (mut turn, mut most) = (self.initial_turn_length(&jobs), ROUND_COMMANDS_AND_TIME_MAX.0);
         while !jobs.is_empty() {
             let count = jobs_fitting_one_round(&jobs).min(most);
             let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
             // Jobs that are left over go before new ones.
-            let open_to = queue.filter(|_| jobs.is_empty() && most >= ROUND_MAX.0);
+            let open_to = queue.filter(|_| jobs.is_empty() && most >= ROUND_COMMANDS_AND_TIME_MAX.0);
             let results = match self.run_round(clerk, &mut taken, turn, open_to).await {
-                Ok(RoundOutcome::Done(results)) => {
+                Ok(BatchRoundOutcome::Done(results)) => {
                     most += 1;
                     results
                 }
-                Ok(RoundOutcome::Conflict(key, took)) => {
+                Ok(BatchRoundOutcome::Conflict(key, took)) => {
                     let length = Turn::length_after_conflict(turn.unwrap_or_default(), took);
                     key.into_iter().for_each(|key| self.mark_key_hot(key, length));
                     turn = Some(length);
                     Vec::new()
                 }
-                Ok(RoundOutcome::Late) => taken
+                Ok(BatchRoundOutcome::Late) => taken
                     .iter()
                     .map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error())))
                     .collect(),
@@ -213,16 +218,16 @@ impl Rounds {
         clerk: &Clerk,
         jobs: &mut Vec<QueuedCommands>,
         turn: Option<Duration>,
-        open_to: Option<QueueId>,
-    ) -> Result<RoundOutcome> {
+        open_to: Option<KeyQueueId>,
+    ) -> Result<BatchRoundOutcome> {
         let Some(end) = jobs.iter().map(|job| job.end).min() else {
-            return Ok(RoundOutcome::Done(Vec::new()));
+            return Ok(BatchRoundOutcome::Done(Vec::new()));
         };
         let in_time = || clerk.with_deadline(end - Instant::now());
         let in_database = || in_time().within(&self.database.prefix);
         let mut keys = sorted_keys_of(jobs);
         if !keys.is_empty() && end <= Instant::now() {
-            return Ok(RoundOutcome::Late);
+            return Ok(BatchRoundOutcome::Late);
         }
         // A change of a watched key ends its job, so a turn would only delay that.
         let reads_more =
@@ -232,7 +237,7 @@ impl Rounds {
             None => None,
         };
         if let Some(queue) = open_to.filter(|_| turn.is_some()) {
-            let mut room = 0..ROUND_MAX.0.saturating_sub(jobs.len());
+            let mut room = 0..ROUND_COMMANDS_AND_TIME_MAX.0.saturating_sub(jobs.len());
             let is_covered = |job: &QueuedCommands| {
                 job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok())
             };
@@ -243,7 +248,7 @@ impl Rounds {
         let (begun, mut granted) = (Instant::now(), turn.as_mut().and_then(|turn| turn.found.take()));
         let needs_lua =
             jobs.iter().flat_map(|job| &job.work.commands).any(|command| command.kind.needs_lua());
-        let mut reads_left = if keys.is_empty() { 1 } else { READS_MAX };
+        let mut reads_left = if keys.is_empty() { 1 } else { READS_PER_ROUND_MAX };
         let (draft, results, is_confirmed) = loop {
             let is_confirmed = granted.is_none();
             let found = match granted.take() {
@@ -251,7 +256,8 @@ impl Rounds {
                 None if keys.is_empty() => Vec::new(),
                 None => in_database().get_with_ttl(&keys).await?,
             };
-            let draft = Draft::new(self.database.clone(), keys.iter().cloned().zip(found).collect());
+            let draft =
+                TransactionDraft::new(self.database.clone(), keys.iter().cloned().zip(found).collect());
             reads_left -= 1;
             let (works, looks_ahead) =
                 (Vec::from_iter(jobs.iter().map(|job| job.work.clone())), reads_left > 0);
@@ -261,7 +267,7 @@ impl Rounds {
                         .with_interpreter(end, move |run| evaluate_in_order(draft, &works, looks_ahead, run))
                         .await?
                 }
-                None => evaluate_in_order(draft, &works, looks_ahead, &mut Draft::evaluate),
+                None => evaluate_in_order(draft, &works, looks_ahead, &mut TransactionDraft::evaluate),
             };
             let missing_keys =
                 evaluated.iter().any(|evaluated| evaluated.as_ref().is_err_and(|keys| !keys.is_empty()));
@@ -277,23 +283,23 @@ impl Rounds {
         let is_idle = results.iter().all(Option::is_none);
         // The key from which a script derives others has changed between all reads.
         if is_idle && needs_lua && !keys.is_empty() {
-            return Ok(RoundOutcome::Conflict(None, begun.elapsed()));
+            return Ok(BatchRoundOutcome::Conflict(None, begun.elapsed()));
         }
         // A commit without writes confirms what was read.
         if !draft.has_writes() && (is_confirmed || is_idle) {
-            return Ok(RoundOutcome::Done(results));
+            return Ok(BatchRoundOutcome::Done(results));
         }
         if jobs.iter().any(is_too_late_to_commit) {
-            return Ok(RoundOutcome::Late);
+            return Ok(BatchRoundOutcome::Late);
         }
         let transacted = match turn {
             Some(turn) => turn.commit(&in_time(), draft.into_transaction()?).await?,
             None => in_time().commit(draft.into_transaction()?).await?,
         };
         Ok(match transacted {
-            Transacted::Done { .. } => RoundOutcome::Done(results),
+            Transacted::Done { .. } => BatchRoundOutcome::Done(results),
             Transacted::Unmet { condition, .. } => {
-                RoundOutcome::Conflict(keys.get(condition).cloned(), begun.elapsed())
+                BatchRoundOutcome::Conflict(keys.get(condition).cloned(), begun.elapsed())
             }
         })
     }
@@ -307,18 +313,18 @@ type Evaluated = Result<Result<Replies>, BTreeSet<Bytes>>;
 /// With `looks_ahead`, a work that lacks keys is taken to write what it would without them. The draft and all results are then
 /// void, but the later works show which keys they will need.
 fn evaluate_in_order(
-    mut draft: Draft,
+    mut draft: TransactionDraft,
     works: &[Arc<AtomicCommands>],
     looks_ahead: bool,
     run: &mut EvaluateFn<'_>,
-) -> (Draft, Vec<Evaluated>) {
+) -> (TransactionDraft, Vec<Evaluated>) {
     let (mut evaluated, begun) = (Vec::new(), Instant::now());
     for work in works {
         let mut own = draft.fork_for_next_client();
         let is_changed =
             |(key, version): &(&Bytes, &u64)| own.version(key) != **version || own.has_written(key);
         let changed = work.watched.iter().filter(is_changed).count();
-        let replies: Result<Vec<Reply>> =
+        let replies: Result<Vec<RespReply>> =
             work.commands.iter().map(|command| run(&mut own, command)).collect();
         let has_failed = replies.is_err();
         evaluated.push(match replies {
@@ -331,13 +337,13 @@ fn evaluate_in_order(
                 Err(missing_keys)
             }
             Ok(_) if changed > 0 => Ok(Ok(None)),
-            Ok(_) if own.reverses_existence_in(&draft) => Err(BTreeSet::new()),
+            Ok(_) if own.undoes_creation_or_deletion_in(&draft) => Err(BTreeSet::new()),
             Ok(replies) => {
                 draft = own;
                 Ok(Ok(Some(replies)))
             }
         });
-        if has_failed || begun.elapsed() > ROUND_MAX.1 {
+        if has_failed || begun.elapsed() > ROUND_COMMANDS_AND_TIME_MAX.1 {
             break;
         }
     }
@@ -354,17 +360,20 @@ fn jobs_fitting_one_round(jobs: &VecDeque<QueuedCommands>) -> usize {
     let mut keys = BTreeSet::new();
     let fits = |job: &&QueuedCommands| {
         keys.extend(job.keys.iter().cloned());
-        keys.len() <= ROUND_MAX.0
+        keys.len() <= ROUND_COMMANDS_AND_TIME_MAX.0
     };
-    jobs.iter().take(ROUND_MAX.0).take_while(fits).count().max(1)
+    jobs.iter().take(ROUND_COMMANDS_AND_TIME_MAX.0).take_while(fits).count().max(1)
 }
 
 fn may_write(job: &QueuedCommands) -> bool {
-    job.work.commands.iter().any(|command| matches!(command.kind, CommandKind::Write(_) | CommandKind::Eval))
+    job.work
+        .commands
+        .iter()
+        .any(|command| matches!(command.kind, RedisCommandKind::Write(_) | RedisCommandKind::Eval))
 }
 
 fn is_too_late_to_commit(job: &QueuedCommands) -> bool {
-    Instant::now() + COMMIT_TIME_MIN > job.end
+    Instant::now() + TIME_LEFT_TO_COMMIT_MIN > job.end
 }
 
 fn too_late_error() -> Error {

@@ -7,16 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::commands::{Command, CommandKind};
-use super::database::Database;
+use super::commands::{RedisCommand, RedisCommandKind};
+use super::database::RedisDatabase;
 use super::handlers::strings::{overflow_error, parse_increment};
-use super::reply::{CommandResult, ErrorReply, OK, Reply, err_reply, not_an_integer_error};
-use super::rounds::Rounds;
-use super::{Scripts, channels};
+use super::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply, not_an_integer_error};
+use super::rounds::CommandBatcher;
+use super::{LuaScriptEngine, channels};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads};
 
 /// Clients resend a command, even `INCR`, after two seconds or more, so the reply must come sooner.
-pub(super) const DEADLINE: Duration = Duration::from_millis(1_500);
+pub(super) const DEFAULT_COMMAND_DEADLINE: Duration = Duration::from_millis(1_500);
 /// The most keys that one read returns.
 const KEYS_PER_READ_MAX: usize = 1_024;
 
@@ -30,27 +30,27 @@ pub(super) struct WatchedKeys {
 }
 
 /// The keys of one database.
-pub(super) struct DatabaseStore {
+pub(super) struct RedisDatabaseStore {
     /// Within the database's prefix.
     pub(super) clerk: Clerk,
     /// Without that prefix, because a transaction may also publish.
     pub(super) root: Clerk,
-    pub(super) database: Arc<Database>,
-    /// The time for a command: [`DEADLINE`], outside tests.
+    pub(super) database: Arc<RedisDatabase>,
+    /// The time for a command: [`DEFAULT_COMMAND_DEADLINE`], outside tests.
     pub(super) deadline: Duration,
-    rounds: Arc<Rounds>,
+    rounds: Arc<CommandBatcher>,
 }
 
-impl DatabaseStore {
+impl RedisDatabaseStore {
     pub(super) fn new(
         clerk: &Clerk,
-        database: Database,
-        scripts: Option<Arc<Scripts>>,
+        database: RedisDatabase,
+        scripts: Option<Arc<LuaScriptEngine>>,
         deadline: Duration,
     ) -> Self {
         let root = clerk.with_reads(Reads::Newest).with_deadline(deadline);
         let database = Arc::new(database);
-        let rounds = Rounds::new(root.clone(), database.clone(), scripts);
+        let rounds = CommandBatcher::new(root.clone(), database.clone(), scripts);
         Self { clerk: root.within(&database.prefix), root, database, deadline, rounds }
     }
 
@@ -59,17 +59,17 @@ impl DatabaseStore {
     }
 
     /// Executes one command. A command that maps to a single `Clerk` call needs no prior read and no retry.
-    pub(super) async fn execute_one(&self, command: &Command, end: Instant) -> CommandResult {
+    pub(super) async fn execute_one(&self, command: &RedisCommand, end: Instant) -> CommandResult {
         let clerk = self.clerk.with_deadline(end - Instant::now());
         Ok(match (command.name, &command.args[..]) {
-            ("GET", [key]) => Reply::bulk_or_nil(clerk.get(key).await?.map(|found| found.value)),
-            ("SET", [key, value]) if !key.is_empty() && key != channels::MESSAGES_KEY => {
-                clerk.put(key, value).await.map(|_| OK)?
+            ("GET", [key]) => RespReply::bulk_or_nil(clerk.get(key).await?.map(|found| found.value)),
+            ("SET", [key, value]) if !key.is_empty() && key != channels::PUBSUB_MESSAGES_KEY => {
+                clerk.put(key, value).await.map(|_| OK_REPLY)?
             }
-            ("DEL" | "UNLINK", [key]) => Reply::count(clerk.delete(key).await?),
+            ("DEL" | "UNLINK", [key]) => RespReply::count(clerk.delete(key).await?),
             ("DEL" | "UNLINK" | "EXISTS", _) => self.execute_in_chunks(command, end).await?,
             ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) if !key.is_empty() => {
-                Reply::Integer(clerk.add(key, parse_increment(command)?).await?)
+                RespReply::Integer(clerk.add(key, parse_increment(command)?).await?)
             }
             _ => self.execute_in_round(None, command, end).await?,
         })
@@ -78,52 +78,52 @@ impl DatabaseStore {
     async fn execute_in_round(
         &self,
         bound: Option<&Clerk>,
-        command: &Command,
+        command: &RedisCommand,
         end: Instant,
-    ) -> crate::Result<Reply> {
+    ) -> crate::Result<RespReply> {
         let commands = std::slice::from_ref(command);
         let replies = self.rounds.execute(bound, commands, &BTreeMap::new(), end).await?;
-        Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
+        Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(RespReply::Nil))
     }
 
     /// Executes a command that counts its keys: atomically if one transaction holds them, and otherwise in pieces that do.
-    async fn execute_in_chunks(&self, command: &Command, mut end: Instant) -> CommandResult {
+    async fn execute_in_chunks(&self, command: &RedisCommand, mut end: Instant) -> CommandResult {
         let bound = self.root.with_one_cluster();
         let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(KEYS_PER_READ_MAX).rev()), 0);
         while let Some(keys) = pieces.pop() {
             match self.execute_in_round(Some(&bound), &command.with_args(keys), end).await {
-                Ok(Reply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + self.deadline),
+                Ok(RespReply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + self.deadline),
                 Ok(other) => return Ok(other),
                 Err(Error::TooLarge(_)) if keys.len() > 1 => {
                     pieces.extend(keys.chunks(keys.len().div_ceil(2)).rev())
                 }
                 // A key outside the limits does not exist.
                 Err(Error::TooLarge(_)) => {}
-                Err(error) if sum > 0 && matches!(command.kind, CommandKind::Write(_)) => {
+                Err(error) if sum > 0 && matches!(command.kind, RedisCommandKind::Write(_)) => {
                     return Err(partial_delete_error(error));
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Reply::Integer(sum))
+        Ok(RespReply::Integer(sum))
     }
 
     /// Executes adjacent commands of a pipeline with one commit.
     pub(super) async fn execute_batch(
         &self,
-        commands: &[Command],
+        commands: &[RedisCommand],
         end: Instant,
-    ) -> crate::Result<Vec<Reply>> {
+    ) -> crate::Result<Vec<RespReply>> {
         Ok(self.rounds.execute(None, commands, &BTreeMap::new(), end).await?.unwrap_or_default())
     }
 
     /// Executes the commands atomically. Returns `None`, with nothing applied, if a watched key has changed.
     pub(super) async fn exec(
         &self,
-        commands: &[Command],
+        commands: &[RedisCommand],
         watched: &WatchedKeys,
         end: Instant,
-    ) -> crate::Result<Option<Vec<Reply>>> {
+    ) -> crate::Result<Option<Vec<RespReply>>> {
         match self.rounds.execute(watched.clerk.as_ref(), commands, &watched.versions, end).await {
             Err(Error::ClusterChanged) if watched.clerk.is_some() => Ok(None),
             replies => replies,

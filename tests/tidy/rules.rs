@@ -90,7 +90,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         "src/node",
         &[
             "crate::node",
-            "crate::admin::Conversation",
+            "crate::admin::AdminConnection",
             "crate::clerk",
             "crate::codec",
             "crate::config",

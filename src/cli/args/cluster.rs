@@ -9,15 +9,15 @@ use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions, admin};
 
 use crate::cli::args::address::keep_one_ip_family;
 use crate::cli::args::commas::{CommaList, comma_separated};
-use crate::cli::args::members::parse_server;
+use crate::cli::args::members::parse_server_address;
 use crate::cli::args::{duration, standalone};
-use crate::cli::exit::{Failure, chain};
+use crate::cli::exit::{CliFailure, chain};
 
 /// How to reach a cluster.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct ClusterArgs {
+pub(crate) struct ClusterConnectionArgs {
     /// Node addresses, separated by commas; a subset is enough. Default: the standalone node of `raftmap serve`
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server))]
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server_address))]
     servers: Vec<CommaList<Address>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
@@ -26,11 +26,11 @@ pub(crate) struct ClusterArgs {
     #[arg(long, env = "RAFTMAP_CLUSTER_ID", value_name = "ID")]
     pub(crate) cluster_id: Option<ClusterUuid>,
     /// Timeout of each request
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse_positive)]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse_positive_duration)]
     pub(crate) timeout: Duration,
 }
 
-impl ClusterArgs {
+impl ClusterConnectionArgs {
     pub(crate) fn options(&self) -> ConnectOptions {
         ConnectOptions { identity: self.identity.clone() }
     }
@@ -41,23 +41,23 @@ impl ClusterArgs {
     }
 
     /// A key that this identity may write, if it may write any: for a request that must name a key, and changes nothing.
-    pub(crate) fn writable_key(&self) -> Vec<u8> {
+    pub(crate) fn key_within_write_rights(&self) -> Vec<u8> {
         let rights = self.rights();
         let shortest = rights.iter().flat_map(Rights::writable).min_by_key(|prefix| prefix.len());
         shortest.filter(|prefix| !prefix.is_empty()).unwrap_or(b"i").to_vec()
     }
 
     /// The `--servers` list, or else the standalone node.
-    pub(crate) fn servers(&self) -> Result<Vec<Address>, Failure> {
+    pub(crate) fn servers(&self) -> Result<Vec<Address>, CliFailure> {
         if self.servers.is_empty() {
-            return Ok(vec![standalone::wait_for_address(self.timeout)?.into()]);
+            return Ok(vec![standalone::wait_for_standalone_node(self.timeout)?.into()]);
         }
         Ok(self.servers.concat())
     }
 
     /// Resolves the servers, skipping names that do not resolve: a dead machine's name may be gone too. With `--cluster-id`,
     /// keeps only the servers that report that id.
-    pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, Failure> {
+    pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, CliFailure> {
         let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
         let resolve_and_check_id = |server| tokio::spawn(self.clone().resolve_and_check_id(server));
         for located in self.servers()?.into_iter().map(resolve_and_check_id).collect::<Vec<_>>() {
@@ -66,11 +66,11 @@ impl ClusterArgs {
                 Err(why) => unknown.push(why),
             }
         }
-        if addresses.is_empty() { Err(Failure::not_done(unknown.join("; "))) } else { Ok(addresses) }
+        if addresses.is_empty() { Err(CliFailure::not_done(unknown.join("; "))) } else { Ok(addresses) }
     }
 
     async fn resolve_and_check_id(self, server: Address) -> Result<Vec<SocketAddr>, String> {
-        let addresses = resolve(&server).await?;
+        let addresses = resolve_server_address(&server).await?;
         let Some(pinned) = self.cluster_id else { return Ok(addresses) };
         let (mut found, mut why) = (Vec::new(), String::new());
         for address in addresses {
@@ -87,12 +87,12 @@ impl ClusterArgs {
     }
 
     /// A client with this command's timeout. Its calls fail once the servers belong to a different cluster.
-    pub(crate) fn connect(&self) -> Result<Clerk, Failure> {
+    pub(crate) fn connect(&self) -> Result<Clerk, CliFailure> {
         Ok(self.connect_across_clusters()?.with_one_cluster())
     }
 
     /// Like [`Self::connect`], but new calls continue after the cluster has changed.
-    pub(crate) fn connect_across_clusters(&self) -> Result<Clerk, Failure> {
+    pub(crate) fn connect_across_clusters(&self) -> Result<Clerk, CliFailure> {
         Ok(connect(&self.servers()?, &self.options(), self.cluster_id)?.with_deadline(self.timeout))
     }
 }
@@ -102,13 +102,13 @@ pub(crate) fn connect(
     servers: &[Address],
     options: &ConnectOptions,
     cluster_id: Option<ClusterUuid>,
-) -> Result<Clerk, Failure> {
+) -> Result<Clerk, CliFailure> {
     let clerk = match cluster_id {
         Some(id) => Clerk::connect_pinned(servers, options, id),
         None => Clerk::connect_by_name(servers, options),
     };
     // Nothing has been sent yet, so the arguments are at fault.
-    clerk.map_err(|error| Failure::usage(chain(&error)))
+    clerk.map_err(|error| CliFailure::usage(chain(&error)))
 }
 
 /// Why `--cluster-id` refuses a server.
@@ -122,7 +122,7 @@ pub(crate) fn cluster_id_mismatch_message(
 }
 
 /// Resolves a name, which may stand for several servers, to at least one address.
-pub(crate) async fn resolve(server: &Address) -> Result<Vec<SocketAddr>, String> {
+pub(crate) async fn resolve_server_address(server: &Address) -> Result<Vec<SocketAddr>, String> {
     let found = tokio::net::lookup_host(server.as_str()).await;
     let found = keep_one_ip_family(found.map_err(|error| format!("{server} cannot be resolved: {error}"))?);
     if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }

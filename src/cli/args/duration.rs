@@ -5,7 +5,7 @@ use std::time::Duration;
 use humantime::DurationError;
 
 /// Parses a duration, rounded down to whole milliseconds.
-pub(crate) fn parse(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let too_long = || format!("`{text}` is longer than the maximum of one year ({}h)", 365 * 24);
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("`{text}` has no unit: write {text}ms, {text}s or {text}m"));
@@ -16,7 +16,7 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
             Err(format!("`{text}` is ambiguous: write m for minutes, or d for days"))
         }
         // A year exceeds any useful timeout, and is far from overflowing an `Instant`.
-        Ok(time) if time > DURATION_MAX => Err(too_long()),
+        Ok(time) if time > DURATION_ARGUMENT_MAX => Err(too_long()),
         Ok(time) => Ok(time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into())),
         Err(DurationError::NumberOverflow) => Err(too_long()),
         Err(_) => Err(format!(
@@ -25,17 +25,17 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// As [`parse`], but not zero.
-pub(crate) fn parse_positive(text: &str) -> Result<Duration, String> {
-    match parse(text)? {
+/// As [`parse_duration`], but not zero.
+pub(crate) fn parse_positive_duration(text: &str) -> Result<Duration, String> {
+    match parse_duration(text)? {
         Duration::ZERO => Err(format!("`{text}` is too short: at least 1ms is needed")),
         duration => Ok(duration),
     }
 }
 
-/// As [`parse_positive`], for a setting that is usually in milliseconds: `500m` is probably a typo there.
+/// As [`parse_positive_duration`], for a setting that is usually in milliseconds: `500m` is probably a typo there.
 pub(crate) fn parse_millisecond_setting(text: &str) -> Result<Duration, String> {
-    let duration = parse_positive(text)?;
+    let duration = parse_positive_duration(text)?;
     match text.trim().strip_suffix('m').and_then(|number| number.trim().parse::<u64>().ok()) {
         Some(minutes @ 10..) => {
             Err(format!("`{text}` is {minutes} minutes: write {minutes}ms, or {minutes}min if that is meant"))
@@ -44,7 +44,7 @@ pub(crate) fn parse_millisecond_setting(text: &str) -> Result<Duration, String> 
     }
 }
 
-const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+const DURATION_ARGUMENT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[cfg(test)]
 mod tests {
@@ -64,7 +64,7 @@ mod tests {
             ("7d", 604_800_000),
             ("8760h", 31_536_000_000),
         ] {
-            assert_eq!(parse(text), Ok(Duration::from_millis(milliseconds)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }
     }
 
@@ -80,10 +80,10 @@ mod tests {
             ("8761h", "8760h"),
             ("99999999999999999999s", "8760h"),
         ] {
-            let message = parse(text).expect_err(text);
+            let message = parse_duration(text).expect_err(text);
             assert!(message.contains(expected), "{text}: {message}");
         }
-        assert_eq!(parse_positive("0ms"), Err("`0ms` is too short: at least 1ms is needed".into()));
-        assert_eq!(parse_positive("1ms"), Ok(Duration::from_millis(1)));
+        assert_eq!(parse_positive_duration("0ms"), Err("`0ms` is too short: at least 1ms is needed".into()));
+        assert_eq!(parse_positive_duration("1ms"), Ok(Duration::from_millis(1)));
     }
 }

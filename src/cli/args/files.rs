@@ -15,7 +15,7 @@ const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 pub(crate) type TextReader = Box<dyn BufRead + Send>;
 
 /// Opens a text file; `-` is stdin. Decompresses gzip, and converts UTF-16 (which PowerShell's `>` writes) to UTF-8.
-pub(crate) fn open_text(file: &Path) -> io::Result<TextReader> {
+pub(crate) fn open_text_file(file: &Path) -> io::Result<TextReader> {
     if file == Path::new("-") {
         decompress_and_decode(io::stdin())
     } else {

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 
 use raftmap::Address;
 
-pub(crate) fn parse_server(text: &str) -> Result<Address, String> {
+pub(crate) fn parse_server_address(text: &str) -> Result<Address, String> {
     text.trim()
         .parse()
         .map_err(|_| format!("`{text}` is not an address: write HOST:PORT, for example 127.0.0.1:7001"))
 }
 
 /// Parses one `ID=HOST:PORT`.
-pub(crate) fn parse(text: &str) -> Result<(u64, Address), String> {
+pub(crate) fn parse_member_id_and_address(text: &str) -> Result<(u64, Address), String> {
     let refuse =
         || format!("`{text}` is not a valid member: write ID=HOST:PORT, for example 1=127.0.0.1:7001");
     let (id, address) = text.trim().split_once('=').ok_or_else(refuse)?;
-    Ok((id.parse().map_err(|_| refuse())?, parse_server(address).map_err(|_| refuse())?))
+    Ok((id.parse().map_err(|_| refuse())?, parse_server_address(address).map_err(|_| refuse())?))
 }
 
 /// Collects the members by id, rejecting duplicate ids.
-pub(crate) fn collect_by_id(listed: Vec<(u64, Address)>) -> Result<BTreeMap<u64, Address>, String> {
+pub(crate) fn collect_addresses_by_id(listed: Vec<(u64, Address)>) -> Result<BTreeMap<u64, Address>, String> {
     let mut members = BTreeMap::new();
     for (id, address) in listed {
         if let Some(other) = members.insert(id, address.clone()) {

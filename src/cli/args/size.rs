@@ -1,23 +1,23 @@
 //! Sizes on the command line: `4096`, `64KiB`, `512Mi`, `1.5GiB`, `2GB`.
 
 /// Parses a size in bytes. Units with an `i` are powers of 1,024, the others of 1,000.
-pub(crate) fn parse(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_byte_size(text: &str) -> Result<u64, String> {
     match parse_size::parse_size(text) {
         // A bare `M` or `G` is a power of 1,000 in Kubernetes, and of 1,024 in systemd and Docker.
         Ok(_) if text.trim_end().ends_with(['k', 'K', 'm', 'M', 'g', 'G', 't', 'T']) => Err(format!(
             "`{text}` is ambiguous: write {text}iB for powers of 1,024, or {text}B for powers of 1,000"
         )),
         Ok(bytes) => Ok(bytes),
-        Err(parse_size::Error::PosOverflow) => Err(too_large_message(text)),
+        Err(parse_size::Error::PosOverflow) => Err(size_too_large_message(text)),
         Err(_) => Err(format!(
             "`{text}` is not a size: write a number of bytes, or a number followed by a unit such as KiB, MiB or GiB"
         )),
     }
 }
 
-/// As [`parse`], for a setting in which fewer than `BYTES` bytes are seldom meant: such a size needs a unit, if only `B`.
-pub(crate) fn parse_with_unit_below<const BYTES: u64>(text: &str) -> Result<u64, String> {
-    let (bytes, number) = (parse(text)?, text.trim());
+/// As [`parse_byte_size`], for a setting in which fewer than `BYTES` bytes are seldom meant: such a size needs a unit, if only `B`.
+pub(crate) fn parse_byte_size_requiring_unit_below<const BYTES: u64>(text: &str) -> Result<u64, String> {
+    let (bytes, number) = (parse_byte_size(text)?, text.trim());
     if bytes == 0 {
         return Err(format!(
             "`{text}` is no bytes at all: write a size such as 64MiB, or leave it out for the default"
@@ -32,9 +32,13 @@ pub(crate) fn parse_with_unit_below<const BYTES: u64>(text: &str) -> Result<u64,
     Ok(bytes)
 }
 
-/// As [`parse`], with `never` for no bound.
-pub(crate) fn parse_or_never(text: &str) -> Result<SizeLimit, String> {
-    if text == "never" { Ok(SizeLimit(None)) } else { parse(text).map(|bytes| SizeLimit(Some(bytes))) }
+/// As [`parse_byte_size`], with `never` for no bound.
+pub(crate) fn parse_byte_size_or_never(text: &str) -> Result<SizeLimit, String> {
+    if text == "never" {
+        Ok(SizeLimit(None))
+    } else {
+        parse_byte_size(text).map(|bytes| SizeLimit(Some(bytes)))
+    }
 }
 
 /// An optional size limit. A newtype, because clap treats an `Option` field as an optional argument.
@@ -50,7 +54,7 @@ impl std::fmt::Display for SizeLimit {
     }
 }
 
-fn too_large_message(text: &str) -> String {
+fn size_too_large_message(text: &str) -> String {
     format!("`{text}` is more than the maximum of {} bytes", u64::MAX)
 }
 
@@ -70,12 +74,12 @@ mod tests {
 
     #[track_caller]
     fn assert_parses(text: &str, expected: u64) {
-        assert_eq!(parse(text), Ok(expected), "{text}");
+        assert_eq!(parse_byte_size(text), Ok(expected), "{text}");
     }
 
     #[track_caller]
     fn assert_refused(text: &str, expected: &str) {
-        let message = parse(text).expect_err(text);
+        let message = parse_byte_size(text).expect_err(text);
         assert!(message.contains(expected) && message.contains(text), "{message}");
     }
 
@@ -107,18 +111,18 @@ mod tests {
     #[test]
     fn a_size_below_the_threshold_is_refused_without_a_unit() {
         for text in ["2", "4096", " 4096 ", "1.5", "0", "0GiB", "0.1B"] {
-            assert!(parse_with_unit_below::<65_536>(text).is_err(), "{text}");
+            assert!(parse_byte_size_requiring_unit_below::<65_536>(text).is_err(), "{text}");
         }
         for (text, bytes) in [("65536", 65_536), ("4096B", 4_096), ("4kib", 4_096), ("2 kb", 2_000)] {
-            assert_eq!(parse_with_unit_below::<65_536>(text), Ok(bytes));
+            assert_eq!(parse_byte_size_requiring_unit_below::<65_536>(text), Ok(bytes));
         }
     }
 
     #[test]
     fn the_word_never_parses_as_no_size_limit() {
-        assert_eq!(parse_or_never("never"), Ok(SizeLimit(None)));
-        assert_eq!(parse_or_never("1KiB"), Ok(SizeLimit(Some(1_024))));
-        assert!(parse_or_never("Never").is_err());
+        assert_eq!(parse_byte_size_or_never("never"), Ok(SizeLimit(None)));
+        assert_eq!(parse_byte_size_or_never("1KiB"), Ok(SizeLimit(Some(1_024))));
+        assert!(parse_byte_size_or_never("Never").is_err());
     }
 
     #[test]

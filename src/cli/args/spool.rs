@@ -11,7 +11,7 @@ use raftmap::storage::fs::Fs;
 use raftmap::storage::os::{OsFs, STDIN};
 use tempfile::TempDir;
 
-use crate::cli::exit::{Exit, Failure};
+use crate::cli::exit::{CliExitCode, CliFailure};
 use crate::cli::terminal::{output, progress};
 
 /// Whether this argument means standard input or output.
@@ -20,7 +20,7 @@ pub(crate) fn is_standard_stream(path: &Path) -> bool {
 }
 
 /// The path by which the library reads the source that this argument means. Warns of one that gives less than it seems to.
-pub(crate) fn source_path(argument: PathBuf) -> PathBuf {
+pub(crate) fn backup_source_path(argument: PathBuf) -> PathBuf {
     let path = if is_standard_stream(&argument) { STDIN.into() } else { argument };
     if let Ok(Some(kind @ Kind::Snapshot)) = OsFs.identify(&path) {
         output::print_note(&format!("raftmap: {} is {kind}; for those, {}", path.display(), kind.advice()));
@@ -29,16 +29,16 @@ pub(crate) fn source_path(argument: PathBuf) -> PathBuf {
 }
 
 /// A file in a directory that only this user can enter. Dropping it deletes both.
-pub(crate) struct BackupSpool {
+pub(crate) struct BackupTempFile {
     pub(crate) path: PathBuf,
     dir: TempDir,
 }
 
-impl BackupSpool {
+impl BackupTempFile {
     /// The place for a backup that [`copy_to_stdout`](Self::copy_to_stdout) will write to standard output.
-    pub(crate) fn for_stdout() -> Result<Self, Failure> {
+    pub(crate) fn for_stdout() -> Result<Self, CliFailure> {
         if io::stdout().is_terminal() {
-            return Err(Failure::usage(
+            return Err(CliFailure::usage(
                 "a backup is binary data, and `-` is a terminal here: use a pipe or name a file",
             ));
         }
@@ -49,7 +49,7 @@ impl BackupSpool {
     }
 
     /// Writes the file to standard output. Unlike for other output, a reader that leaves early is an error.
-    pub(crate) async fn copy_to_stdout(self) -> Result<(), Failure> {
+    pub(crate) async fn copy_to_stdout(self) -> Result<(), CliFailure> {
         let mut file = File::open(&self.path).map_err(|error| temp_file_failure(&error))?;
         // A duplicate shares the file's position.
         let (sent, length) = (file.try_clone().ok(), file.metadata().ok().map(|file| file.len()));
@@ -61,20 +61,20 @@ impl BackupSpool {
             io::copy(&mut file, &mut out).and_then(|_| out.flush())
         };
         let doing = || progress::with_byte_count("writing the backup", position(), length);
-        progress::show_during_blocking(doing, copy).await.map_err(|error| {
-            Failure::new(
-                Exit::Storage,
+        progress::show_progress_during_blocking(doing, copy).await.map_err(|error| {
+            CliFailure::new(
+                CliExitCode::Storage,
                 format!("the backup on standard output is incomplete, discard it: {error}"),
             )
         })
     }
 }
 
-fn temp_file_failure(error: &io::Error) -> Failure {
+fn temp_file_failure(error: &io::Error) -> CliFailure {
     let dir = std::env::temp_dir();
     let message = format!(
         "cannot pass the backup through {}: {error}; set TMPDIR to a directory with room for it",
         dir.display()
     );
-    Failure::new(Exit::Storage, message)
+    CliFailure::new(CliExitCode::Storage, message)
 }

@@ -13,55 +13,55 @@ use raftmap::storage::os::OsFs;
 use raftmap::{ConnectOptions, NodeConfig};
 
 use super::address::parse_address;
-use crate::cli::exit::{Exit, Failure};
+use crate::cli::exit::{CliExitCode, CliFailure};
 
-pub(crate) const NODE_ID: u64 = 1;
+pub(crate) const STANDALONE_NODE_ID: u64 = 1;
 /// Differs from the ports in the cluster examples, so that this node never answers in place of a member that is briefly down.
-const PORT: u16 = 7238;
+const STANDALONE_PORT: u16 = 7238;
 /// The environment variable that overrides the address, for both the node and the commands.
-const ADDRESS_VARIABLE: &str = "RAFTMAP_ADDRESS";
+const STANDALONE_ADDRESS_VARIABLE: &str = "RAFTMAP_ADDRESS";
 /// How long a node that was just started may take to bind its address.
-const START_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const STANDALONE_START_TIMEOUT: Duration = Duration::from_secs(1);
+const STANDALONE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout of a status request to a local node.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const STANDALONE_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) fn address() -> Result<SocketAddr, Failure> {
-    match non_empty_variable(ADDRESS_VARIABLE) {
-        None => Ok((Ipv4Addr::LOCALHOST, PORT).into()),
+pub(crate) fn standalone_address() -> Result<SocketAddr, CliFailure> {
+    match non_empty_env_variable(STANDALONE_ADDRESS_VARIABLE) {
+        None => Ok((Ipv4Addr::LOCALHOST, STANDALONE_PORT).into()),
         Some(text) => parse_address(&text.to_string_lossy())
-            .map_err(|error| Failure::usage(format!("{ADDRESS_VARIABLE}: {error}"))),
+            .map_err(|error| CliFailure::usage(format!("{STANDALONE_ADDRESS_VARIABLE}: {error}"))),
     }
 }
 
 /// The default data directory, next to the development identity.
-pub(crate) fn default_directory() -> Result<PathBuf, Failure> {
+pub(crate) fn default_data_directory() -> Result<PathBuf, CliFailure> {
     // Service accounts often have a home directory that does not exist.
     let home = || env::home_dir().filter(|home| home.is_dir());
-    let state = non_empty_variable("XDG_STATE_HOME").map(PathBuf::from);
+    let state = non_empty_env_variable("XDG_STATE_HOME").map(PathBuf::from);
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
     state.map(|state| state.join("raftmap/data")).ok_or_else(|| {
-        Failure::usage("there is no home directory to keep the data in: name a directory with --dir DIR")
+        CliFailure::usage("there is no home directory to keep the data in: name a directory with --dir DIR")
     })
 }
 
 /// Reads an environment variable. Empty counts as unset.
-fn non_empty_variable(name: &str) -> Option<OsString> {
+fn non_empty_env_variable(name: &str) -> Option<OsString> {
     env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// The address for a command without `--servers`. Waits for a starting node to bind it, up to `timeout` or [`START_TIMEOUT`].
-pub(crate) fn wait_for_address(timeout: Duration) -> Result<SocketAddr, Failure> {
-    let address = address()?;
-    let end = Instant::now() + timeout.min(START_TIMEOUT);
+/// The address for a command without `--servers`. Waits for a starting node to bind it, up to `timeout` or [`STANDALONE_START_TIMEOUT`].
+pub(crate) fn wait_for_standalone_node(timeout: Duration) -> Result<SocketAddr, CliFailure> {
+    let address = standalone_address()?;
+    let end = Instant::now() + timeout.min(STANDALONE_START_TIMEOUT);
     while can_bind(address) {
         if Instant::now() >= end {
-            return Err(Failure::not_done(format!(
+            return Err(CliFailure::not_done(format!(
                 "no node runs at {address}: start one with `raftmap serve`, or name those of a cluster with \
                  --servers IP:PORT,… or RAFTMAP_SERVERS"
             )));
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(STANDALONE_POLL_INTERVAL);
     }
     Ok(address)
 }
@@ -77,22 +77,23 @@ fn is_address_in_use(address: SocketAddr) -> bool {
 
 /// Fails at once, naming the cause, if the node's address is in use. The exception is a previous process of this node that is
 /// still exiting: startup waits for that process.
-pub(crate) async fn refuse_if_address_in_use(config: &NodeConfig) -> Result<(), Failure> {
+pub(crate) async fn refuse_if_address_in_use(config: &NodeConfig) -> Result<(), CliFailure> {
     let listen = config.listen;
     if !is_address_in_use(listen) {
         return Ok(());
     }
     let options = ConnectOptions { identity: config.identity.clone() };
-    let answers = raftmap::admin::status(listen, &options, STATUS_TIMEOUT).await.is_ok();
+    let answers = raftmap::admin::status(listen, &options, STANDALONE_STATUS_TIMEOUT).await.is_ok();
     match raftmap::storage::in_use(&OsFs, &config.dir) {
         Some(in_use) if answers => {
             let message = format!("a node runs already and answers at {listen}; {in_use}");
-            Err(Failure::new(Exit::Storage, message).and("to run another one, name --dir and --listen"))
+            Err(CliFailure::new(CliExitCode::Storage, message)
+                .append_message("to run another one, name --dir and --listen"))
         }
         None if is_address_in_use(listen) => {
             let owner = if answers { "another node" } else { "another program, or another user's node," };
-            Err(Failure::not_done(format!(
-                "{owner} has the address {listen}: choose one with --listen IP:PORT, or with {ADDRESS_VARIABLE}, where commands \
+            Err(CliFailure::not_done(format!(
+                "{owner} has the address {listen}: choose one with --listen IP:PORT, or with {STANDALONE_ADDRESS_VARIABLE}, where commands \
                  look as well"
             )))
         }
@@ -101,15 +102,15 @@ pub(crate) async fn refuse_if_address_in_use(config: &NodeConfig) -> Result<(), 
 }
 
 /// The startup hint: the data directory, and a command to try against this node.
-pub(crate) fn startup_hint(config: &NodeConfig) -> String {
+pub(crate) fn standalone_startup_hint(config: &NodeConfig) -> String {
     let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
     let data = format!("raftmap: its data directory is {}", dir.display());
     if config.identity.is_some() {
         // A node with its own certificates needs `--identity` on commands, so the sample command would not work.
         return data;
     }
-    let found = non_empty_variable("RAFTMAP_SERVERS").is_none()
-        && address().is_ok_and(|address| address == config.listen);
+    let found = non_empty_env_variable("RAFTMAP_SERVERS").is_none()
+        && standalone_address().is_ok_and(|address| address == config.listen);
     let servers = if found { String::new() } else { format!(" --servers {}", config.listen) };
     format!("{data}\nraftmap: try it in another terminal: raftmap put color green{servers}")
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, BufRead, Read};
 
 /// Stands for half a character. UTF-8 never has this byte, so the parser refuses its line; U+FFFD would pass for text.
-const INVALID_BYTE: u8 = 0xff;
+const INVALID_UTF8_BYTE: u8 = 0xff;
 
 /// Reads UTF-8 from UTF-16.
 pub(super) struct Utf16Reader<R> {
@@ -28,7 +28,7 @@ impl<R: BufRead> Utf16Reader<R> {
         self.undecoded.extend_from_slice(arrived);
         self.input.consume(length);
         if length == 0 {
-            self.decoded.extend(self.undecoded.drain(..).next().map(|_| INVALID_BYTE));
+            self.decoded.extend(self.undecoded.drain(..).next().map(|_| INVALID_UTF8_BYTE));
             return Ok(false);
         }
         let mut units: Vec<u16> = self.undecoded.as_chunks().0.iter().copied().map(self.unit).collect();
@@ -37,7 +37,7 @@ impl<R: BufRead> Utf16Reader<R> {
         for char in char::decode_utf16(units) {
             match char {
                 Ok(char) => self.decoded.extend(char.encode_utf8(&mut [0; 4]).as_bytes()),
-                Err(_) => self.decoded.push_back(INVALID_BYTE),
+                Err(_) => self.decoded.push_back(INVALID_UTF8_BYTE),
             }
         }
         Ok(true)

@@ -6,14 +6,14 @@ use raftmap::backup::{self, Backup, BackupError};
 use raftmap::errors::SourceError;
 use serde_json::json;
 
-use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::size;
-use crate::cli::args::spool::{BackupSpool, is_standard_stream, source_path};
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::progress::{self, LatestStep};
+use crate::cli::args::spool::{BackupTempFile, backup_source_path, is_standard_stream};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::{self, OutputStyle};
+use crate::cli::terminal::progress::{self, LatestBackupProgress};
 
-const HELP: &str = "\
+const BACKUP_HELP: &str = "\
 The backup is a snapshot at one log index, and holds every write acknowledged before the command started. The file is renamed \
 into place once it is complete and synced, replacing any existing file. The command prints the cluster id, and skips servers \
 that belong to a different cluster than the first one to respond.
@@ -35,9 +35,9 @@ Examples:
   raftmap export --from map.backup";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
+#[command(after_help = BACKUP_HELP)]
 #[command(group = clap::ArgGroup::new("what").required(true))]
-pub(crate) struct Args {
+pub(crate) struct BackupArgs {
     /// Write the backup to this file, or with `-` to standard output
     #[arg(long, value_name = "FILE", group = "what")]
     out: Option<PathBuf>,
@@ -45,42 +45,42 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE", group = "what")]
     check: Option<PathBuf>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Args {
+impl BackupArgs {
     /// Whether standard output carries the backup, and so must carry nothing else.
     pub(in crate::cli) fn writes_backup_to_stdout(&self) -> bool {
         self.out.as_deref().is_some_and(is_standard_stream)
     }
 }
 
-pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> Outcome {
     let spool = args
         .out
         .as_deref()
         .filter(|out| is_standard_stream(out))
-        .map(|_| BackupSpool::for_stdout())
+        .map(|_| BackupTempFile::for_stdout())
         .transpose()?;
-    let steps = LatestStep::default();
+    let steps = LatestBackupProgress::default();
     let reporter = steps.reporter();
     let backup = match (spool.as_ref().map(|spool| spool.path.clone()).or(args.out), args.check) {
         (Some(out), _) => {
             let cluster = args.cluster;
             let (servers, options) = (cluster.addresses().await?, cluster.options());
             let doing = async || steps.to_text("waiting for a member to send a snapshot");
-            progress::show_during(
+            progress::show_progress_during(
                 backup::create_with_id(&servers, &options, cluster.timeout, &out, reporter),
                 doing,
             )
             .await
         }
         (None, Some(file)) => {
-            let file = source_path(file);
+            let file = backup_source_path(file);
             let check = move || backup::check_with_progress(&file, reporter).map(|it| (it, it.cluster_id));
             steps.run_blocking("checking the backup", check).await
         }
-        (None, None) => return Err(Failure::usage("say --out FILE or --check FILE")),
+        (None, None) => return Err(CliFailure::usage("say --out FILE or --check FILE")),
     };
     let (Backup { index, pairs, bytes, .. }, id) = backup.map_err(to_failure)?;
     let id = id.map(|id| id.to_string());
@@ -91,7 +91,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     match spool {
         Some(spool) => {
             spool.copy_to_stdout().await?;
-            output::print_note(&if style == Style::Json {
+            output::print_note(&if style == OutputStyle::Json {
                 object().to_string()
             } else {
                 format!("raftmap: {}", message())
@@ -99,16 +99,16 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         }
         None => style.print(message, object)?,
     }
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }
 
 /// An invalid backup is a negative result of `--check` (exit code 1). One that was not checked is a storage error (exit code 5).
-pub(in crate::cli) fn to_failure(error: BackupError) -> Failure {
+pub(in crate::cli) fn to_failure(error: BackupError) -> CliFailure {
     let exit = match error {
         BackupError::Cluster(error) => return error.into(),
-        BackupError::Source(SourceError::Terminal { .. }) => Exit::Usage,
-        _ if error.is_invalid() => Exit::No,
-        _ => Exit::Storage,
+        BackupError::Source(SourceError::Terminal { .. }) => CliExitCode::Usage,
+        _ if error.is_invalid() => CliExitCode::No,
+        _ => CliExitCode::Storage,
     };
-    Failure::new(exit, chain(&error))
+    CliFailure::new(exit, chain(&error))
 }

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use raftmap::{Clerk, Compared, Keys, Reads};
 use serde_json::json;
 
-use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::terminal::output::{self, Style};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::terminal::output::{self, OutputStyle};
 
 /// Timeout for closing a session. A session that is not closed expires.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest value that any cluster's limits allow: 1 MiB.
-const VALUE_MAX: u64 = 1 << 20;
+const STDIN_VALUE_BYTES_MAX: u64 = 1 << 20;
 
 /// A client for one command, and the command's deadline.
 struct OneShotClient {
@@ -25,7 +25,7 @@ struct OneShotClient {
 }
 
 impl OneShotClient {
-    fn open(cluster: &ClusterArgs) -> Result<Self, Failure> {
+    fn open(cluster: &ClusterConnectionArgs) -> Result<Self, CliFailure> {
         let end = Instant::now() + cluster.timeout;
         Ok(Self { clerk: cluster.connect()?, end })
     }
@@ -36,7 +36,7 @@ impl OneShotClient {
 
     /// Closes the session (best effort), so that one-shot commands do not fill the session table.
     async fn close(self) {
-        let most = self.time_left().min(CLOSE_TIMEOUT);
+        let most = self.time_left().min(SESSION_CLOSE_TIMEOUT);
         if !most.is_zero() {
             // If closing times out, the session expires.
             let _expires = tokio::time::timeout(most, self.clerk.with_deadline(most).close_session()).await;
@@ -46,9 +46,9 @@ impl OneShotClient {
 
 /// Connects, makes one call, and closes the session. Only the call's result decides the exit code.
 pub(in crate::cli) async fn call_once<T, F>(
-    cluster: &ClusterArgs,
+    cluster: &ClusterConnectionArgs,
     make: impl FnOnce(Clerk) -> F,
-) -> Result<T, Failure>
+) -> Result<T, CliFailure>
 where
     F: Future<Output = raftmap::Result<T>>,
 {
@@ -59,7 +59,7 @@ where
 }
 
 /// Returns `exit` even if the result could not be printed, because the operation has already taken effect.
-pub(in crate::cli) fn exit_despite_print_error(printed: std::io::Result<()>, exit: Exit) -> Outcome {
+pub(in crate::cli) fn exit_despite_print_error(printed: std::io::Result<()>, exit: CliExitCode) -> Outcome {
     if let Err(error) = printed {
         output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
     }
@@ -73,7 +73,7 @@ fn key_bytes(key: OsString) -> Vec<u8> {
 /// The value of a write, in one of its forms.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct Value {
+struct ValueArgs {
     /// The value: any bytes; `-` reads it from standard input
     #[arg(value_name = "VALUE")]
     typed: Option<OsString>,
@@ -82,8 +82,8 @@ struct Value {
     exact: Option<OsString>,
 }
 
-impl Value {
-    fn bytes(self) -> Result<Vec<u8>, Failure> {
+impl ValueArgs {
+    fn bytes(self) -> Result<Vec<u8>, CliFailure> {
         match (self.exact, self.typed) {
             (Some(exact), _) => Ok(exact.into_vec()),
             (None, Some(typed)) if typed != "-" => Ok(typed.into_vec()),
@@ -92,13 +92,15 @@ impl Value {
     }
 }
 
-fn read_stdin() -> Result<Vec<u8>, Failure> {
+fn read_stdin() -> Result<Vec<u8>, CliFailure> {
     let mut bytes = Vec::new();
-    let read = std::io::stdin().lock().take(VALUE_MAX + 1).read_to_end(&mut bytes);
-    read.map_err(|error| Failure::not_done(format!("cannot read the value from standard input: {error}")))?;
-    if bytes.len() as u64 > VALUE_MAX {
-        return Err(Failure::not_done(format!(
-            "standard input holds more than {VALUE_MAX} bytes, the maximum size of a value"
+    let read = std::io::stdin().lock().take(STDIN_VALUE_BYTES_MAX + 1).read_to_end(&mut bytes);
+    read.map_err(|error| {
+        CliFailure::not_done(format!("cannot read the value from standard input: {error}"))
+    })?;
+    if bytes.len() as u64 > STDIN_VALUE_BYTES_MAX {
+        return Err(CliFailure::not_done(format!(
+            "standard input holds more than {STDIN_VALUE_BYTES_MAX} bytes, the maximum size of a value"
         )));
     }
     Ok(bytes)
@@ -115,20 +117,20 @@ Examples:
   raftmap put picture - < picture.png
   raftmap put session/ada here --for 30m      expires after 30 minutes
   raftmap put --value \"$value\" -- \"$key\"      in scripts: safe for any key and value, even `-`")]
-pub(crate) struct Put {
+pub(crate) struct PutArgs {
     /// The key: any bytes, not empty
     key: OsString,
     #[command(flatten)]
-    value: Value,
+    value: ValueArgs,
     /// TTL: the key expires after this long. Default: never
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Put {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+impl PutArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let (key, value, ttl) = (key_bytes(self.key), self.value.bytes()?, self.ttl);
         let version = call_once(&self.cluster, |clerk| async move {
             match ttl {
@@ -137,7 +139,7 @@ impl Put {
             }
         });
         let version = version.await?;
-        exit_despite_print_error(print_version(style, version), Exit::Done)
+        exit_despite_print_error(print_key_version(style, version), CliExitCode::Done)
     }
 }
 
@@ -150,21 +152,21 @@ raftmap append [OPTIONS] <KEY> <VALUE>
 Examples:
   raftmap append journal 'one more line'
   raftmap append --value \"$value\" -- \"$key\"      in scripts: safe for any key and value, even `-`")]
-pub(crate) struct Append {
+pub(crate) struct AppendArgs {
     /// The key: any bytes, not empty; created if it is absent
     key: OsString,
     #[command(flatten)]
-    value: Value,
+    value: ValueArgs,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Append {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+impl AppendArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let (key, value) = (key_bytes(self.key), self.value.bytes()?);
         let version =
             call_once(&self.cluster, |clerk| async move { clerk.append(&key, &value).await }).await?;
-        exit_despite_print_error(print_version(style, version), Exit::Done)
+        exit_despite_print_error(print_key_version(style, version), CliExitCode::Done)
     }
 }
 
@@ -176,18 +178,18 @@ The addition is applied exactly once, even if the request has to be retried.
 Examples:
   raftmap add visits
   raftmap add stock -3")]
-pub(crate) struct Add {
+pub(crate) struct AddToCounterArgs {
     /// The key: any bytes, not empty
     key: OsString,
     /// The integer to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Add {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+impl AddToCounterArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let (key, by) = (key_bytes(self.key), self.by);
         let sum = call_once(&self.cluster, |clerk| async move {
             match clerk.add(&key, by).await {
@@ -195,35 +197,35 @@ impl Add {
                 other => other.map(Ok),
             }
         });
-        let sum = sum.await?.map_err(|why| Failure::not_done(format!("nothing was added: {why}")))?;
-        exit_despite_print_error(style.print(|| sum.to_string(), || json!({ "sum": sum })), Exit::Done)
+        let sum = sum.await?.map_err(|why| CliFailure::not_done(format!("nothing was added: {why}")))?;
+        exit_despite_print_error(style.print(|| sum.to_string(), || json!({ "sum": sum })), CliExitCode::Done)
     }
 }
 
 /// Set or renew a key's TTL; exit code 1 if the key is absent.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: raftmap touch session/ada --for 30m")]
-pub(crate) struct Touch {
+pub(crate) struct TouchTtlArgs {
     /// The key
     key: OsString,
     /// The new TTL, counted from now
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     ttl: Duration,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Touch {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+impl TouchTtlArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let (key, ttl) = (key_bytes(self.key), self.ttl);
         let existed = call_once(&self.cluster, |clerk| async move { clerk.touch(&key, ttl).await }).await?;
         let message = || if existed { "touched" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
-        exit_despite_print_error(printed, if existed { Exit::Done } else { Exit::No })
+        exit_despite_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
-fn print_version(style: Style, version: u64) -> std::io::Result<()> {
+fn print_key_version(style: OutputStyle, version: u64) -> std::io::Result<()> {
     style.print(|| format!("version {version}"), || json!({ "version": version }))
 }
 
@@ -232,7 +234,7 @@ fn print_version(style: Style, version: u64) -> std::io::Result<()> {
 #[command(after_help = "With --json: key, found, version, and value (value_base64 if it is not UTF-8).\n\
                         A terminal shows control characters and bytes that are not UTF-8 as escapes.\n\
                         Example: raftmap get color")]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     /// The key
     key: OsString,
     /// Read from the nearest node: the value may be stale, but no leader is needed
@@ -240,27 +242,27 @@ pub(crate) struct Get {
     stale: bool,
     /// Read consistency: `newest` (linearizable); `own` (no older than --seen); `within=DURATION` (bounded staleness); or `any`
     /// (same as --stale)
-    #[arg(long, default_value = "newest", value_parser = parse_reads, conflicts_with = "stale")]
+    #[arg(long, default_value = "newest", value_parser = parse_read_consistency, conflicts_with = "stale")]
     reads: Reads,
     /// A version printed by an earlier command; --reads own reads nothing older
     #[arg(long, value_name = "VERSION", default_value_t = 0, hide_default_value = true)]
     seen: u64,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-fn parse_reads(text: &str) -> Result<Reads, String> {
+fn parse_read_consistency(text: &str) -> Result<Reads, String> {
     match (text, text.strip_prefix("within=")) {
         ("newest", _) => Ok(Reads::Newest),
         ("own", _) => Ok(Reads::Own),
         ("any", _) => Ok(Reads::Any),
-        (_, Some(age)) => duration::parse(age).map(Reads::Within),
+        (_, Some(age)) => duration::parse_duration(age).map(Reads::Within),
         (_, None) => Err("write newest, own, within=1s or any".into()),
     }
 }
 
-impl Get {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+impl GetArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let (key, reads) = (key_bytes(self.key), if self.stale { Reads::Any } else { self.reads });
         let wanted = key.clone();
         let found = call_once(&self.cluster, |clerk| async move {
@@ -269,12 +271,12 @@ impl Get {
         });
         let found = found.await?;
         match (style, &found) {
-            (Style::Human, Some(found)) => output::print_bytes(&found.value)?,
-            (Style::Human, None) => {
-                output::print_note(&format!("raftmap: `{}` is absent", output::escape(&key)))
+            (OutputStyle::Human, Some(found)) => output::print_bytes(&found.value)?,
+            (OutputStyle::Human, None) => {
+                output::print_note(&format!("raftmap: `{}` is absent", output::escape_for_terminal(&key)))
             }
-            (Style::Json, found) => {
-                let mut object = output::object_with_key(&key);
+            (OutputStyle::Json, found) => {
+                let mut object = output::json_object_with_key(&key);
                 object.insert("found".into(), found.is_some().into());
                 object.insert("version".into(), found.as_ref().map_or(0, |found| found.version).into());
                 if let Some(found) = found {
@@ -283,7 +285,7 @@ impl Get {
                 output::print_line(&serde_json::Value::from(object).to_string())?;
             }
         }
-        Ok(if found.is_some() { Exit::Done } else { Exit::No })
+        Ok(if found.is_some() { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
@@ -291,7 +293,7 @@ impl Get {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: raftmap delete color")]
 #[command(group = clap::ArgGroup::new("what").required(true))]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     /// The key
     #[arg(group = "what")]
     key: Option<OsString>,
@@ -302,43 +304,47 @@ pub(crate) struct Delete {
     #[arg(long, group = "what")]
     all: bool,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Delete {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+impl DeleteArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let Some(key) = self.key.map(key_bytes) else {
             let prefix = self.prefix.map(key_bytes).unwrap_or_default();
             if prefix.is_empty() && !self.all {
-                return Err(Failure::usage(
+                return Err(CliFailure::usage(
                     "the prefix is empty, which would remove every key: if that is meant, say --all",
                 ));
             }
-            return delete_all(&self.cluster, &prefix, style).await;
+            return delete_keys_with_prefix(&self.cluster, &prefix, style).await;
         };
         let existed = call_once(&self.cluster, |clerk| async move { clerk.delete(&key).await }).await?;
         let message = || if existed { "deleted" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
-        exit_despite_print_error(printed, if existed { Exit::Done } else { Exit::No })
+        exit_despite_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
-async fn delete_all(cluster: &ClusterArgs, prefix: &[u8], style: Style) -> Outcome {
+async fn delete_keys_with_prefix(
+    cluster: &ClusterConnectionArgs,
+    prefix: &[u8],
+    style: OutputStyle,
+) -> Outcome {
     let (clerk, mut deleted) = (cluster.connect()?, 0);
     let result = clerk.delete_all_counting(Keys::prefix(prefix), &mut deleted).await;
-    let _expires = clerk.with_deadline(CLOSE_TIMEOUT).close_session().await;
+    let _expires = clerk.with_deadline(SESSION_CLOSE_TIMEOUT).close_session().await;
     result.map_err(|error| match error {
-        raftmap::Error::Unknown(_) | raftmap::Error::SessionExpired => Failure::new(
-            Exit::Unknown,
+        raftmap::Error::Unknown(_) | raftmap::Error::SessionExpired => CliFailure::new(
+            CliExitCode::Unknown,
             "no answer came in time: some keys may be gone, run it again for the rest",
         ),
-        error if deleted > 0 => Failure::from(error)
-            .and(&format!("{deleted} keys are gone, the rest are not"))
-            .with_exit(Exit::Unknown),
+        error if deleted > 0 => CliFailure::from(error)
+            .append_message(&format!("{deleted} keys are gone, the rest are not"))
+            .with_exit(CliExitCode::Unknown),
         error => error.into(),
     })?;
     let printed = style.print(|| format!("{deleted} keys deleted"), || json!({ "deleted": deleted }));
-    exit_despite_print_error(printed, if deleted > 0 { Exit::Done } else { Exit::No })
+    exit_despite_print_error(printed, if deleted > 0 { CliExitCode::Done } else { CliExitCode::No })
 }
 
 /// Store a value if the key still has this version; exit code 1 if it has another one.
@@ -350,19 +356,19 @@ raftmap cas [OPTIONS] <KEY> <VERSION> <VALUE>
 Examples:
   raftmap cas lock 0 mine      only if `lock` is absent
   raftmap cas --value \"$value\" -- \"$key\" \"$version\"      in scripts: safe for any value, even `-`")]
-pub(crate) struct Cas {
+pub(crate) struct CompareAndSwapArgs {
     /// The key
     key: OsString,
     /// The version to replace, as `put`, `append` or `get --json` printed it; 0: only if the key is absent
     version: u64,
     #[command(flatten)]
-    value: Value,
+    value: ValueArgs,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Cas {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+impl CompareAndSwapArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let (key, version, value) = (key_bytes(self.key), self.version, self.value.bytes()?);
         let compared =
             call_once(
@@ -372,13 +378,16 @@ impl Cas {
         match compared.await? {
             Compared::Swapped { version } => {
                 let json = || json!({ "swapped": true, "version": version });
-                exit_despite_print_error(style.print(|| format!("version {version}"), json), Exit::Done)
+                exit_despite_print_error(
+                    style.print(|| format!("version {version}"), json),
+                    CliExitCode::Done,
+                )
             }
             Compared::Mismatch { current } => {
                 let message = || format!("not stored: the version is {current}, not {version}");
                 exit_despite_print_error(
                     style.print(message, || json!({ "swapped": false, "current": current })),
-                    Exit::No,
+                    CliExitCode::No,
                 )
             }
         }

@@ -11,12 +11,12 @@ use raftmap::net::identity::{
 use serde_json::json;
 
 use super::member;
-use crate::cli::args::cluster::ClusterArgs;
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::{self, Style};
+use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::{self, OutputStyle};
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CertSubcommand {
     /// Create a cluster's CA: ca.pem, for every member and client, and ca-key.pem, to be kept secret
     #[command(after_help = "Example: raftmap cert new-cluster --out secrets/cluster")]
     NewCluster {
@@ -46,7 +46,7 @@ pub(crate) enum Command {
         out: PathBuf,
     },
     /// Issue a client's identity: its certificate and key
-    #[command(after_help = CLIENT_HELP)]
+    #[command(after_help = CERT_CLIENT_HELP)]
     Client {
         /// The CA's directory
         #[arg(long, value_name = "DIR")]
@@ -79,13 +79,13 @@ pub(crate) enum Command {
         cluster: PathBuf,
     },
     /// Revoke a key, and close the connections that were authenticated with it
-    #[command(after_help = REVOKE_HELP)]
+    #[command(after_help = CERT_REVOKE_HELP)]
     Revoke {
         /// An identity's directory, a certificate, or the fingerprint that `cert show` prints
         #[arg(value_name = "PATH|FINGERPRINT")]
         key: String,
         #[command(flatten)]
-        cluster: ClusterArgs,
+        cluster: ClusterConnectionArgs,
     },
     /// Print an identity's owner and its key's fingerprint
     #[command(after_help = "Example: raftmap cert show secrets/node-1")]
@@ -96,7 +96,7 @@ pub(crate) enum Command {
     },
 }
 
-const CLIENT_HELP: &str = "\
+const CERT_CLIENT_HELP: &str = "\
 Without --read and --write the client may access every key. With either it may access only those prefixes, and members before \
 version 0.3.0 refuse it. The prefix '' matches every key.
 
@@ -104,81 +104,92 @@ Examples:
   raftmap cert client --cluster secrets/cluster --name alice --out secrets/alice
   raftmap cert client --cluster secrets/cluster --name billing --read users/ --write bills/ --out secrets/billing";
 
-const REVOKE_HELP: &str = "\
+const CERT_REVOKE_HELP: &str = "\
 Requires a member's certificate, or a client certificate named `operator` or `operator-*`, other than the one being revoked.
 
 Exit codes: 0 revoked, 1 refused, 3 requested but not committed in time, 4 not allowed, or no server responded.
 
 Example: raftmap cert revoke secrets/app --identity secrets/operator";
 
-pub(crate) async fn run(command: Command, style: Style) -> Outcome {
+pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> Outcome {
     match command {
-        Command::NewCluster { name, for_dir, out } => {
+        CertSubcommand::NewCluster { name, for_dir, out } => {
             let authority = match for_dir {
-                Some(dir) => {
-                    authority_for(dir).map_err(|error| Failure::new(Exit::Storage, chain(&error)))?
-                }
+                Some(dir) => authority_for(dir)
+                    .map_err(|error| CliFailure::new(CliExitCode::Storage, chain(&error)))?,
                 None => name.map_or_else(Authority::new, Authority::named).map_err(to_failure)?,
             };
             authority.save(&out).map_err(to_failure)?;
-            print_issued(style, &format!("the authority of cluster {}", authority.cluster()), &out)
+            print_issued_certificate(
+                style,
+                &format!("the authority of cluster {}", authority.cluster()),
+                &out,
+            )
         }
-        Command::Node { cluster, id, out } => {
+        CertSubcommand::Node { cluster, id, out } => {
             identity::issue_node(&cluster, id, &out).map_err(to_failure)?;
-            print_issued(style, &format!("the identity of node {id}"), &out)
+            print_issued_certificate(style, &format!("the identity of node {id}"), &out)
         }
-        Command::Client { cluster, name, read, write, out } => {
+        CertSubcommand::Client { cluster, name, read, write, out } => {
             let issued = match client_rights(&name, read, write)? {
                 Some(rights) => identity::issue_restricted_client(&cluster, &name, &rights, &out),
                 None => identity::issue_client(&cluster, &name, &out),
             };
             issued.map_err(to_failure)?;
-            print_issued(style, &format!("the identity of client {name}"), &out)
+            print_issued_certificate(style, &format!("the identity of client {name}"), &out)
         }
-        Command::NewAuthority { cluster: dir } => {
-            let cluster = identity::new_authority(&dir).map_err(rotation_failure)?;
+        CertSubcommand::NewAuthority { cluster: dir } => {
+            let cluster = identity::new_authority(&dir).map_err(ca_rotation_failure)?;
             let next = format!(
                 "give every member and client a new identity, then run: raftmap cert drop-authority --cluster {}",
                 dir.display()
             );
-            print_rotation_step(style, &format!("another authority of cluster {cluster}"), &dir, &next)
+            print_ca_rotation_step(style, &format!("another authority of cluster {cluster}"), &dir, &next)
         }
-        Command::DropAuthority { cluster: dir } => {
-            let cluster = identity::drop_authority(&dir).map_err(rotation_failure)?;
+        CertSubcommand::DropAuthority { cluster: dir } => {
+            let cluster = identity::drop_authority(&dir).map_err(ca_rotation_failure)?;
             let next = format!(
                 "copy {} to every member and client, over the one that they have",
                 dir.join("ca.pem").display()
             );
-            print_rotation_step(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
+            print_ca_rotation_step(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
         }
-        Command::Revoke { key, cluster } => {
+        CertSubcommand::Revoke { key, cluster } => {
             let key = fingerprint_of_argument(&key, cluster.options().identity.as_deref())?;
             cluster.connect()?.revoke_key(key.0).await.map_err(member::to_failure)?;
-            print(style, || format!("key {key} is revoked"), || json!({ "revoked": key.to_string() }))
+            print_text_or_json(
+                style,
+                || format!("key {key} is revoked"),
+                || json!({ "revoked": key.to_string() }),
+            )
         }
-        Command::Show { path } => {
+        CertSubcommand::Show { path } => {
             let shown = identity::show(&path).map_err(to_failure)?;
-            print(style, || identity_text(&shown), || identity_json(&shown))
+            print_text_or_json(style, || identity_text(&shown), || identity_json(&shown))
         }
     }
 }
 
 /// `None`: the client is not restricted.
-fn client_rights(name: &str, read: Vec<OsString>, write: Vec<OsString>) -> Result<Option<Rights>, Failure> {
+fn client_rights(
+    name: &str,
+    read: Vec<OsString>,
+    write: Vec<OsString>,
+) -> Result<Option<Rights>, CliFailure> {
     if read.is_empty() && write.is_empty() {
         return Ok(None);
     }
     if name == "operator" || name.starts_with("operator-") {
-        return Err(Failure::usage(
+        return Err(CliFailure::usage(
             "an operator can back up every key, so it cannot be restricted: choose another --name",
         ));
     }
     let bytes = |prefixes: Vec<OsString>| prefixes.into_iter().map(OsString::into_encoded_bytes).collect();
-    Rights::new(bytes(read), bytes(write)).map(Some).map_err(Failure::usage)
+    Rights::new(bytes(read), bytes(write)).map(Some).map_err(CliFailure::usage)
 }
 
 /// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.
-fn fingerprint_of_argument(key: &str, own: Option<&Path>) -> Result<Fingerprint, Failure> {
+fn fingerprint_of_argument(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
     if Path::new(key).exists() {
         let shown = identity::show(Path::new(key)).map_err(to_failure)?;
         // A certificate of another cluster is a mix-up: revoking it would leave the intended key valid.
@@ -186,11 +197,14 @@ fn fingerprint_of_argument(key: &str, own: Option<&Path>) -> Result<Fingerprint,
             .and_then(|own| identity::show(own).ok())
             .is_some_and(|own| own.name.cluster != shown.name.cluster)
         {
-            return Err(Failure::new(Exit::No, format!("nothing was changed: {key} is of another cluster")));
+            return Err(CliFailure::new(
+                CliExitCode::No,
+                format!("nothing was changed: {key} is of another cluster"),
+            ));
         }
         return Ok(shown.fingerprint);
     }
-    key.parse().map_err(|why| Failure::usage(format!("there is no file {key:?}, and {why}")))
+    key.parse().map_err(|why| CliFailure::usage(format!("there is no file {key:?}, and {why}")))
 }
 
 fn identity_text(shown: &Shown) -> String {
@@ -213,19 +227,21 @@ fn identity_json(shown: &Shown) -> serde_json::Value {
     })
 }
 
-fn rotation_failure(error: ExchangeError) -> Failure {
+fn ca_rotation_failure(error: ExchangeError) -> CliFailure {
     match error {
         ExchangeError::Files(error) => to_failure(error),
-        error => Failure::new(Exit::No, chain(&error)),
+        error => CliFailure::new(CliExitCode::No, chain(&error)),
     }
 }
 
 /// An invalid name or a missing directory is a usage error. The other errors concern the files themselves.
-fn to_failure(error: IdentityError) -> Failure {
+fn to_failure(error: IdentityError) -> CliFailure {
     let message = chain(&error);
     match error {
-        IdentityError::ClientName { .. } | IdentityError::NodeId => Failure::usage(message),
-        IdentityError::Io { source, .. } if source.kind() == ErrorKind::NotFound => Failure::usage(message),
+        IdentityError::ClientName { .. } | IdentityError::NodeId => CliFailure::usage(message),
+        IdentityError::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
+            CliFailure::usage(message)
+        }
         IdentityError::Io { .. }
         | IdentityError::Exists { .. }
         | IdentityError::Permissions { .. }
@@ -233,23 +249,27 @@ fn to_failure(error: IdentityError) -> Failure {
         | IdentityError::Malformed { .. }
         | IdentityError::WrongRole { .. }
         | IdentityError::Needed { .. }
-        | IdentityError::Make(_) => Failure::not_done(message),
+        | IdentityError::Make(_) => CliFailure::not_done(message),
     }
 }
 
-fn print_issued(style: Style, made: &str, dir: &Path) -> Outcome {
+fn print_issued_certificate(style: OutputStyle, made: &str, dir: &Path) -> Outcome {
     let human = || format!("{made} is in {}; keep its key to yourself", dir.display());
-    print(style, human, || json!({ "made": made, "dir": dir }))
+    print_text_or_json(style, human, || json!({ "made": made, "dir": dir }))
 }
 
-fn print_rotation_step(style: Style, made: &str, dir: &Path, next: &str) -> Outcome {
+fn print_ca_rotation_step(style: OutputStyle, made: &str, dir: &Path, next: &str) -> Outcome {
     let human = || format!("{made} is in {}; {next}", dir.display());
-    print(style, human, || json!({ "made": made, "dir": dir, "next": next }))
+    print_text_or_json(style, human, || json!({ "made": made, "dir": dir, "next": next }))
 }
 
-fn print(style: Style, human: impl FnOnce() -> String, json: impl FnOnce() -> serde_json::Value) -> Outcome {
+fn print_text_or_json(
+    style: OutputStyle,
+    human: impl FnOnce() -> String,
+    json: impl FnOnce() -> serde_json::Value,
+) -> Outcome {
     if let Err(error) = style.print(human, json) {
         output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
     }
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }

@@ -7,10 +7,10 @@ use raftmap::lines;
 use serde_json::{Map, Value, json};
 
 use crate::cli::args::files;
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::terminal::output::Style;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::terminal::output::OutputStyle;
 
-const HELP: &str = "\
+const CHECK_HELP: &str = "\
 FILE has one operation per line, as `raftmap demo` and `raftmap torture` write it with --history; docs/torture.md describes the \
 format. The history must start with an empty map, and all its times must come from one monotonic clock.
 
@@ -21,27 +21,27 @@ Examples:
   raftmap check - --json < history.jsonl";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = CHECK_HELP)]
+pub(crate) struct CheckHistoryArgs {
     /// The history; `-` is standard input
     file: PathBuf,
 }
 
-pub(crate) fn run(args: &Args, style: Style) -> Outcome {
-    let input = files::open_text(&args.file)
-        .map_err(|error| Failure::usage(format!("cannot open {}: {error}", args.file.display())))?;
+pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> Outcome {
+    let input = files::open_text_file(&args.file)
+        .map_err(|error| CliFailure::usage(format!("cannot open {}: {error}", args.file.display())))?;
     let history = lines::read(input).map_err(|error| {
-        Failure::usage(format!("{} is not a valid history: {error}", args.file.display()))
+        CliFailure::usage(format!("{} is not a valid history: {error}", args.file.display()))
     })?;
     if history.is_empty() {
-        return Err(Failure::usage(format!("{} holds no operation", args.file.display())));
+        return Err(CliFailure::usage(format!("{} holds no operation", args.file.display())));
     }
     let verdict = check::check(&history);
-    style.print(|| verdict.to_string(), || json(&verdict))?;
-    Ok(if verdict.passed() { Exit::Done } else { Exit::No })
+    style.print(|| verdict.to_string(), || verdict_json(&verdict))?;
+    Ok(if verdict.passed() { CliExitCode::Done } else { CliExitCode::No })
 }
 
-fn json(verdict: &Verdict) -> Value {
+fn verdict_json(verdict: &Verdict) -> Value {
     let mut found = Map::new();
     for (name, findings) in verdict.findings() {
         let kinds: Map<String, Value> =

@@ -3,26 +3,26 @@
 use clap_complete::Shell;
 use serde_json::json;
 
-use crate::cli::exit::{Exit, Outcome};
-use crate::cli::terminal::output::Style;
+use crate::cli::exit::{CliExitCode, Outcome};
+use crate::cli::terminal::output::OutputStyle;
 
-const HELP: &str = "\
+const COMPLETIONS_HELP: &str = "\
 To enable completions in every new shell, add a line to its startup file:
   bash  ~/.bashrc                     source <(raftmap completions bash)
   zsh   ~/.zshrc, after compinit      source <(raftmap completions zsh)
   fish  ~/.config/fish/config.fish    raftmap completions fish | source";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = COMPLETIONS_HELP)]
+pub(crate) struct ShellCompletionsArgs {
     /// Which shell
     shell: Shell,
 }
 
-pub(crate) fn run(args: &Args, mut command: clap::Command, style: Style) -> Outcome {
+pub(crate) fn run(args: &ShellCompletionsArgs, mut command: clap::Command, style: OutputStyle) -> Outcome {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "raftmap", &mut script);
     let script = String::from_utf8_lossy(&script);
     style.print(|| script.trim_end().to_owned(), || json!({ "completions": script }))?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }

@@ -13,14 +13,14 @@ use serde_json::Value;
 
 use super::backup;
 use super::scan::scan_failure;
-use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::size;
 use crate::cli::args::spool;
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::{self, List, ListStyle};
-use crate::cli::terminal::progress::{LatestStep, Progress, StatusLine};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter};
+use crate::cli::terminal::progress::{LatestBackupProgress, ProgressReporter, StatusLine};
 
-const HELP: &str = "\
+const EXPORT_HELP: &str = "\
 One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Bytes that are not UTF-8 are in \
 key_base64 or value_base64 instead, and for_ms is the remaining TTL. The last line, {\"index\":I,\"pairs\":N}, marks the export \
 as complete: it holds everything written up to log index I, so before the command started, unless that was changed since.
@@ -40,8 +40,8 @@ Examples:
   raftmap export | raftmap import - --servers 10.0.0.8:7001";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = EXPORT_HELP)]
+pub(crate) struct ExportArgs {
     /// Export this backup (also gzipped, a pipe or `-`) or stopped node's data directory instead, without contacting a server
     #[arg(long, value_name = "SOURCE")]
     from: Option<PathBuf>,
@@ -52,10 +52,10 @@ pub(crate) struct Args {
     #[arg(long)]
     prefix: Option<std::ffi::OsString>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-enum Source {
+enum ExportSource {
     Cluster(Clerk),
     Backup(Box<Checked>),
     Directory(Box<Found>),
@@ -71,13 +71,13 @@ enum ExportItem {
     Lost(String),
 }
 
-impl Source {
+impl ExportSource {
     /// Reads a backup or a data directory. An export claims to be complete, so a damaged directory gives none.
     fn read(
         path: PathBuf,
         skip_damaged: bool,
         progress: impl Fn(library::Progress) + Send + Sync + 'static,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CliFailure> {
         if !OsFs.identify(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
             return Checked::open(&path, progress)
                 .map(|checked| Self::Backup(checked.into()))
@@ -89,17 +89,18 @@ impl Source {
         };
         let found = found.map_err(|error| match error {
             RestoreError::NoBeginning if !skip_damaged => super::restore::to_failure(error)
-                .and("if a table has a damaged block, --skip-damaged exports the other keys"),
+                .append_message("if a table has a damaged block, --skip-damaged exports the other keys"),
             RestoreError::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
                 if skip_damaged =>
             {
-                Failure::new(Exit::No, chain(&error))
-                    .and("a later entry of the log clears a range, and its outcome is unknown: use a backup")
+                CliFailure::new(CliExitCode::No, chain(&error)).append_message(
+                    "a later entry of the log clears a range, and its outcome is unknown: use a backup",
+                )
             }
             error => super::restore::to_failure(error),
         })?;
         match found.sources().iter().find_map(|source| source.damage.as_ref()) {
-            Some(damage) => Err(Failure::new(Exit::No, damage).and(
+            Some(damage) => Err(CliFailure::new(CliExitCode::No, damage).append_message(
                 "keep the directory; raftmap restore copies what is intact, and the copy can be exported",
             )),
             None => Ok(Self::Directory(found.into())),
@@ -120,8 +121,8 @@ impl Source {
     async fn export(
         &self,
         prefix: &[u8],
-        mut take: impl FnMut(ExportItem) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
+    ) -> Result<(), CliFailure> {
         let line = |key: &[u8], value: &[u8], version, ttl| {
             ExportItem::Line(pairs::pair(key, value, version, ttl), key.len() + value.len())
         };
@@ -183,19 +184,20 @@ pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> ra
     Ok(page.pairs.iter().zip(found).filter_map(line).collect())
 }
 
-pub(crate) async fn run(args: Args) -> Outcome {
+pub(crate) async fn run(args: ExportArgs) -> Outcome {
     let source = match args.from {
         Some(from) => {
-            let steps = LatestStep::default();
+            let steps = LatestBackupProgress::default();
             let reporter = steps.reporter();
-            let read = move || Source::read(spool::source_path(from), args.skip_damaged, reporter);
+            let read =
+                move || ExportSource::read(spool::backup_source_path(from), args.skip_damaged, reporter);
             steps.run_blocking("reading the source", read).await?
         }
-        None => Source::Cluster(args.cluster.connect()?),
+        None => ExportSource::Cluster(args.cluster.connect()?),
     };
-    let mut list = List::new(ListStyle::JsonLines, "pairs");
+    let mut list = ListPrinter::new(ListOutputStyle::JsonLines, "pairs");
     let index = source.index().await?;
-    let mut progress = Progress::new(StatusLine::unless_stdout_is_terminal());
+    let mut progress = ProgressReporter::new(StatusLine::unless_stdout_is_terminal());
     let (mut count, mut bytes, mut losses) = (0, 0, 0);
     let take = |item| {
         match item {
@@ -214,8 +216,8 @@ pub(crate) async fn run(args: Args) -> Outcome {
     };
     let exported = source.export(args.prefix.unwrap_or_default().as_encoded_bytes(), take).await;
     let incomplete = (losses > 0).then(|| {
-        Failure::new(Exit::No, format!("the export has {count} pairs, and is incomplete"))
-            .and("import it with --partial, and take the keys named above from a backup")
+        CliFailure::new(CliExitCode::No, format!("the export has {count} pairs, and is incomplete"))
+            .append_message("import it with --partial, and take the keys named above from a backup")
     });
     if let Some(failure) = exported.err().or(incomplete) {
         list.abandon();
@@ -223,5 +225,5 @@ pub(crate) async fn run(args: Args) -> Outcome {
     }
     list.push(String::new, || pairs::end(count, index))?;
     list.end(&[])?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }

@@ -10,11 +10,11 @@ use tokio::sync::watch;
 
 use crate::cli::args::commas::{CommaList, comma_separated};
 use crate::cli::args::{duration, members};
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::Style;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::progress;
 
-const HELP: &str = "\
+const INIT_HELP: &str = "\
 Start every member with --join and the addresses of all members; such a node never bootstraps by itself. Then run this once. The \
 cluster is bootstrapped only if every listed node responds, is empty and knows of no cluster. If a cluster exists, nothing is \
 changed: the command is safe to repeat, to run concurrently, or to kill.
@@ -30,42 +30,43 @@ Example:
   raftmap init --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = INIT_HELP)]
+pub(crate) struct InitArgs {
     /// All initial members
-    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = comma_separated(members::parse), required = true)]
+    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = comma_separated(members::parse_member_id_and_address), required = true)]
     peers: Vec<CommaList<(u64, Address)>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// How long to wait for the nodes to answer, and for the cluster to serve
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::parse_positive)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::parse_positive_duration)]
     timeout: Duration,
 }
 
-pub(crate) async fn run(Args { peers, identity, timeout }: Args, style: Style) -> Outcome {
+pub(crate) async fn run(InitArgs { peers, identity, timeout }: InitArgs, style: OutputStyle) -> Outcome {
     let peers = peers.concat();
     let options = ConnectOptions { identity };
     let state = watch::Sender::new("waiting for all nodes to answer".to_owned());
     let init = admin::init_with_progress(&peers, &options, timeout, |message| {
         state.send_replace(message.into());
     });
-    let cluster = progress::show_during(init, async || state.borrow().clone()).await.map_err(to_failure)?;
+    let cluster =
+        progress::show_progress_during(init, async || state.borrow().clone()).await.map_err(to_failure)?;
     let (id, created) = (cluster.cluster_id, cluster.created);
     let message = || match created {
         true => format!("cluster {id} is bootstrapped, and serves"),
         false => format!("cluster {id} exists, and serves"),
     };
     style.print(message, || json!({ "cluster_id": id.to_string(), "created": created }))?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }
 
-fn to_failure(error: InitError) -> Failure {
+fn to_failure(error: InitError) -> CliFailure {
     let exit = match error {
-        InitError::Members(_) | InitError::Connect(_) => Exit::Usage,
-        InitError::NotReady(_) => Exit::NotDone,
-        InitError::Unfinished { .. } => Exit::Unknown,
-        _ => Exit::No,
+        InitError::Members(_) | InitError::Connect(_) => CliExitCode::Usage,
+        InitError::NotReady(_) => CliExitCode::NotDone,
+        InitError::Unfinished { .. } => CliExitCode::Unknown,
+        _ => CliExitCode::No,
     };
-    Failure::new(exit, chain(&error))
+    CliFailure::new(exit, chain(&error))
 }

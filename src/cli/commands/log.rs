@@ -6,11 +6,11 @@ use raftmap::storage::os::OsFs;
 use raftmap::storage::{self, Damage, DumpLine, Finding, OpenError, Part, Summary};
 use serde_json::{Map, Value, json};
 
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::terminal::output::{List, Style};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::terminal::output::{ListPrinter, OutputStyle};
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum LogSubcommand {
     /// Check segments and snapshots as `serve` would, read all tables, and change nothing
     #[command(
         after_help = "Exit codes: 0 intact (unacknowledged bytes after the end of the log are not damage), 1 damaged (the location \
@@ -33,35 +33,35 @@ pub(crate) enum Command {
     },
 }
 
-pub(crate) fn run(command: Command, style: Style) -> Outcome {
+pub(crate) fn run(command: LogSubcommand, style: OutputStyle) -> Outcome {
     match command {
-        Command::Verify { dir } => verify(&dir, style),
-        Command::Dump { dir } => dump(&dir, style),
+        LogSubcommand::Verify { dir } => verify_data_directory(&dir, style),
+        LogSubcommand::Dump { dir } => dump_log(&dir, style),
     }
 }
 
-fn verify(dir: &Path, style: Style) -> Outcome {
+fn verify_data_directory(dir: &Path, style: OutputStyle) -> Outcome {
     let (mut findings, mut tables) = (Vec::new(), Vec::new());
     let summary = storage::verify_with_tables(
         OsFs,
         dir,
-        |finding| findings.push(describe(finding)),
+        |finding| findings.push(describe_intact_file(finding)),
         |table| {
             tables.push((table.path, if table.in_force { "table in force" } else { "superfluous table" }))
         },
     )
     .map_err(to_failure)?;
     findings.append(&mut tables);
-    style.print(|| intact_text(&findings, &summary), || intact_json(&findings, &summary))?;
-    Ok(Exit::Done)
+    style.print(|| intact_files_text(&findings, &summary), || intact_files_json(&findings, &summary))?;
+    Ok(CliExitCode::Done)
 }
 
 /// Corruption is a negative result (exit code 1). Any other error prevented the check (exit code 5).
-fn to_failure(error: OpenError) -> Failure {
+fn to_failure(error: OpenError) -> CliFailure {
     let message = crate::cli::exit::chain(&error);
     let exit = match error {
         OpenError::Damaged(damage) => {
-            return Failure::new(Exit::No, message).with_details(damage_fields(&damage));
+            return CliFailure::new(CliExitCode::No, message).with_details(damage_json_fields(&damage));
         }
         OpenError::InUse { .. }
         | OpenError::WrongIdentity { .. }
@@ -70,13 +70,13 @@ fn to_failure(error: OpenError) -> Failure {
         | OpenError::Empty { .. }
         | OpenError::NoSpace { .. }
         | OpenError::Options { .. }
-        | OpenError::Io { .. } => Exit::Storage,
+        | OpenError::Io { .. } => CliExitCode::Storage,
     };
-    Failure::new(exit, message)
+    CliFailure::new(exit, message)
 }
 
 /// The location of the corruption. `index` and `term` are `null` if the entry cannot be identified.
-fn damage_fields(damage: &Damage) -> Map<String, Value> {
+fn damage_json_fields(damage: &Damage) -> Map<String, Value> {
     let fields = [
         ("sound", false.into()),
         ("path", json!(damage.path)),
@@ -91,7 +91,7 @@ fn damage_fields(damage: &Damage) -> Map<String, Value> {
 /// An intact file, and what it is.
 type IntactFile = (PathBuf, &'static str);
 
-fn describe(finding: Finding) -> IntactFile {
+fn describe_intact_file(finding: Finding) -> IntactFile {
     match finding {
         Finding::Segment { path, part: Part::Sealed } => (path, "sealed segment"),
         Finding::Segment { path, part: Part::Tail } => (path, "segment in use"),
@@ -102,7 +102,7 @@ fn describe(finding: Finding) -> IntactFile {
     }
 }
 
-fn intact_text(findings: &[IntactFile], summary: &Summary) -> String {
+fn intact_files_text(findings: &[IntactFile], summary: &Summary) -> String {
     let mut lines: Vec<String> =
         findings.iter().map(|(path, what)| format!("{}: {what}, sound", path.display())).collect();
     let snapshot = summary.snapshot.map_or("none".into(), |snapshot| snapshot.position.to_string());
@@ -113,7 +113,7 @@ fn intact_text(findings: &[IntactFile], summary: &Summary) -> String {
     lines.join("\n")
 }
 
-fn intact_json(findings: &[IntactFile], summary: &Summary) -> Value {
+fn intact_files_json(findings: &[IntactFile], summary: &Summary) -> Value {
     let files: Vec<Value> =
         findings.iter().map(|(path, what)| json!({ "path": path, "what": what })).collect();
     json!({
@@ -132,8 +132,8 @@ fn intact_json(findings: &[IntactFile], summary: &Summary) -> Value {
 }
 
 /// Frames are printed as they are read: a log may be larger than memory.
-fn dump(dir: &Path, style: Style) -> Outcome {
-    let mut list = List::new(style.into(), "lines");
+fn dump_log(dir: &Path, style: OutputStyle) -> Outcome {
+    let mut list = ListPrinter::new(style.into(), "lines");
     let mut printed = Ok(());
     let read = storage::dump(OsFs, dir, |line| {
         if printed.is_ok() {
@@ -145,7 +145,7 @@ fn dump(dir: &Path, style: Style) -> Outcome {
         return Err(to_failure(error));
     }
     printed.and_then(|()| list.end(&[]))?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }
 
 fn dump_line_text(line: &DumpLine) -> String {

@@ -4,25 +4,29 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::terminal::output::Style;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::terminal::output::OutputStyle;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: raftmap man --out /usr/local/share/man/man1 && man raftmap-serve")]
-pub(crate) struct Args {
+pub(crate) struct ManPagesArgs {
     /// The directory for the pages; created if missing
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 }
 
-pub(crate) fn run(Args { out }: &Args, command: clap::Command, style: Style) -> Outcome {
+pub(crate) fn run(
+    ManPagesArgs { out }: &ManPagesArgs,
+    command: clap::Command,
+    style: OutputStyle,
+) -> Outcome {
     let written = std::fs::create_dir_all(out).and_then(|()| clap_mangen::generate_to(command, out));
     written.map_err(|error| {
-        Failure::new(Exit::Storage, format!("cannot write to {}: {error}", out.display()))
+        CliFailure::new(CliExitCode::Storage, format!("cannot write to {}: {error}", out.display()))
     })?;
     style.print(
         || format!("the man pages are in {}", out.display()),
         || json!({ "dir": out.to_string_lossy() }),
     )?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }

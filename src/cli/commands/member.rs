@@ -6,12 +6,12 @@ use raftmap::status::role;
 use raftmap::{Clerk, ClusterUuid, MemberError, MemberStatus, Members};
 use serde_json::{Value, json};
 
-use crate::cli::args::cluster::ClusterArgs;
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::{self, Style};
+use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress;
 
-const HELP: &str = "\
+const MEMBER_HELP: &str = "\
 Changes require a member's certificate, or a client certificate named `operator` or `operator-*`:
   raftmap cert client --cluster authority --name operator --out operator
 
@@ -24,11 +24,11 @@ Examples:
   raftmap member lead 2";
 
 #[derive(Debug, clap::Subcommand)]
-#[command(after_help = HELP)]
-pub(crate) enum Command {
+#[command(after_help = MEMBER_HELP)]
+pub(crate) enum MemberSubcommand {
     /// Show the members, any membership change in progress, and what it is waiting for
-    #[command(after_help = LIST_HELP)]
-    List(List),
+    #[command(after_help = MEMBER_LIST_HELP)]
+    List(MemberListArgs),
     /// Remove a member, and wait until the change is committed; its node stops by itself
     #[command(
         after_help = "Exit codes: 0 removed, 1 refused, 3 started but not committed in time, 4 no server responded."
@@ -40,19 +40,19 @@ pub(crate) enum Command {
     #[command(
         after_help = "Exit codes: 0 transferred, 1 refused, 3 requested but no result seen in time, 4 not requested."
     )]
-    Lead(Lead),
+    Lead(LeadershipTransferArgs),
 }
 
-const LIST_HELP: &str = "\
+const MEMBER_LIST_HELP: &str = "\
 `heard` is the time since the leader last heard from a member. `lag` is the number of entries in the leader's log that are not \
 yet on that member's disk. A member is marked `unreachable` if the leader has not heard from it within the last second.
 
 Exit codes: 0 the leader responded, 4 no leader responded.";
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct List {
+pub(crate) struct MemberListArgs {
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -61,26 +61,26 @@ pub(crate) struct MemberIdArgs {
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Lead {
+pub(crate) struct LeadershipTransferArgs {
     /// The id of the new leader. Default: the most up-to-date other voter without --no-lead
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-pub(crate) async fn run(command: Command, style: Style) -> Outcome {
+pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> Outcome {
     match command {
-        Command::List(List { cluster }) => {
+        MemberSubcommand::List(MemberListArgs { cluster }) => {
             let clerk = cluster.connect()?;
             let (members, cluster_id) = (clerk.members().await?, clerk.cluster_id());
             style.print(|| members_table(&members, cluster_id), || members_json(&members, cluster_id))?;
         }
-        Command::Remove(MemberIdArgs { id, cluster }) => {
+        MemberSubcommand::Remove(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
             let remove = async {
                 let was_member = clerk.members().await?.get(id).is_some();
@@ -92,18 +92,20 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
                          rises, and no member can then be downgraded to that release"
                     ));
                 }
-                Ok::<_, Failure>((
+                Ok::<_, CliFailure>((
                     if was_member { "is out".into() } else { non_member_text(id, &members) },
                     members,
                 ))
             };
-            let (state, members) = progress::show_during(remove, async || waiting_text(&clerk).await).await?;
+            let (state, members) =
+                progress::show_progress_during(remove, async || member_change_waiting_text(&clerk).await)
+                    .await?;
             style.print(
-                || format!("node {id} {state}; {}", tolerance_text(&members)),
+                || format!("node {id} {state}; {}", fault_tolerance_text(&members)),
                 || members_json(&members, clerk.cluster_id()),
             )?;
         }
-        Command::Allow(MemberIdArgs { id, cluster }) => {
+        MemberSubcommand::Allow(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
             let members = clerk.allow_member(id).await.map_err(to_failure)?;
             style.print(
@@ -111,12 +113,12 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
                 || members_json(&members, clerk.cluster_id()),
             )?;
         }
-        Command::Lead(Lead { id, cluster }) => {
+        MemberSubcommand::Lead(LeadershipTransferArgs { id, cluster }) => {
             let leader = transfer_leadership(&cluster.connect()?, id).await?;
             style.print(|| format!("node {leader} leads"), || json!({ "leader": leader }))?;
         }
     }
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }
 
 /// A gauge of the server that has answered last, if it reports that one at once.
@@ -132,7 +134,7 @@ fn non_member_text(id: u64, members: &Members) -> String {
     }
 }
 
-async fn waiting_text(clerk: &Clerk) -> String {
+async fn member_change_waiting_text(clerk: &Clerk) -> String {
     let members = clerk.with_deadline(Duration::from_millis(500)).members().await;
     format!(
         "waiting for {}",
@@ -141,11 +143,11 @@ async fn waiting_text(clerk: &Clerk) -> String {
 }
 
 /// A transfer that was requested may succeed unseen, for instance if this client cannot reach the new leader.
-async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
+async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, CliFailure> {
     let transfer = async {
         clerk.transfer_leadership(to).await.map_err(|error| match error {
-            MemberError::Unfinished { waits_for } => Failure::new(
-                Exit::Unknown,
+            MemberError::Unfinished { waits_for } => CliFailure::new(
+                CliExitCode::Unknown,
                 format!(
                     "the outcome is unknown: waiting for {waits_for}; `raftmap status` shows which node leads"
                 ),
@@ -153,19 +155,19 @@ async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, Fail
             error => to_failure(error),
         })
     };
-    progress::show_during(transfer, async || waiting_text(clerk).await).await
+    progress::show_progress_during(transfer, async || member_change_waiting_text(clerk).await).await
 }
 
-pub(in crate::cli) fn to_failure(error: MemberError) -> Failure {
+pub(in crate::cli) fn to_failure(error: MemberError) -> CliFailure {
     match error {
         MemberError::Call(error) => error.into(),
-        error @ MemberError::Unfinished { .. } => Failure::new(Exit::Unknown, chain(&error)),
-        error => Failure::new(Exit::No, chain(&error)),
+        error @ MemberError::Unfinished { .. } => CliFailure::new(CliExitCode::Unknown, chain(&error)),
+        error => CliFailure::new(CliExitCode::No, chain(&error)),
     }
 }
 
 /// Formats how many more voters may fail.
-pub(in crate::cli) fn tolerance_text(members: &Members) -> String {
+pub(in crate::cli) fn fault_tolerance_text(members: &Members) -> String {
     let voters = match members.voters() {
         1 => "the only voter".into(),
         voters => format!("of {voters} voters"),
@@ -180,7 +182,7 @@ pub(in crate::cli) fn tolerance_text(members: &Members) -> String {
 }
 
 /// Entries of the leader's log that are not on the member's disk yet, as far as the leader knows.
-fn lag(members: &Members, member: &MemberStatus) -> Option<u64> {
+fn replication_lag(members: &Members, member: &MemberStatus) -> Option<u64> {
     let leader = members.get(members.leader?)?;
     Some(leader.matched.saturating_sub(member.matched))
 }
@@ -191,9 +193,10 @@ fn is_reachable(member: &MemberStatus) -> bool {
 }
 
 fn members_table(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
-    let rows: Vec<Vec<String>> = members.members.iter().map(|member| member_cells(members, member)).collect();
-    let table = output::format_table(&["id", "role", "address", "disk", "heard", "lag"], &rows, 4);
-    let mut lines = vec![table, tolerance_text(members)];
+    let rows: Vec<Vec<String>> =
+        members.members.iter().map(|member| member_row_cells(members, member)).collect();
+    let table = output::format_text_table(&["id", "role", "address", "disk", "heard", "lag"], &rows, 4);
+    let mut lines = vec![table, fault_tolerance_text(members)];
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     if members.level == 1 {
         lines.push("membership cannot change until every member is up and supports protocol 2".into());
@@ -202,7 +205,7 @@ fn members_table(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
     lines.join("\n")
 }
 
-fn member_cells(members: &Members, member: &MemberStatus) -> Vec<String> {
+fn member_row_cells(members: &Members, member: &MemberStatus) -> Vec<String> {
     let mark = match members.leader == Some(member.id) {
         true => ", leads",
         false if is_reachable(member) => "",
@@ -215,7 +218,7 @@ fn member_cells(members: &Members, member: &MemberStatus) -> Vec<String> {
         member.address.as_ref().map_or_else(unknown, ToString::to_string),
         member.disk.map_or_else(|| "any".into(), |disk| disk.to_string().chars().take(8).collect()),
         member.heard_ms.map_or_else(|| "never".into(), last_heard_text),
-        lag(members, member).map_or_else(unknown, |lag| lag.to_string()),
+        replication_lag(members, member).map_or_else(unknown, |lag| lag.to_string()),
     ]
 }
 
@@ -236,7 +239,7 @@ fn members_json(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
             "reachable": is_reachable(member),
             "heard_ms": member.heard_ms,
             "matched": member.matched,
-            "lag": lag(members, member),
+            "lag": replication_lag(members, member),
         })
     };
     json!({
@@ -260,7 +263,7 @@ mod tests {
 
     #[test]
     fn an_unfinished_membership_change_exits_as_unknown_and_not_as_refused() {
-        let exit = |error| to_failure(error).print(Style::Human) as u8;
+        let exit = |error| to_failure(error).print(OutputStyle::Human) as u8;
         assert_eq!(
             [MemberError::Unfinished { waits_for: "it".into() }, MemberError::LastVoter].map(exit),
             [3, 1]
@@ -282,7 +285,7 @@ mod tests {
     #[test]
     fn the_tolerance_text_says_how_many_voters_may_fail() {
         let check = |tolerates, voters, message| {
-            assert_eq!(tolerance_text(&members(tolerates, &vec![MemberRole::Voter; voters])), message);
+            assert_eq!(fault_tolerance_text(&members(tolerates, &vec![MemberRole::Voter; voters])), message);
         };
         check(Some(1), 3, "of 3 voters 1 may fail");
         check(Some(0), 2, "of 2 voters none may fail");

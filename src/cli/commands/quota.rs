@@ -4,12 +4,12 @@ use raftmap::cluster::{Quota, QuotaSource};
 use serde_json::json;
 
 use super::member::{read_gauge, to_failure};
-use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::size::{self, SizeLimit};
-use crate::cli::exit::{Exit, Outcome};
-use crate::cli::terminal::output::{self, Style};
+use crate::cli::exit::{CliExitCode, Outcome};
+use crate::cli::terminal::output::{self, OutputStyle};
 
-const HELP: &str = "\
+const QUOTA_HELP: &str = "\
 At the quota, writes that would grow the map are refused; reads, locks, backups, expiry and all other writes continue. By default \
 the quota is up to a third of the smallest voter's disk; beside a member of release 0.3.0 or earlier, it follows the smallest voter's \
 memory. Setting it requires a member's or an operator's certificate, \
@@ -23,25 +23,26 @@ Examples:
   raftmap quota auto";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = QUOTA_HELP)]
+pub(crate) struct QuotaArgs {
     /// The new quota; `auto` returns to the default, and 1 freezes the map's size
     #[arg(value_name = "SIZE", value_parser = parse_quota)]
     set: Option<SizeLimit>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
 fn parse_quota(text: &str) -> Result<SizeLimit, String> {
     match text {
         "auto" => Ok(SizeLimit(None)),
         "1" => Ok(SizeLimit(Some(1))),
-        _ => size::parse_with_unit_below::<{ 64 << 10 }>(text).map(|bytes| SizeLimit(Some(bytes))),
+        _ => size::parse_byte_size_requiring_unit_below::<{ 64 << 10 }>(text)
+            .map(|bytes| SizeLimit(Some(bytes))),
     }
 }
 
 /// Sets the quota if one is given, and prints it.
-pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
+pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyle) -> Outcome {
     let clerk = cluster.connect()?;
     if let Some(SizeLimit(bytes)) = set {
         clerk.set_quota(bytes).await.map_err(to_failure)?;
@@ -49,7 +50,7 @@ pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
     let has_set = matches!(set, Some(SizeLimit(Some(_))));
     let Quota { used, limit, set, automatic, set_by, .. } = clerk.quota().await?;
     style.print(
-        || usage_text(used, limit, set_by),
+        || quota_usage_text(used, limit, set_by),
         || {
             let set_by = set_by.map(|source| source.to_string());
             json!({ "used_bytes": used, "quota_bytes": limit, "set_bytes": set, "automatic_bytes": automatic, "set_by": set_by })
@@ -80,11 +81,11 @@ pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
             }
         });
     }
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }
 
 /// Formats the map's size against its quota.
-pub(in crate::cli) fn usage_text(used: u64, quota: Option<u64>, set_by: Option<QuotaSource>) -> String {
+pub(in crate::cli) fn quota_usage_text(used: u64, quota: Option<u64>, set_by: Option<QuotaSource>) -> String {
     let Some(quota) = quota else {
         return format!("the map uses {}, and has no quota", size::format_bytes(used));
     };

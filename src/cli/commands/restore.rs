@@ -10,13 +10,13 @@ use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
 
 use crate::cli::args::address::parse_address;
-use crate::cli::args::members::parse_server;
+use crate::cli::args::members::parse_server_address;
 use crate::cli::args::spool::{self, is_standard_stream};
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::progress::LatestStep;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::{self, OutputStyle};
+use crate::cli::terminal::progress::LatestBackupProgress;
 
-const HELP: &str = "\
+const RESTORE_HELP: &str = "\
 For a cluster that has permanently lost its quorum. If a quorum can still be started, start it instead: nothing is lost then, \
 and `raftmap member remove` and `raftmap serve` replace the other members.
 
@@ -39,8 +39,8 @@ Examples:
 const LOST_WRITES_WARNING: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = RESTORE_HELP)]
+pub(crate) struct RestoreArgs {
     /// Backups, and data directories of stopped members, including damaged ones. A whole backup may be gzipped, a pipe or `-`
     #[arg(long, value_name = "SOURCE", num_args = 1.., required = true)]
     from: Vec<PathBuf>,
@@ -54,7 +54,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: SocketAddr,
     /// The address at which members and clients will reach it. Default: --listen
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_server_address)]
     advertise: Option<Address>,
     /// Restore, accepting that writes may be lost. Without this flag the command is a dry run
     #[arg(long)]
@@ -62,11 +62,11 @@ pub(crate) struct Args {
 }
 
 /// Inspects the sources, and restores if `--accept-lost-writes` is given.
-pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> Outcome {
     if args.from.iter().filter(|source| is_standard_stream(source)).count() > 1 {
-        return Err(Failure::usage("--from names `-` twice, and standard input holds one backup"));
+        return Err(CliFailure::usage("--from names `-` twice, and standard input holds one backup"));
     }
-    args.from = args.from.into_iter().map(spool::source_path).collect();
+    args.from = args.from.into_iter().map(spool::backup_source_path).collect();
     // Reported first, because adding such a folder may also fix a refusal.
     let unlisted = restore::unlisted_damaged(&args.from);
     for folder in &unlisted {
@@ -75,7 +75,7 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
             "raftmap: {folder} holds a quarantined log and is not a source: add it to --from"
         ));
     }
-    let steps = LatestStep::default();
+    let steps = LatestBackupProgress::default();
     let reporter = steps.reporter();
     let found = steps
         .run_blocking("reading the sources", move || restore::look_with_progress(&args.from, reporter))
@@ -87,32 +87,32 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
         None => options,
     };
     if !args.accept_lost_writes {
-        if style == Style::Human {
-            style.print(|| dry_run_text(&found), || Value::Null)?;
+        if style == OutputStyle::Human {
+            style.print(|| restore_dry_run_text(&found), || Value::Null)?;
         }
         let failure = match found.check(&options) {
-            Ok(()) => {
-                Failure::usage(format!("{LOST_WRITES_WARNING}: say --accept-lost-writes to restore the rest"))
-            }
+            Ok(()) => CliFailure::usage(format!(
+                "{LOST_WRITES_WARNING}: say --accept-lost-writes to restore the rest"
+            )),
             Err(error) => to_failure(error),
         };
-        return Err(failure.with_details(json_fields(&found, &unlisted)));
+        return Err(failure.with_details(restore_json_fields(&found, &unlisted)));
     }
-    let (mut fields, losses) = (json_fields(&found, &unlisted), loss_warnings(&found));
+    let (mut fields, losses) = (restore_json_fields(&found, &unlisted), data_loss_warnings(&found));
     let owner = Owner::of(&args.dir);
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
     let restored = steps
         .run_blocking(&doing, move || found.restore(&options, AcceptLostWrites))
         .await
         .map_err(to_failure)?;
-    owner.iter().for_each(|owner| hand_over(owner, &args.dir));
+    owner.iter().for_each(|owner| chown_restored_directory(owner, &args.dir));
     let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
     let message = || {
         format!(
             "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
              new data directories and --join in place of --peers; keep the old directories until you have checked the data\n\
              cluster id of the sources: {}\nnew cluster id: {}",
-            id_or_none(restored.source_cluster_id),
+            cluster_id_text(restored.source_cluster_id),
             restored.cluster_id
         )
     };
@@ -122,11 +122,11 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
     fields.insert("cluster_id".into(), restored.cluster_id.to_string().into());
     losses.iter().for_each(|loss| output::print_note(&format!("raftmap: {loss}")));
     style.print(message, || fields.into())?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }
 
 /// A service that runs as the owner could not open root's files. The restore is done even if this fails.
-fn hand_over(owner: &Owner, dir: &Path) {
+fn chown_restored_directory(owner: &Owner, dir: &Path) {
     let dir = dir.display();
     output::print_note(&match owner.hand_over() {
         Ok(()) => format!("raftmap: {dir} and its files now belong to {owner}, in whose directory they are"),
@@ -136,31 +136,36 @@ fn hand_over(owner: &Owner, dir: &Path) {
     });
 }
 
-fn dry_run_text(found: &Found) -> String {
-    let id = format!("cluster id of the sources: {}", id_or_none(found.cluster_id()));
+fn restore_dry_run_text(found: &Found) -> String {
+    let id = format!("cluster id of the sources: {}", cluster_id_text(found.cluster_id()));
     let all = format!("to be restored: everything up to entry {}, {} pairs", found.index(), found.pairs());
-    let lines: Vec<String> =
-        found.sources().iter().map(source_text).chain(warnings(found)).chain([id, all]).collect();
+    let lines: Vec<String> = found
+        .sources()
+        .iter()
+        .map(restore_source_text)
+        .chain(restore_warnings(found))
+        .chain([id, all])
+        .collect();
     lines.join("\n")
 }
 
-fn id_or_none(id: Option<ClusterUuid>) -> String {
+fn cluster_id_text(id: Option<ClusterUuid>) -> String {
     id.map_or_else(|| "none".into(), |id| id.to_string())
 }
 
 /// The warnings that a user who skipped the dry run must still see.
-fn loss_warnings(found: &Found) -> Vec<String> {
+fn data_loss_warnings(found: &Found) -> Vec<String> {
     let damaged = found.sources().iter().filter(|source| source.damage.is_some() || source.ignored);
-    damaged.map(source_text).chain(warnings(found)).collect()
+    damaged.map(restore_source_text).chain(restore_warnings(found)).collect()
 }
 
-fn source_text(Source { path, index, term, damage, ignored, .. }: &Source) -> String {
+fn restore_source_text(Source { path, index, term, damage, ignored, .. }: &Source) -> String {
     let damage = damage.as_ref().map_or(String::new(), |damage| format!("; damaged: {damage}"));
     let ignored = if *ignored { "; not used: nothing shows that it belongs to this cluster" } else { "" };
     format!("{}: up to entry {index} of term {term}{ignored}{damage}", path.display())
 }
 
-fn warnings(found: &Found) -> Vec<String> {
+fn restore_warnings(found: &Found) -> Vec<String> {
     let missing =
         |entry| format!("entry {entry} is not intact in any source: it and all later entries are lost");
     let below = |Source { path, index, .. }: &Source| {
@@ -173,7 +178,7 @@ fn warnings(found: &Found) -> Vec<String> {
     found.missing().map(missing).into_iter().chain(found.ends_below().into_iter().map(below)).collect()
 }
 
-fn json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, Value> {
+fn restore_json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, Value> {
     let id = |id: Option<ClusterUuid>| Value::from(id.map(|id| id.to_string()));
     let text = |path: &PathBuf| path.display().to_string();
     let source = |Source { path, index, term, damage, cluster_id, ignored, .. }: &Source| {
@@ -194,16 +199,16 @@ fn json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, V
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-pub(super) fn to_failure(error: RestoreError) -> Failure {
+pub(super) fn to_failure(error: RestoreError) -> CliFailure {
     let exit = match &error {
-        RestoreError::Node(error) if !error.is_storage() => Exit::Usage,
-        RestoreError::Source(SourceError::Terminal { .. }) => Exit::Usage,
-        _ => Exit::Storage,
+        RestoreError::Node(error) if !error.is_storage() => CliExitCode::Usage,
+        RestoreError::Source(SourceError::Terminal { .. }) => CliExitCode::Usage,
+        _ => CliExitCode::Storage,
     };
-    let failure = Failure::new(exit, chain(&error));
+    let failure = CliFailure::new(exit, chain(&error));
     match error {
         RestoreError::NoBeginning => {
-            failure.and("raftmap backup --check and raftmap log verify show what each lacks")
+            failure.append_message("raftmap backup --check and raftmap log verify show what each lacks")
         }
         _ => failure,
     }

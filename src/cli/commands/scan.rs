@@ -6,14 +6,14 @@ use std::os::unix::ffi::OsStringExt;
 use raftmap::Keys;
 
 use super::export;
-use crate::cli::args::cluster::ClusterArgs;
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::terminal::output::{self, List, ListStyle, Style};
+use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
 
 /// Pairs per scan request.
-const PAGE_PAIRS: u32 = 1_000;
+const SCAN_PAGE_PAIRS: u32 = 1_000;
 
-const HELP: &str = "\
+const SCAN_HELP: &str = "\
 One line per pair: key, version and value, separated by tabs. In keys and values a backslash, control
 characters and bytes that are not UTF-8 are written as \\\\, \\t, \\n, \\r and \\xHH, which printf %b of bash
 decodes:
@@ -30,8 +30,8 @@ Examples:
 
 /// Print the keys that begin with a prefix, in the order of their bytes, with versions and values.
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = SCAN_HELP)]
+pub(crate) struct ScanArgs {
     /// The key prefix; empty for all keys
     prefix: OsString,
     /// Maximum number of pairs. Default: all
@@ -44,14 +44,14 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "json")]
     json_lines: bool,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Args {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+impl ScanArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let clerk = self.cluster.connect()?;
-        let style = if self.json_lines { ListStyle::JsonLines } else { style.into() };
-        let mut list = List::new(style, "pairs");
+        let style = if self.json_lines { ListOutputStyle::JsonLines } else { style.into() };
+        let mut list = ListPrinter::new(style, "pairs");
         let mut scan = raftmap::Scan {
             keys: Keys::Prefix(self.prefix.into_vec().into()),
             after: self.after.map(|key| key.into_vec().into()),
@@ -59,7 +59,7 @@ impl Args {
         };
         let mut left = self.limit.unwrap_or(u64::MAX);
         let more = loop {
-            scan.limit = u32::try_from(left).unwrap_or(PAGE_PAIRS).min(PAGE_PAIRS);
+            scan.limit = u32::try_from(left).unwrap_or(SCAN_PAGE_PAIRS).min(SCAN_PAGE_PAIRS);
             let read = async {
                 let page = clerk.scan(scan.clone()).await?;
                 // `import` takes these lines.
@@ -92,28 +92,34 @@ impl Args {
             }
         };
         list.end(&[("more", more.into())])?;
-        if more && style != ListStyle::Json {
+        if more && style != ListOutputStyle::Json {
             output::print_note("raftmap: there are more: raise --limit, or go on with --after");
         }
-        Ok(Exit::Done)
+        Ok(CliExitCode::Done)
     }
 }
 
 /// The failure of a scan that stopped part way, with the last key that was read.
-pub(in crate::cli) fn scan_failure(error: raftmap::Error, after: Option<&[u8]>) -> Failure {
-    let failure = Failure::from(error);
+pub(in crate::cli) fn scan_failure(error: raftmap::Error, after: Option<&[u8]>) -> CliFailure {
+    let failure = CliFailure::from(error);
     match after {
-        Some(key) => failure.and(&format!("the last key that was read is `{}`", output::escape(key))),
+        Some(key) => failure
+            .append_message(&format!("the last key that was read is `{}`", output::escape_for_terminal(key))),
         None => failure,
     }
 }
 
 fn pair_text(pair: &raftmap::Pair) -> String {
-    format!("{}\t{}\t{}", output::escape(&pair.key), pair.version, output::escape(&pair.value))
+    format!(
+        "{}\t{}\t{}",
+        output::escape_for_terminal(&pair.key),
+        pair.version,
+        output::escape_for_terminal(&pair.value)
+    )
 }
 
 fn pair_json(pair: &raftmap::Pair) -> serde_json::Value {
-    let mut object = output::object_with_key(&pair.key);
+    let mut object = output::json_object_with_key(&pair.key);
     output::insert_bytes(&mut object, "value", &pair.value);
     object.insert("version".into(), pair.version.into());
     object.into()

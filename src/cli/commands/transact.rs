@@ -7,15 +7,15 @@ use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
 use super::calls::{call_once, exit_despite_print_error};
-use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::files;
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::terminal::output::Style;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::terminal::output::OutputStyle;
 
 /// Maximum number of conditions and steps together.
-const PARTS_MAX: usize = 1_024;
+const CONDITIONS_AND_STEPS_MAX: usize = 1_024;
 
-const HELP: &str = "\
+const TRANSACT_HELP: &str = "\
 FILE has one condition or step per line. The steps are applied atomically, and only if all conditions are met:
   {\"when\":\"at\",\"key\":\"stock\",\"version\":7}      the key has this version
   {\"when\":\"absent\",\"key\":\"order/1\"}            also `present`
@@ -37,24 +37,26 @@ Examples:
   echo '{\"do\":\"clear\",\"key\":\"tmp/\"}' | raftmap transact -";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = TRANSACT_HELP)]
+pub(crate) struct TransactArgs {
     /// The file; `-` is standard input
     file: PathBuf,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Args {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
-        let refused = |what: String| Failure::usage(format!("{}: {what}", self.file.display()));
-        let input =
-            files::open_text(&self.file).map_err(|error| refused(format!("cannot be opened: {error}")))?;
-        let lines = parts::read(input, PARTS_MAX).map_err(|error| refused(error.to_string()))?;
+impl TransactArgs {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+        let refused = |what: String| CliFailure::usage(format!("{}: {what}", self.file.display()));
+        let input = files::open_text_file(&self.file)
+            .map_err(|error| refused(format!("cannot be opened: {error}")))?;
+        let lines =
+            parts::read(input, CONDITIONS_AND_STEPS_MAX).map_err(|error| refused(error.to_string()))?;
         if lines.is_empty() {
             return Err(refused("has no condition and no step".into()));
         }
-        let (conditions, steps): (Vec<Line>, Vec<Line>) = lines.into_iter().partition(is_condition);
+        let (conditions, steps): (Vec<Line>, Vec<Line>) =
+            lines.into_iter().partition(is_transaction_condition);
         let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
         let returns_number = steps.iter().any(|line| matches!(line.part, Part::Add(_) | Part::Clear));
         let step_lines: Vec<usize> = steps.iter().map(|line| line.line).collect();
@@ -75,24 +77,24 @@ impl Args {
                     }
                 };
                 let json = || json!({ "done": true, "version": version, "number": number });
-                exit_despite_print_error(style.print(message, json), Exit::Done)
+                exit_despite_print_error(style.print(message, json), CliExitCode::Done)
             }
             Ok(Transacted::Unmet { condition, current }) => {
                 let line = condition_lines.get(condition).copied().unwrap_or_default();
                 let message = || format!("not done: line {line} is not met, the version is {current}");
                 exit_despite_print_error(
                     style.print(message, || json!({ "done": false, "line": line, "current": current })),
-                    Exit::No,
+                    CliExitCode::No,
                 )
             }
             Err(aborted) => {
                 let line = step_lines.get(aborted.step).copied().unwrap_or_default();
-                let failure = Failure::not_done(format!(
+                let failure = CliFailure::not_done(format!(
                     "nothing was changed, line {line} cannot be done: {}",
                     aborted.why
                 ));
                 Err(if aborted.why == AbortReason::TooMany {
-                    failure.and("raftmap delete --prefix does that")
+                    failure.append_message("raftmap delete --prefix does that")
                 } else {
                     failure
                 })
@@ -101,7 +103,7 @@ impl Args {
     }
 }
 
-fn is_condition(line: &Line) -> bool {
+fn is_transaction_condition(line: &Line) -> bool {
     matches!(line.part, Part::At(_) | Part::Present | Part::Holds(_))
 }
 

@@ -6,11 +6,11 @@ use std::os::unix::ffi::OsStringExt;
 use raftmap::{Change, Event, Keys};
 use serde_json::{Value, json};
 
-use crate::cli::args::cluster::ClusterArgs;
-use crate::cli::exit::{Exit, Outcome};
-use crate::cli::terminal::output::{self, List, ListStyle, Style};
+use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::exit::{CliExitCode, Outcome};
+use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
 
-const HELP: &str = "\
+const WATCH_HELP: &str = "\
 One line per change, with tab-separated fields: the log index; `put`, `delete` or `expire`; the key; and the value, escaped as \
 by `scan`. Changes of one transaction share an index. With --json each line is an object with index, event, key and value.
 
@@ -22,8 +22,8 @@ Examples:
   raftmap watch jobs/ --after 812 --limit 1      waits for the first change after version 812";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = WATCH_HELP)]
+pub(crate) struct WatchArgs {
     /// The key prefix; empty for all keys
     prefix: OsString,
     /// Start after this log index or version. Default: now
@@ -33,16 +33,17 @@ pub(crate) struct Args {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
-impl Args {
+impl WatchArgs {
     /// Prints changes until `--limit` is reached, the process is stopped, or stdout is closed.
-    pub(crate) async fn run(self, style: Style) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
         let clerk = self.cluster.connect_across_clusters()?;
         let mut watch = clerk.watch(Keys::prefix(self.prefix.into_vec()), self.after).await?;
-        let style = if style == Style::Json { ListStyle::JsonLines } else { ListStyle::Human };
-        let mut list = List::new(style, "changes");
+        let style =
+            if style == OutputStyle::Json { ListOutputStyle::JsonLines } else { ListOutputStyle::Human };
+        let mut list = ListPrinter::new(style, "changes");
         for _ in 0..self.limit.unwrap_or(u64::MAX) {
             match watch.next().await? {
                 Event::Changes { index, changes } => {
@@ -59,7 +60,7 @@ impl Args {
             }
             list.flush()?;
         }
-        Ok(Exit::Done)
+        Ok(CliExitCode::Done)
     }
 }
 
@@ -72,13 +73,16 @@ fn event_name(change: &Change) -> &'static str {
 }
 
 fn change_text(index: u64, change: &Change) -> String {
-    let value =
-        change.now.as_ref().map(|now| format!("\t{}", output::escape(&now.value))).unwrap_or_default();
-    format!("{index}\t{}\t{}{value}", event_name(change), output::escape(&change.key))
+    let value = change
+        .now
+        .as_ref()
+        .map(|now| format!("\t{}", output::escape_for_terminal(&now.value)))
+        .unwrap_or_default();
+    format!("{index}\t{}\t{}{value}", event_name(change), output::escape_for_terminal(&change.key))
 }
 
 fn change_json(index: u64, change: &Change) -> Value {
-    let mut object = output::object_with_key(&change.key);
+    let mut object = output::json_object_with_key(&change.key);
     object.extend([("index".into(), index.into()), ("event".into(), event_name(change).into())]);
     change.now.iter().for_each(|now| output::insert_bytes(&mut object, "value", &now.value));
     object.into()

@@ -17,20 +17,20 @@ use serde_json::{Map, Value};
 use super::stderr;
 
 /// Part of the line that `serve` prints once its log is open.
-pub(crate) const LISTENS_ON: &str = "listens on";
+pub(crate) const LISTENS_ON_MESSAGE: &str = "listens on";
 
 /// Delay before retrying a write that would block.
-const RETRY_DELAY: Duration = Duration::from_millis(5);
+const OUTPUT_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Style {
+pub(crate) enum OutputStyle {
     Human,
     /// One object on one line.
     Json,
 }
 
-impl Style {
+impl OutputStyle {
     /// Prints a result. Only the closure for this style is called.
     pub(crate) fn print(
         self,
@@ -49,15 +49,15 @@ pub(crate) fn print_line(text: &str) -> io::Result<()> {
     if text.is_empty() {
         return Ok(());
     }
-    print(&[printable::text(text).as_bytes(), b"\n"])
+    write_to_stdout(&[printable::text(text).as_bytes(), b"\n"])
 }
 
 /// Prints bytes as they are, except on a terminal.
 pub(crate) fn print_bytes(bytes: &[u8]) -> io::Result<()> {
-    print(&[bytes])
+    write_to_stdout(&[bytes])
 }
 
-fn print(parts: &[&[u8]]) -> io::Result<()> {
+fn write_to_stdout(parts: &[&[u8]]) -> io::Result<()> {
     let mut out = stdout();
     let mut printed = parts.iter().try_for_each(|part| out.write_all(part));
     printed = printed.and_then(|()| out.flush());
@@ -66,7 +66,7 @@ fn print(parts: &[&[u8]]) -> io::Result<()> {
 
 /// Locks stdout, after flushing stderr to keep the two in order.
 pub(crate) fn stdout() -> Stdout {
-    stderr::flush();
+    stderr::flush_stderr();
     let out = io::stdout().lock();
     Stdout { is_terminal: out.is_terminal(), out: RetryingWriter(out) }
 }
@@ -90,9 +90,9 @@ impl Write for Stdout {
     }
 }
 
-/// How the items of a [`List`] are printed.
+/// How the items of a [`ListPrinter`] are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ListStyle {
+pub(crate) enum ListOutputStyle {
     /// One human-readable line per item.
     Human,
     /// An array within a single JSON object.
@@ -101,26 +101,26 @@ pub(crate) enum ListStyle {
     JsonLines,
 }
 
-impl From<Style> for ListStyle {
-    fn from(style: Style) -> Self {
+impl From<OutputStyle> for ListOutputStyle {
+    fn from(style: OutputStyle) -> Self {
         match style {
-            Style::Human => Self::Human,
-            Style::Json => Self::Json,
+            OutputStyle::Human => Self::Human,
+            OutputStyle::Json => Self::Json,
         }
     }
 }
 
 /// Streams items to stdout, because the whole list may not fit in memory.
-pub(crate) struct List {
+pub(crate) struct ListPrinter {
     out: BufWriter<Stdout>,
-    style: ListStyle,
+    style: ListOutputStyle,
     /// The text to write before the next JSON array element.
     before: String,
 }
 
-impl List {
+impl ListPrinter {
     /// `name` is the array's key in the JSON object.
-    pub(crate) fn new(style: ListStyle, name: &str) -> Self {
+    pub(crate) fn new(style: ListOutputStyle, name: &str) -> Self {
         Self { out: BufWriter::new(stdout()), style, before: format!("{{\"{name}\":[") }
     }
 
@@ -131,9 +131,9 @@ impl List {
         json: impl FnOnce() -> Value,
     ) -> io::Result<()> {
         match self.style {
-            ListStyle::Human => writeln!(self.out, "{}", human()),
-            ListStyle::JsonLines => writeln!(self.out, "{}", json()),
-            ListStyle::Json => {
+            ListOutputStyle::Human => writeln!(self.out, "{}", human()),
+            ListOutputStyle::JsonLines => writeln!(self.out, "{}", json()),
+            ListOutputStyle::Json => {
                 let before = std::mem::replace(&mut self.before, ",".into());
                 write!(self.out, "{before}{}", json())
             }
@@ -146,7 +146,7 @@ impl List {
 
     /// Completes the list. `fields` are added to the JSON object.
     pub(crate) fn end(mut self, fields: &[(&str, Value)]) -> io::Result<()> {
-        if self.style == ListStyle::Json {
+        if self.style == ListOutputStyle::Json {
             let before = if self.before == "," { "" } else { &self.before };
             write!(self.out, "{before}]")?;
             fields.iter().try_for_each(|(name, value)| write!(self.out, ",\"{name}\":{value}"))?;
@@ -157,7 +157,7 @@ impl List {
 
     /// Abandons an incomplete list, ending the current line so that the error object starts on a new one.
     pub(crate) fn abandon(mut self) {
-        if self.style == ListStyle::Json && self.before == "," {
+        if self.style == ListOutputStyle::Json && self.before == "," {
             // The caller reports the original failure anyway.
             let _ignored = writeln!(self.out);
         }
@@ -166,7 +166,7 @@ impl List {
 
 /// Prints a line to stderr without blocking.
 pub(crate) fn print_note(text: &str) {
-    stderr::queue_message(text, false);
+    stderr::queue_stderr_message(text, false);
 }
 
 /// A writer that retries on `WouldBlock`: another process may have made a shared pipe or terminal non-blocking.
@@ -176,7 +176,7 @@ impl<W> RetryingWriter<W> {
     fn retry<T>(&mut self, mut act: impl FnMut(&mut W) -> io::Result<T>) -> io::Result<T> {
         loop {
             match act(&mut self.0) {
-                Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(RETRY_DELAY),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(OUTPUT_RETRY_DELAY),
                 done => return done,
             }
         }
@@ -194,14 +194,14 @@ impl<W: Write> Write for RetryingWriter<W> {
 }
 
 /// A JSON object with a `key` field.
-pub(crate) fn object_with_key(key: &[u8]) -> Map<String, Value> {
+pub(crate) fn json_object_with_key(key: &[u8]) -> Map<String, Value> {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", key);
     object
 }
 
 /// Formats bytes on one line. Control characters and invalid UTF-8 get escapes that `printf %b` in bash and zsh decodes.
-pub(crate) fn escape(bytes: &[u8]) -> String {
+pub(crate) fn escape_for_terminal(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
@@ -224,7 +224,7 @@ fn push_hex_escapes(bytes: &[u8], text: &mut String) {
 }
 
 /// Formats a table. The first `left` columns are left-aligned, the others right-aligned.
-pub(crate) fn format_table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
+pub(crate) fn format_text_table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
     let cells =
         |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| printable::inline(cell).into_owned()));
     let rows = &Vec::from_iter(rows.iter().map(cells));
@@ -256,17 +256,17 @@ mod tests {
 
     #[test]
     fn a_value_that_is_not_utf_8_is_printed_as_base64_in_json() {
-        let mut object = object_with_key(b"color");
+        let mut object = json_object_with_key(b"color");
         insert_bytes(&mut object, "value", &[0xff, 0x00, b'a']);
         assert_eq!(Value::from(object).to_string(), r#"{"key":"color","value_base64":"/wBh"}"#);
     }
 
     #[test]
     fn control_characters_and_invalid_utf_8_are_escaped() {
-        assert_eq!(escape("grün".as_bytes()), "grün");
-        assert_eq!(escape(b"a\tb\nc\\d\x1b[1m"), "a\\tb\\nc\\\\d\\x1b[1m");
-        assert_eq!(escape(b"\xff\xfeok\0"), "\\xff\\xfeok\\x00");
-        assert_eq!(escape("\u{85}\r".as_bytes()), "\\xc2\\x85\\r");
+        assert_eq!(escape_for_terminal("grün".as_bytes()), "grün");
+        assert_eq!(escape_for_terminal(b"a\tb\nc\\d\x1b[1m"), "a\\tb\\nc\\\\d\\x1b[1m");
+        assert_eq!(escape_for_terminal(b"\xff\xfeok\0"), "\\xff\\xfeok\\x00");
+        assert_eq!(escape_for_terminal("\u{85}\r".as_bytes()), "\\xc2\\x85\\r");
     }
 
     #[test]
@@ -274,7 +274,10 @@ mod tests {
         let rows =
             vec![vec!["1".into(), "leader".into(), "1200".into()], vec!["2".into(), "-".into(), "7".into()]];
         let expected = "id  role    last\n1   leader  1200\n2   -          7";
-        assert_eq!(format_table(&["id", "role", "last"], &rows, 2), expected);
-        assert_eq!(format_table(&["a", "b"], &[vec!["\n".into(), "c".into()]], 2), "a       b\n\\u000a  c");
+        assert_eq!(format_text_table(&["id", "role", "last"], &rows, 2), expected);
+        assert_eq!(
+            format_text_table(&["a", "b"], &[vec!["\n".into(), "c".into()]], 2),
+            "a       b\n\\u000a  c"
+        );
     }
 }

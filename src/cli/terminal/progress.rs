@@ -12,13 +12,13 @@ use super::{output, stderr};
 use crate::cli::args::size;
 
 /// Delay before the first report, and the update interval on a terminal.
-const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between reports when stderr is not a terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(10);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum width of the status line.
-const WIDTH_MAX: u16 = 79;
-const BAR_WIDTH: usize = 20;
+const STATUS_LINE_WIDTH_MAX: u16 = 79;
+const PROGRESS_BAR_WIDTH: usize = 20;
 
 /// The one line on a terminal that is updated in place. It shows nothing if stderr is not a terminal.
 #[derive(Clone, Copy, Debug)]
@@ -40,16 +40,20 @@ impl StatusLine {
     pub(in crate::cli) fn show(self, text: &str) {
         if self.is_enabled {
             let columns = tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col);
-            let width = if columns == 0 { WIDTH_MAX } else { (columns - 1).clamp(1, WIDTH_MAX) };
+            let width = if columns == 0 {
+                STATUS_LINE_WIDTH_MAX
+            } else {
+                (columns - 1).clamp(1, STATUS_LINE_WIDTH_MAX)
+            };
             let text: String = printable::inline(text).chars().take(width.into()).collect();
-            stderr::queue_lines(format!("\r\x1b[K{text}").as_bytes());
+            stderr::queue_stderr_lines(format!("\r\x1b[K{text}").as_bytes());
         }
     }
 
     /// Like [`Self::show`], after a bar that is filled to `done` of `total`.
     pub(in crate::cli) fn show_with_bar(self, done: u64, total: u64, text: &str) {
-        let filled = (done.min(total) * BAR_WIDTH as u64 / total.max(1)) as usize;
-        self.show(&format!("{}{} {text}", "█".repeat(filled), "░".repeat(BAR_WIDTH - filled)));
+        let filled = (done.min(total) * PROGRESS_BAR_WIDTH as u64 / total.max(1)) as usize;
+        self.show(&format!("{}{} {text}", "█".repeat(filled), "░".repeat(PROGRESS_BAR_WIDTH - filled)));
     }
 
     pub(in crate::cli) fn clear(self) {
@@ -58,15 +62,15 @@ impl StatusLine {
 }
 
 /// For work that reports its own progress. Dropping it clears the progress line.
-pub(in crate::cli) struct Progress {
+pub(in crate::cli) struct ProgressReporter {
     status_line: StatusLine,
     begun: Instant,
     due: Duration,
 }
 
-impl Progress {
+impl ProgressReporter {
     pub(in crate::cli) fn new(status_line: StatusLine) -> Self {
-        Self { status_line, begun: Instant::now(), due: UPDATE_INTERVAL }
+        Self { status_line, begun: Instant::now(), due: PROGRESS_UPDATE_INTERVAL }
     }
 
     /// Prints the current activity, if a report is due.
@@ -78,45 +82,45 @@ impl Progress {
         let message = format!("raftmap: {} ({} s)", activity(), lasted.as_secs());
         if self.status_line.is_enabled {
             self.status_line.show(&message);
-            self.due = lasted + UPDATE_INTERVAL;
+            self.due = lasted + PROGRESS_UPDATE_INTERVAL;
         } else {
             output::print_note(&message);
-            self.due = lasted + LINE_INTERVAL;
+            self.due = lasted + PROGRESS_LINE_INTERVAL;
         }
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressReporter {
     fn drop(&mut self) {
         self.status_line.clear();
     }
 }
 
 /// Awaits `work`. After the first second, reports the activity that `activity` returns.
-pub(in crate::cli) async fn show_during<T>(
+pub(in crate::cli) async fn show_progress_during<T>(
     work: impl Future<Output = T>,
     activity: impl AsyncFn() -> String,
 ) -> T {
     tokio::select! {
         done = work => done,
-        never = report_forever(activity) => match never {},
+        never = report_progress_forever(activity) => match never {},
     }
 }
 
-/// Like [`show_during`], for blocking work.
-pub(in crate::cli) async fn show_during_blocking<T: Send + 'static>(
+/// Like [`show_progress_during`], for blocking work.
+pub(in crate::cli) async fn show_progress_during_blocking<T: Send + 'static>(
     activity: impl Fn() -> String,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let done = show_during(tokio::task::spawn_blocking(work), async || activity()).await;
+    let done = show_progress_during(tokio::task::spawn_blocking(work), async || activity()).await;
     done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// The latest progress that the library has reported of a backup, a check or a restore.
 #[derive(Clone, Default)]
-pub(in crate::cli) struct LatestStep(Arc<Mutex<Option<backup::Progress>>>);
+pub(in crate::cli) struct LatestBackupProgress(Arc<Mutex<Option<backup::Progress>>>);
 
-impl LatestStep {
+impl LatestBackupProgress {
     /// The function for the library to call.
     pub(in crate::cli) fn reporter(&self) -> impl Fn(backup::Progress) + Send + Sync + use<> {
         let latest = self.0.clone();
@@ -131,14 +135,14 @@ impl LatestStep {
         })
     }
 
-    /// Like [`show_during_blocking`], for work that reports its steps here.
+    /// Like [`show_progress_during_blocking`], for work that reports its steps here.
     pub(in crate::cli) async fn run_blocking<T: Send + 'static>(
         &self,
         initial_text: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        show_during_blocking(|| self.to_text(initial_text), work).await
+        show_progress_during_blocking(|| self.to_text(initial_text), work).await
     }
 }
 
@@ -148,10 +152,10 @@ pub(in crate::cli) fn with_byte_count(activity: &str, done: u64, total: Option<u
     format!("{activity}: {}{of}", size::format_bytes(done))
 }
 
-async fn report_forever(activity: impl AsyncFn() -> String) -> Infallible {
-    let mut progress = Progress::new(StatusLine::new());
+async fn report_progress_forever(activity: impl AsyncFn() -> String) -> Infallible {
+    let mut progress = ProgressReporter::new(StatusLine::new());
     loop {
-        tokio::time::sleep(UPDATE_INTERVAL).await;
+        tokio::time::sleep(PROGRESS_UPDATE_INTERVAL).await;
         let message = activity().await;
         progress.report_if_due(|| message);
     }

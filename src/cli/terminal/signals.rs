@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 /// By shell convention, a process killed by a signal exits with this plus the signal's number.
-const SIGNAL_EXIT_BASE: i32 = 128;
+const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
 /// Makes a write beyond the file size limit return an error. Once Tokio has registered a signal, it no longer kills the process.
 pub(crate) fn ignore_sigxfsz() -> io::Result<()> {
@@ -61,9 +61,9 @@ pub(crate) const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal:
 pub(crate) const SUSPEND_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// Catches the signals that a wrapper forwards to its child command, so that they do not kill the wrapper.
-pub(crate) struct SignalRelay(Vec<(Signal, tokio::signal::unix::Signal)>);
+pub(crate) struct SignalListener(Vec<(Signal, tokio::signal::unix::Signal)>);
 
-impl SignalRelay {
+impl SignalListener {
     pub(crate) fn new() -> io::Result<Self> {
         Self::of(STOP_SIGNALS.into_iter().chain([Signal::HUP, Signal::USR1, Signal::USR2, Signal::ALARM]))
     }
@@ -109,7 +109,7 @@ pub(crate) fn came_from_keyboard(signal: Signal) -> bool {
     [Signal::INT, Signal::QUIT].contains(&signal) && foreground() == Some(getpgrp())
 }
 
-pub(crate) fn name(signal: Signal) -> &'static str {
+pub(crate) fn signal_name(signal: Signal) -> &'static str {
     let names = [
         (Signal::TERM, "SIGTERM"),
         (Signal::INT, "SIGINT"),
@@ -124,7 +124,7 @@ pub(crate) fn exit_on_stop_signal() {
     if let Ok(stop_signal) = stop_signal_future() {
         tokio::spawn(async {
             stop_signal.await;
-            std::process::exit(SIGNAL_EXIT_BASE + Signal::TERM.as_raw());
+            std::process::exit(SIGNAL_EXIT_CODE_BASE + Signal::TERM.as_raw());
         });
     }
 }
@@ -146,7 +146,7 @@ fn ignored_signal_mask(status: &str) -> Option<u64> {
 }
 
 /// Sends a signal to a process. Returns `false` if the process does not exist.
-pub(crate) fn send(process: u32, signal: Signal) -> io::Result<bool> {
+pub(crate) fn send_signal(process: u32, signal: Signal) -> io::Result<bool> {
     match Pid::from_raw(process.cast_signed()).map(|process| kill_process(process, signal)) {
         Some(Ok(())) => Ok(true),
         None | Some(Err(Errno::SRCH)) => Ok(false),

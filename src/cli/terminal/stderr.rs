@@ -11,32 +11,32 @@ use std::time::Duration;
 use raftmap::printable;
 
 use super::output::RetryingWriter;
-use super::wording::translate_to_flags;
+use super::wording::replace_option_names_with_flags;
 
 /// Capacity of the queue in bytes.
-const QUEUE_BYTES_MAX: usize = 1 << 20;
+const STDERR_QUEUE_BYTES_MAX: usize = 1 << 20;
 /// How long to wait for the queue to drain before the process exits or prints its result.
-const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+const STDERR_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The log target of the command's own messages in JSON. `RAFTMAP_LOG` does not filter it.
-pub(crate) const NOTE_TARGET: &str = "raftmap::note";
+pub(crate) const NOTE_LOG_TARGET: &str = "raftmap::note";
 
-static QUEUE: Queue = Queue::new();
+static QUEUE: StderrQueue = StderrQueue::new();
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// Sends the command's own messages through the log from now on, which must write JSON.
-pub(crate) fn use_json() {
+pub(crate) fn use_json_on_stderr() {
     IS_JSON.store(true, Ordering::Relaxed);
 }
 
 /// Queues a message of the command itself, as opposed to one of the library's log.
-pub(crate) fn queue_message(text: &str, is_error: bool) {
-    let text = &*translate_to_flags(text);
+pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
+    let text = &*replace_option_names_with_flags(text);
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
-        (false, _) => queue_lines(format!("{}\n", printable::text(text)).as_bytes()),
-        (true, false) => tracing::info!(target: NOTE_TARGET, "{bare}"),
-        (true, true) => tracing::error!(target: NOTE_TARGET, "{bare}"),
+        (false, _) => queue_stderr_lines(format!("{}\n", printable::text(text)).as_bytes()),
+        (true, false) => tracing::info!(target: NOTE_LOG_TARGET, "{bare}"),
+        (true, true) => tracing::error!(target: NOTE_LOG_TARGET, "{bare}"),
     }
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn print_usage_error(text: &str) {
 }
 
 /// Queues whole lines, each with its newline, as they are: never a user's text.
-pub(crate) fn queue_lines(lines: &[u8]) {
+pub(crate) fn queue_stderr_lines(lines: &[u8]) {
     static HAS_WRITER_THREAD: OnceLock<bool> = OnceLock::new();
     let thread = || std::thread::Builder::new().name("raftmap-stderr".into());
     if *HAS_WRITER_THREAD.get_or_init(|| thread().spawn(|| QUEUE.write_forever(io::stderr())).is_ok()) {
@@ -58,13 +58,13 @@ pub(crate) fn queue_lines(lines: &[u8]) {
     }
 }
 
-/// Waits until the queue is written, for at most [`FLUSH_TIMEOUT`].
-pub(crate) fn flush() {
-    QUEUE.flush(FLUSH_TIMEOUT);
+/// Waits until the queue is written, for at most [`STDERR_FLUSH_TIMEOUT`].
+pub(crate) fn flush_stderr() {
+    QUEUE.flush(STDERR_FLUSH_TIMEOUT);
 }
 
 /// The number of lines that were dropped so far.
-pub(crate) fn dropped_lines() -> usize {
+pub(crate) fn dropped_stderr_lines() -> usize {
     QUEUE.lock().dropped
 }
 
@@ -78,17 +78,20 @@ pub(crate) fn install_panic_hook() {
         } else {
             String::new()
         };
-        queue_message(format!("thread '{}' {panic}\n{trace}", thread.name().unwrap_or("?")).trim_end(), true);
-        flush();
+        queue_stderr_message(
+            format!("thread '{}' {panic}\n{trace}", thread.name().unwrap_or("?")).trim_end(),
+            true,
+        );
+        flush_stderr();
     }));
 }
 
-/// A [`Write`] adapter for [`queue_lines`], for the log. Each write is a whole event, and becomes one line.
-pub(crate) struct LogWriter;
+/// A [`Write`] adapter for [`queue_stderr_lines`], for the log. Each write is a whole event, and becomes one line.
+pub(crate) struct StderrLogWriter;
 
-impl Write for LogWriter {
+impl Write for StderrLogWriter {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        queue_lines(log_line(&String::from_utf8_lossy(lines)).as_bytes());
+        queue_stderr_lines(format_log_line(&String::from_utf8_lossy(lines)).as_bytes());
         Ok(lines.len())
     }
 
@@ -98,17 +101,20 @@ impl Write for LogWriter {
 }
 
 /// A line feed within an event is escaped: what follows it would pass for another event.
-fn log_line(event: &str) -> String {
-    format!("{}\n", printable::inline(&translate_to_flags(event.strip_suffix('\n').unwrap_or(event))))
+fn format_log_line(event: &str) -> String {
+    format!(
+        "{}\n",
+        printable::inline(&replace_option_names_with_flags(event.strip_suffix('\n').unwrap_or(event)))
+    )
 }
 
-struct Queue {
-    state: Mutex<QueueState>,
+struct StderrQueue {
+    state: Mutex<StderrQueueState>,
     changed: Condvar,
 }
 
-struct QueueState {
-    /// At most [`QUEUE_BYTES_MAX`].
+struct StderrQueueState {
+    /// At most [`STDERR_QUEUE_BYTES_MAX`].
     waiting: Vec<u8>,
     /// Lines dropped since the last that was written.
     lost: usize,
@@ -117,19 +123,19 @@ struct QueueState {
     writing: bool,
 }
 
-impl Queue {
+impl StderrQueue {
     const fn new() -> Self {
-        let state = QueueState { waiting: Vec::new(), lost: 0, dropped: 0, writing: false };
+        let state = StderrQueueState { waiting: Vec::new(), lost: 0, dropped: 0, writing: false };
         Self { state: Mutex::new(state), changed: Condvar::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
+    fn lock(&self) -> MutexGuard<'_, StderrQueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn queue_lines(&self, lines: &[u8]) {
         let mut state = self.lock();
-        if state.waiting.len() + lines.len() <= QUEUE_BYTES_MAX {
+        if state.waiting.len() + lines.len() <= STDERR_QUEUE_BYTES_MAX {
             state.waiting.extend_from_slice(lines);
         } else {
             state.lost += count_lines(lines);
@@ -139,7 +145,7 @@ impl Queue {
     }
 
     fn flush(&self, within: Duration) {
-        let busy = |state: &mut QueueState| state.writing || !state.waiting.is_empty();
+        let busy = |state: &mut StderrQueueState| state.writing || !state.waiting.is_empty();
         drop(self.changed.wait_timeout_while(self.lock(), within, busy));
     }
 
@@ -159,7 +165,7 @@ impl Queue {
                 let message = match IS_JSON.load(Ordering::Relaxed) {
                     true => format!(
                         "{}\n",
-                        serde_json::json!({ "level": "WARN", "message": message, "target": NOTE_TARGET })
+                        serde_json::json!({ "level": "WARN", "message": message, "target": NOTE_LOG_TARGET })
                     ),
                     false => format!("raftmap: {message}\n"),
                 };
@@ -174,7 +180,7 @@ impl Queue {
 
     /// Waits for something to write.
     fn take_lines(&self) -> (Vec<u8>, usize) {
-        let idle = |state: &mut QueueState| state.waiting.is_empty();
+        let idle = |state: &mut StderrQueueState| state.waiting.is_empty();
         let waited = self.changed.wait_while(self.lock(), idle);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner);
         state.writing = true;
@@ -212,12 +218,12 @@ mod tests {
 
     #[test]
     fn a_log_event_is_one_printable_line() {
-        assert_eq!(log_line("WARN dir=a\nERROR \u{202e}\n"), "WARN dir=a\\u000aERROR \\u202e\n");
+        assert_eq!(format_log_line("WARN dir=a\nERROR \u{202e}\n"), "WARN dir=a\\u000aERROR \\u202e\n");
     }
 
     #[test]
     fn lines_are_dropped_and_counted_while_stderr_is_blocked() {
-        static STUCK: Queue = Queue::new();
+        static STUCK: StderrQueue = StderrQueue::new();
         let (go, permits) = mpsc::channel();
         let (written, lines) = mpsc::channel();
         std::thread::spawn(|| STUCK.write_forever(GatedWriter { permits, written }));
@@ -226,15 +232,15 @@ mod tests {
             std::thread::yield_now();
         }
         let line = [[b'x'; 1_023].as_slice(), b"\n"].concat();
-        for _ in 0..QUEUE_BYTES_MAX / line.len() + 7 {
+        for _ in 0..STDERR_QUEUE_BYTES_MAX / line.len() + 7 {
             STUCK.queue_lines(&line);
         }
-        assert_eq!(STUCK.lock().waiting.len(), QUEUE_BYTES_MAX);
+        assert_eq!(STUCK.lock().waiting.len(), STDERR_QUEUE_BYTES_MAX);
         assert_eq!(STUCK.lock().lost, 7);
         assert_eq!(STUCK.lock().dropped, 7);
         STUCK.flush(Duration::from_millis(1));
 
-        let all = 1 + QUEUE_BYTES_MAX / line.len() + 1;
+        let all = 1 + STDERR_QUEUE_BYTES_MAX / line.len() + 1;
         (0..all).for_each(|_| go.send(()).expect("it writes"));
         let output: Vec<String> = lines.iter().take(all).collect();
         assert_eq!(output[0], "first\n");

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 /// Each phrase of the library, and what the command says for it. A phrase comes before any that is a part of it.
-const FLAG_TRANSLATIONS: &[(&str, &str)] = &[
+const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     (
         raftmap::storage::ADVICE,
         "keep the directory as it is and do not empty it: start this member while a quorum of the others is running, and it is \
@@ -37,11 +37,11 @@ const FLAG_TRANSLATIONS: &[(&str, &str)] = &[
 ];
 
 /// A message in the command's words. JSON stays valid. Never for keys or values.
-pub(crate) fn translate_to_flags(message: &str) -> Cow<'_, str> {
+pub(crate) fn replace_option_names_with_flags(message: &str) -> Cow<'_, str> {
     if !message.contains('`') {
         return message.into();
     }
-    FLAG_TRANSLATIONS
+    OPTION_NAMES_AS_FLAGS
         .iter()
         .fold(message.to_owned(), |message, (library, command)| message.replace(library, command))
         .into()
@@ -55,9 +55,12 @@ mod tests {
 
     #[test]
     fn option_names_in_library_messages_are_translated_to_flags() {
-        assert!(translate_to_flags(&OptionsError::JoinsByTwo.to_string()).ends_with("use --max-protocol 2"));
-        for (library, command) in FLAG_TRANSLATIONS {
-            assert_eq!(translate_to_flags(library), *command);
+        assert!(
+            replace_option_names_with_flags(&OptionsError::JoinsByTwo.to_string())
+                .ends_with("use --max-protocol 2")
+        );
+        for (library, command) in OPTION_NAMES_AS_FLAGS {
+            assert_eq!(replace_option_names_with_flags(library), *command);
             assert!(!command.contains(['"', '\\']), "{command}");
         }
     }

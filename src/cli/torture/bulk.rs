@@ -11,36 +11,36 @@ use raftmap::{Clerk, Command, Error, Keys, Reads, Written};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::clients::SharedState;
+use super::clients::TortureSharedState;
 use super::cluster::outcomes;
 use super::large::TableStats;
-use super::settings::{BULK_KEYS, BULK_VALUE_MAX, SETTLE_TIMEOUT};
+use super::settings::{BULK_KEY_COUNT, BULK_VALUE_BYTES_MAX, CLUSTER_SETTLE_TIMEOUT};
 use super::stats::Problem;
-use crate::cli::random::Random;
+use crate::cli::random::SeededRandom;
 
-const WRITERS: u64 = 4;
+const BULK_WRITERS: u64 = 4;
 /// The most keys of a scan under load.
-const SCAN_KEYS: u64 = 20;
+const BULK_SCAN_KEYS: u64 = 20;
 /// Each writer overwrites so many keys at once, at this interval. A member that is away for a few seconds thus misses more than its
 /// leader keeps of the log, also on a slow machine.
-const OVERWRITE_BURST: (u64, Duration) = (64, Duration::from_secs(1));
-const DEADLINE: Duration = Duration::from_secs(3);
+const BULK_OVERWRITE_BURST: (u64, Duration) = (64, Duration::from_secs(1));
+const BULK_CALL_DEADLINE: Duration = Duration::from_secs(3);
 /// Between two operations of a writer: usually, and after a failure or during an operator mistake.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+const BULK_WRITER_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
 /// What a key holds: the value that follows from this stamp, or nothing.
 type ValueSeed = Option<u64>;
 
 /// All writers, between two cycles.
-pub(super) struct BulkWriters(Vec<Writer>);
+pub(super) struct BulkWriters(Vec<BulkWriter>);
 
 /// The writers during a cycle.
-pub(super) struct RunningBulkWriters(JoinSet<Result<Writer, Problem>>);
+pub(super) struct RunningBulkWriters(JoinSet<Result<BulkWriter, Problem>>);
 
-struct Writer {
+struct BulkWriter {
     clerk: Clerk,
-    shared: Arc<SharedState>,
-    random: Random,
+    shared: Arc<TortureSharedState>,
+    random: SeededRandom,
     model: ExpectedValues,
     burst_at: Instant,
     reads: u64,
@@ -61,32 +61,38 @@ impl BulkWriters {
     ///
     /// # Errors
     /// The cluster has not taken them in time.
-    pub(super) async fn load(clerk: &Clerk, seed: u64, shared: &Arc<SharedState>) -> Result<Self, Problem> {
-        let (slow_clerk, begun) = (clerk.with_deadline(SETTLE_TIMEOUT), Instant::now());
+    pub(super) async fn load(
+        clerk: &Clerk,
+        seed: u64,
+        shared: &Arc<TortureSharedState>,
+    ) -> Result<Self, Problem> {
+        let (slow_clerk, begun) = (clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), Instant::now());
         // The quota is that of the nodes' memory until the leader has heard of their disks.
         while let Err(error) =
-            slow_clerk.load((0..BULK_KEYS).map(|it| (bulk_key(it), bulk_value(it, 0)))).await
+            slow_clerk.load((0..BULK_KEY_COUNT).map(|it| (bulk_key(it), bulk_value(it, 0)))).await
         {
-            if begun.elapsed() > SETTLE_TIMEOUT {
+            if begun.elapsed() > CLUSTER_SETTLE_TIMEOUT {
                 return Err(format!("cannot make the map outgrow the nodes' memory: {error}"));
             }
-            sleep(PAUSE.1).await;
+            sleep(BULK_WRITER_PAUSES.1).await;
         }
-        let writer = |number: u64| Writer {
-            clerk: clerk.with_deadline(DEADLINE),
+        let writer = |number: u64| BulkWriter {
+            clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
             shared: shared.clone(),
-            random: Random::branch(seed, u64::MAX - 4 - number),
-            model: ExpectedValues::new(number * BULK_KEYS / WRITERS..(number + 1) * BULK_KEYS / WRITERS),
+            random: SeededRandom::branch(seed, u64::MAX - 4 - number),
+            model: ExpectedValues::new(
+                number * BULK_KEY_COUNT / BULK_WRITERS..(number + 1) * BULK_KEY_COUNT / BULK_WRITERS,
+            ),
             burst_at: Instant::now(),
             reads: 0,
             writes: 0,
         };
-        Ok(Self((0..WRITERS).map(writer).collect()))
+        Ok(Self((0..BULK_WRITERS).map(writer).collect()))
     }
 
     /// Overwrites, deletes and reads until the clients are told to stop.
     pub(super) fn work(self) -> RunningBulkWriters {
-        RunningBulkWriters(self.0.into_iter().map(Writer::work).collect())
+        RunningBulkWriters(self.0.into_iter().map(BulkWriter::work).collect())
     }
 
     /// Reads all keys of a healed cluster, and counts the cycle's operations.
@@ -95,7 +101,8 @@ impl BulkWriters {
     /// A key is wrong, or cannot be read.
     pub(super) async fn audit(&mut self, usage: &mut TableStats) -> Result<(), Problem> {
         for writer in &mut self.0 {
-            let (clerk, all) = (writer.clerk.with_deadline(SETTLE_TIMEOUT), writer.model.numbers.clone());
+            let (clerk, all) =
+                (writer.clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), writer.model.numbers.clone());
             let read = writer.scan(&clerk, all).await?;
             read.map_err(|error| format!("cannot read the bulk keys after healing: {error}"))?;
             usage.bulk_reads += std::mem::take(&mut writer.reads);
@@ -117,11 +124,16 @@ impl RunningBulkWriters {
     }
 }
 
-impl Writer {
+impl BulkWriter {
     async fn work(mut self) -> Result<Self, Problem> {
         while !self.shared.is_stopped() {
             let is_served = self.run_one_operation().await?.is_ok();
-            sleep(if is_served && !self.shared.is_slow() { PAUSE.0 } else { PAUSE.1 }).await;
+            sleep(if is_served && !self.shared.is_slow() {
+                BULK_WRITER_PAUSES.0
+            } else {
+                BULK_WRITER_PAUSES.1
+            })
+            .await;
         }
         Ok(self)
     }
@@ -133,13 +145,13 @@ impl Writer {
         // Any member may answer the second kind, from its own tables.
         let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.below(2) as usize]);
         match self.random.below(100) {
-            _ if self.burst_at.elapsed() > OVERWRITE_BURST.1 && !self.shared.is_slow() => {
+            _ if self.burst_at.elapsed() > BULK_OVERWRITE_BURST.1 && !self.shared.is_slow() => {
                 self.burst_at = Instant::now();
-                self.write(number..end.min(number + OVERWRITE_BURST.0), true).await
+                self.write(number..end.min(number + BULK_OVERWRITE_BURST.0), true).await
             }
             0..30 => self.write(number..number + 1, true).await,
             30..40 => self.write(number..number + 1, false).await,
-            40..50 => self.scan(&reader, number..end.min(number + SCAN_KEYS)).await,
+            40..50 => self.scan(&reader, number..end.min(number + BULK_SCAN_KEYS)).await,
             _ => match reader.get(bulk_key(number)).await {
                 Ok(found) => self.check(number, found.as_ref().map(|found| &found.value[..])).map(Ok),
                 Err(error) => Ok(Err(error)),
@@ -152,7 +164,7 @@ impl Writer {
         let stamp = puts.then(|| self.random.next());
         let send = |number| {
             let (clerk, shared) = (self.clerk.clone(), self.shared.clone());
-            async move { (number, send(&clerk, &shared, number, stamp).await) }
+            async move { (number, send_bulk_write(&clerk, &shared, number, stamp).await) }
         };
         let mut all = Ok(());
         for (number, written) in numbers.map(send).collect::<JoinSet<_>>().join_all().await {
@@ -220,10 +232,10 @@ impl ExpectedValues {
     }
 }
 
-/// An unknown outcome is retried until [`SETTLE_TIMEOUT`] after the clients were told to stop.
-async fn send(
+/// An unknown outcome is retried until [`CLUSTER_SETTLE_TIMEOUT`] after the clients were told to stop.
+async fn send_bulk_write(
     clerk: &Clerk,
-    shared: &SharedState,
+    shared: &TortureSharedState,
     number: u64,
     stamp: ValueSeed,
 ) -> raftmap::Result<Written> {
@@ -233,12 +245,12 @@ async fn send(
     };
     let mut stopped = None;
     let more = || {
-        let is_over =
-            shared.is_stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT;
-        (!is_over).then_some(DEADLINE)
+        let is_over = shared.is_stopped()
+            && stopped.get_or_insert_with(Instant::now).elapsed() > CLUSTER_SETTLE_TIMEOUT;
+        (!is_over).then_some(BULK_CALL_DEADLINE)
     };
     match clerk.write(command).await {
-        Err(Error::Unknown(pending)) => outcomes::resolve_unknown(pending, more).await,
+        Err(Error::Unknown(pending)) => outcomes::resolve_unknown_outcome(pending, more).await,
         known => known,
     }
 }
@@ -249,8 +261,8 @@ fn bulk_key(number: u64) -> String {
 
 /// Half of the values lie in a table's blocks, and the others apart from them.
 fn bulk_value(number: u64, stamp: u64) -> Vec<u8> {
-    let mut random = Random::branch(stamp, number);
-    let word_count = 1 + random.below(BULK_VALUE_MAX / 8);
+    let mut random = SeededRandom::branch(stamp, number);
+    let word_count = 1 + random.below(BULK_VALUE_BYTES_MAX / 8);
     (0..word_count).flat_map(|_| random.next().to_le_bytes()).collect()
 }
 

@@ -10,35 +10,35 @@ use raftmap::lines;
 use raftmap::{Clerk, Command, Error, Written};
 
 use super::cluster::outcomes;
-use super::ledger::{Ledger, LedgerWriteError};
-use crate::cli::random::Random;
+use super::ledger::{HistoryLedger, HistoryLedgerWriteError};
+use crate::cli::random::SeededRandom;
 use crate::cli::terminal::output;
 use crate::cli::terminal::progress::StatusLine;
 
 /// The number of keys that clients append to at a time (here called logs).
-const APPEND_KEYS: u64 = 3;
+const APPEND_KEY_COUNT: u64 = 3;
 /// Keys that clients put to, compare and read in a cycle.
-const REGISTER_KEYS: u64 = 4;
+const REGISTER_KEY_COUNT: u64 = 4;
 /// Keys that clients also delete.
-const DELETABLE_KEYS: u64 = 2;
+const DELETABLE_KEY_COUNT: u64 = 2;
 /// After about this many bytes a log continues under a new key, so that reading it stays cheap.
-const APPEND_KEY_BYTES: u64 = 2 * 1024;
+const APPENDED_BYTES_PER_KEY: u64 = 2 * 1024;
 /// The size of a put value: normally, and while the Raft logs should grow fast.
-const PUT_BYTES: (usize, usize) = (512, 6 * 1024);
+const PUT_VALUE_BYTES_RANGE: (usize, usize) = (512, 6 * 1024);
 /// The most operations that a client issues per cycle. Bounds memory, at about 100 bytes each.
-const OPERATIONS_MAX: usize = 200_000;
+const CYCLE_OPERATIONS_MAX: usize = 200_000;
 /// The deadline of a call. After it the outcome is unknown and must be resolved.
-const DEADLINE: Duration = Duration::from_secs(3);
+const CLIENT_CALL_DEADLINE: Duration = Duration::from_secs(3);
 /// A client's backoff after a failed operation.
 const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 /// The pause between a client's operations in slow mode.
-const SLOW_PAUSE: Duration = Duration::from_millis(50);
+const SLOW_MODE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The update interval of the status line.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+const THROUGHPUT_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What clients and faults share.
-pub(crate) struct SharedState {
+pub(crate) struct TortureSharedState {
     /// The zero of the run's clock.
     started: Instant,
     pub(crate) status_line: StatusLine,
@@ -49,7 +49,7 @@ pub(crate) struct SharedState {
     /// Clients pause between operations.
     slow: AtomicBool,
     /// Bytes appended to each log in this cycle, which select the key in use.
-    logs: [AtomicU64; APPEND_KEYS as usize],
+    logs: [AtomicU64; APPEND_KEY_COUNT as usize],
     /// Acknowledged writes and answered reads so far, for the status line.
     pub(crate) acked: AtomicU64,
     pub(crate) reads: AtomicU64,
@@ -59,7 +59,7 @@ pub(crate) struct SharedState {
     pub(crate) audited: AtomicU64,
 }
 
-impl SharedState {
+impl TortureSharedState {
     /// Starts the run's clock.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
@@ -92,7 +92,7 @@ impl SharedState {
         let done = || (self.acked.load(Ordering::Relaxed), self.reads.load(Ordering::Relaxed));
         let (begun, mut last, mut before) = (Instant::now(), Instant::now(), done());
         loop {
-            tokio::time::sleep(REFRESH_INTERVAL).await;
+            tokio::time::sleep(THROUGHPUT_REFRESH_INTERVAL).await;
             let (acked, reads) = done();
             let rate = (acked + reads - before.0 - before.1) as f64 / last.elapsed().as_secs_f64().max(0.001);
             (before, last) = ((acked, reads), Instant::now());
@@ -118,7 +118,7 @@ impl SharedState {
         self.large.store(large, Ordering::Relaxed);
     }
 
-    /// Switches slow mode on or off. An operator mistake mostly waits, and clients must not use up [`OPERATIONS_MAX`] meanwhile.
+    /// Switches slow mode on or off. An operator mistake mostly waits, and clients must not use up [`CYCLE_OPERATIONS_MAX`] meanwhile.
     pub(crate) fn set_slow_mode(&self, slow: bool) {
         self.slow.store(slow, Ordering::Relaxed);
     }
@@ -136,12 +136,12 @@ impl SharedState {
     }
 }
 
-pub(crate) struct Client {
+pub(crate) struct TortureClient {
     id: u32,
     clerk: Clerk,
-    random: Random,
-    shared: Arc<SharedState>,
-    ledger: Ledger,
+    random: SeededRandom,
+    shared: Arc<TortureSharedState>,
+    ledger: HistoryLedger,
     /// Operations so far, in all cycles.
     number: u32,
 }
@@ -149,25 +149,31 @@ pub(crate) struct Client {
 /// What a client did in a cycle.
 pub(crate) struct ClientCycleResult {
     /// Handed back for the next cycle.
-    pub(crate) client: Client,
+    pub(crate) client: TortureClient,
     pub(crate) history: History,
     /// Whether every operation reached the ledger.
-    pub(crate) written: Result<(), LedgerWriteError>,
+    pub(crate) written: Result<(), HistoryLedgerWriteError>,
 }
 
-impl Client {
-    pub(crate) fn new(id: u32, seed: u64, clerk: Clerk, shared: Arc<SharedState>, ledger: Ledger) -> Self {
-        let clerk = clerk.with_deadline(DEADLINE);
-        Self { id, clerk, random: Random::branch(seed, id.into()), shared, ledger, number: 0 }
+impl TortureClient {
+    pub(crate) fn new(
+        id: u32,
+        seed: u64,
+        clerk: Clerk,
+        shared: Arc<TortureSharedState>,
+        ledger: HistoryLedger,
+    ) -> Self {
+        let clerk = clerk.with_deadline(CLIENT_CALL_DEADLINE);
+        Self { id, clerk, random: SeededRandom::branch(seed, id.into()), shared, ledger, number: 0 }
     }
 
     /// Works on the cycle's keys until told to stop. Unknown outcomes are resolved for up to `timeout` after that.
     pub(crate) async fn work(mut self, cycle: u64, timeout: Duration) -> ClientCycleResult {
         let mut history = History::default();
         let mut written = Ok(());
-        while !self.shared.is_stopped() && history.len() < OPERATIONS_MAX && written.is_ok() {
+        while !self.shared.is_stopped() && history.len() < CYCLE_OPERATIONS_MAX && written.is_ok() {
             if self.shared.is_slow() {
-                tokio::time::sleep(SLOW_PAUSE).await;
+                tokio::time::sleep(SLOW_MODE_PAUSE).await;
             }
             let (key, command, call) = self.choose_operation(cycle);
             written = match command {
@@ -189,39 +195,39 @@ impl Client {
         let token = format!("c{}-{:06};", self.id, self.number);
         match self.random.below(100) {
             0..40 => {
-                let (log, bytes) = (self.random.below(APPEND_KEYS), token.len() as u64);
-                let key = log_key(cycle, log, self.shared.add_appended_bytes(log, bytes));
+                let (log, bytes) = (self.random.below(APPEND_KEY_COUNT), token.len() as u64);
+                let key = append_workload_key(cycle, log, self.shared.add_appended_bytes(log, bytes));
                 let call = Call::Append(Content::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
-                let log = self.random.below(APPEND_KEYS);
-                (log_key(cycle, log, self.shared.add_appended_bytes(log, 0)), None, Call::Get)
+                let log = self.random.below(APPEND_KEY_COUNT);
+                (append_workload_key(cycle, log, self.shared.add_appended_bytes(log, 0)), None, Call::Get)
             }
             55..85 => {
-                let key = register_key(cycle, self.random.below(REGISTER_KEYS));
+                let key = register_workload_key(cycle, self.random.below(REGISTER_KEY_COUNT));
                 self.register_operation(key, token)
             }
             _ => {
-                let key = slot_key(cycle, self.random.below(DELETABLE_KEYS));
-                self.slot_operation(key, token)
+                let key = deletable_workload_key(cycle, self.random.below(DELETABLE_KEY_COUNT));
+                self.deletable_key_operation(key, token)
             }
         }
     }
 
     fn register_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
         let large = self.shared.large.load(Ordering::Relaxed);
-        let (bytes, puts) = if large { (PUT_BYTES.1, 8) } else { (PUT_BYTES.0, 5) };
+        let (bytes, puts) = if large { (PUT_VALUE_BYTES_RANGE.1, 8) } else { (PUT_VALUE_BYTES_RANGE.0, 5) };
         let value = format!("{token:.<bytes$}");
         match self.random.below(10) {
-            chance if chance < puts => put(key, value),
+            chance if chance < puts => put_operation(key, value),
             _ => (key, None, Call::Get),
         }
     }
 
-    fn slot_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
+    fn deletable_key_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
         match self.random.below(10) {
-            0..3 => put(key, token),
+            0..3 => put_operation(key, token),
             3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), Call::Delete),
             5..7 => {
                 // Put if absent: the reply shows whether another client was first.
@@ -241,7 +247,7 @@ impl Client {
         command: Command,
         call: Call,
         timeout: Duration,
-    ) -> Result<(), LedgerWriteError> {
+    ) -> Result<(), HistoryLedgerWriteError> {
         let mut operation = self.operation(history, &key, call);
         let value = outcomes::written_value(&command);
         self.ledger.append_and_sync(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
@@ -256,7 +262,7 @@ impl Client {
         Ok(())
     }
 
-    async fn read(&mut self, history: &mut History, key: String) -> Result<(), LedgerWriteError> {
+    async fn read(&mut self, history: &mut History, key: String) -> Result<(), HistoryLedgerWriteError> {
         let mut operation = self.operation(history, &key, Call::Get);
         let Ok((index, found)) = self.clerk.get_with_index(&key).await else {
             history.push(operation);
@@ -266,7 +272,7 @@ impl Client {
         operation.outcome = Outcome::Done {
             returned_ns: self.shared.elapsed_ns(),
             index,
-            reply: outcomes::read_reply(found.as_ref()),
+            reply: outcomes::history_reply_of_read(found.as_ref()),
         };
         history.push(operation);
         self.shared.reads.fetch_add(1, Ordering::Relaxed);
@@ -291,43 +297,43 @@ impl Client {
         let more = || {
             let over =
                 self.shared.is_stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > timeout;
-            (!over).then_some(DEADLINE)
+            (!over).then_some(CLIENT_CALL_DEADLINE)
         };
         let known = match result {
-            Err(Error::Unknown(pending)) => outcomes::resolve_unknown(pending, more).await,
+            Err(Error::Unknown(pending)) => outcomes::resolve_unknown_outcome(pending, more).await,
             known => known,
         };
         if matches!(known, Err(Error::Unknown(_))) {
             self.shared.unresolved.fetch_add(1, Ordering::Relaxed);
         }
-        outcomes::write_outcome(&known, self.shared.elapsed_ns())
+        outcomes::history_outcome_of_write(&known, self.shared.elapsed_ns())
     }
 }
 
-fn put(key: String, value: String) -> (String, Option<Command>, Call) {
+fn put_operation(key: String, value: String) -> (String, Option<Command>, Call) {
     let call = Call::Put(Content::of(value.as_bytes()));
     (key.clone(), Some(Command::Put { key: key.into(), value: value.into() }), call)
 }
 
 /// All keys of a cycle begin with this.
-pub(crate) fn cycle_prefix(cycle: u64) -> String {
+pub(crate) fn cycle_key_prefix(cycle: u64) -> String {
     format!("cycle-{cycle:05}/")
 }
 
-/// The cycle of a key that starts with a [`cycle_prefix`]; 0 for any other key.
-pub(crate) fn cycle_of(key: &[u8]) -> u64 {
+/// The cycle of a key that starts with a [`cycle_key_prefix`]; 0 for any other key.
+pub(crate) fn torture_cycle_of_key(key: &[u8]) -> u64 {
     let key = std::str::from_utf8(key).ok().and_then(|key| key.strip_prefix("cycle-"));
     key.and_then(|key| key.split_once('/')?.0.parse().ok()).unwrap_or(0)
 }
 
-fn log_key(cycle: u64, log: u64, bytes: u64) -> String {
-    format!("{}log-{log}/{:05}", cycle_prefix(cycle), bytes / APPEND_KEY_BYTES)
+fn append_workload_key(cycle: u64, log: u64, bytes: u64) -> String {
+    format!("{}log-{log}/{:05}", cycle_key_prefix(cycle), bytes / APPENDED_BYTES_PER_KEY)
 }
 
-fn register_key(cycle: u64, number: u64) -> String {
-    format!("{}register-{number}", cycle_prefix(cycle))
+fn register_workload_key(cycle: u64, number: u64) -> String {
+    format!("{}register-{number}", cycle_key_prefix(cycle))
 }
 
-fn slot_key(cycle: u64, number: u64) -> String {
-    format!("{}slot-{number}", cycle_prefix(cycle))
+fn deletable_workload_key(cycle: u64, number: u64) -> String {
+    format!("{}slot-{number}", cycle_key_prefix(cycle))
 }

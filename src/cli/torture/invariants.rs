@@ -8,13 +8,13 @@ use std::ops::Range;
 
 use super::stats::Problem;
 
-pub(super) const ACCOUNTS: usize = 4;
+pub(super) const BANK_ACCOUNT_COUNT: usize = 4;
 
-pub(super) type Balances = [i64; ACCOUNTS];
+pub(super) type Balances = [i64; BANK_ACCOUNT_COUNT];
 
 /// A committed transaction.
 #[derive(Clone, Debug)]
-pub(super) struct Transfer {
+pub(super) struct BankTransfer {
     pub(super) version: u64,
     pub(super) moved: Balances,
     /// From invocation to response, in nanoseconds since the start of the run.
@@ -23,7 +23,7 @@ pub(super) struct Transfer {
 
 /// All account balances, as seen by one read, mirror or watch.
 #[derive(Clone, Debug)]
-pub(super) struct BalanceView {
+pub(super) struct ObservedBalances {
     pub(super) by: &'static str,
     pub(super) index: u64,
     pub(super) balances: Balances,
@@ -35,7 +35,7 @@ pub(super) struct BalanceView {
 
 /// One increment of the counter under the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LockedIncrement {
+pub(super) struct IncrementUnderLock {
     pub(super) version: u64,
     pub(super) token: u64,
     pub(super) written: i64,
@@ -43,19 +43,19 @@ pub(super) struct LockedIncrement {
 
 /// The observations of one cycle.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Observations {
-    pub(super) transfers: Vec<Transfer>,
-    pub(super) views: Vec<BalanceView>,
+pub(super) struct WorkloadObservations {
+    pub(super) transfers: Vec<BankTransfer>,
+    pub(super) views: Vec<ObservedBalances>,
     /// Each watch event as `previous..index`: the watch claims that nothing changed in between.
     pub(super) events: Vec<Range<u64>>,
-    pub(super) counts: Vec<LockedIncrement>,
+    pub(super) counts: Vec<IncrementUnderLock>,
     /// Keys that were seen to expire on time.
     pub(super) expiries: u64,
     /// The sums to which acknowledged transactions have incremented the hot key.
     pub(super) increments: std::collections::BTreeSet<i64>,
 }
 
-impl Observations {
+impl WorkloadObservations {
     /// The number of observations to check, by name.
     pub(super) fn sizes(&self) -> [(&'static str, u64); 6] {
         let [transfers, views, events, counts] =
@@ -75,7 +75,7 @@ impl Observations {
     pub(super) fn check(mut self) -> Result<(), Problem> {
         self.transfers.sort_by_key(|transfer| transfer.version);
         self.counts.sort();
-        let states = self.replay()?;
+        let states = self.replay_transfers()?;
         self.views.iter().try_for_each(|view| self.check_view(&states, view))?;
         for Range { start: after, end: reported } in &self.events {
             let next = states.range(after + 1..).next().map(|(version, _)| version);
@@ -85,7 +85,7 @@ impl Observations {
                 ));
             }
         }
-        let mut before = LockedIncrement { version: 0, token: 0, written: 0 };
+        let mut before = IncrementUnderLock { version: 0, token: 0, written: 0 };
         for count in self.counts {
             if count.written != before.written + 1 || count.token <= before.token {
                 return Err(format!(
@@ -97,7 +97,7 @@ impl Observations {
         Ok(())
     }
 
-    fn replay(&self) -> Result<BTreeMap<u64, Balances>, Problem> {
+    fn replay_transfers(&self) -> Result<BTreeMap<u64, Balances>, Problem> {
         let (mut states, mut balances, mut called) = (BTreeMap::new(), Balances::default(), 0);
         for transfer in &self.transfers {
             balances.iter_mut().zip(transfer.moved).for_each(|(balance, by)| *balance += by);
@@ -111,8 +111,8 @@ impl Observations {
         Ok(states)
     }
 
-    fn check_view(&self, states: &BTreeMap<u64, Balances>, view: &BalanceView) -> Result<(), Problem> {
-        let BalanceView { by, index, balances, as_of, at_least } = view;
+    fn check_view(&self, states: &BTreeMap<u64, Balances>, view: &ObservedBalances) -> Result<(), Problem> {
+        let ObservedBalances { by, index, balances, as_of, at_least } = view;
         let state = states.range(..=index).next_back().map(|(_, state)| *state).unwrap_or_default();
         if state != *balances {
             return Err(format!(
@@ -133,11 +133,11 @@ impl Observations {
 mod tests {
     use super::*;
 
-    fn consistent_observations() -> Observations {
-        let transfer = |version, time| Transfer { version, moved: [-1, 1, 0, 0], time };
-        Observations {
+    fn consistent_observations() -> WorkloadObservations {
+        let transfer = |version, time| BankTransfer { version, moved: [-1, 1, 0, 0], time };
+        WorkloadObservations {
             transfers: vec![transfer(5, 10..20), transfer(8, 30..40)],
-            views: vec![BalanceView {
+            views: vec![ObservedBalances {
                 by: "a read",
                 index: 6,
                 balances: [-1, 1, 0, 0],
@@ -146,17 +146,17 @@ mod tests {
             }],
             events: vec![2..5, 5..8],
             counts: vec![
-                LockedIncrement { version: 7, token: 3, written: 1 },
-                LockedIncrement { version: 9, token: 4, written: 2 },
+                IncrementUnderLock { version: 7, token: 3, written: 1 },
+                IncrementUnderLock { version: 9, token: 4, written: 2 },
             ],
-            ..Observations::default()
+            ..WorkloadObservations::default()
         }
     }
 
     #[test]
     fn each_planted_inconsistency_in_the_observations_is_detected() {
         assert_eq!(consistent_observations().check(), Ok(()));
-        let check = |message: &str, corrupt: fn(&mut Observations)| {
+        let check = |message: &str, corrupt: fn(&mut WorkloadObservations)| {
             let mut observations = consistent_observations();
             corrupt(&mut observations);
             assert!(

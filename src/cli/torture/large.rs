@@ -5,20 +5,20 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use super::cluster::nodes::Nodes;
-use super::settings::{MEMORY_LARGE, MEMORY_SMALL};
-use crate::cli::random::Random;
+use super::cluster::nodes::NodeProcesses;
+use super::settings::{LARGE_NODE_MEMORY_LIMIT, SMALL_NODE_MEMORY_LIMITS};
+use crate::cli::random::SeededRandom;
 
 /// Draws the memory of each machine. The draws have a random stream of their own, so they change no fault.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeMemories {
-    random: Random,
+pub(crate) struct NodeMemoryLimits {
+    random: SeededRandom,
     memories: BTreeMap<u64, u64>,
 }
 
-impl NodeMemories {
+impl NodeMemoryLimits {
     pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
-        let mut drawn = Self { random: Random::branch(seed, u64::MAX - 3), memories: BTreeMap::new() };
+        let mut drawn = Self { random: SeededRandom::branch(seed, u64::MAX - 3), memories: BTreeMap::new() };
         ids.iter().for_each(|id| drawn.redraw(*id));
         drawn
     }
@@ -27,10 +27,13 @@ impl NodeMemories {
     pub(crate) fn redraw(&mut self, id: u64) {
         self.memories.remove(&id);
         let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
-        let small: Vec<u64> = MEMORY_SMALL.into_iter().filter(is_free).collect();
-        let is_roomy = self.random.below(6) == 0 && is_free(&MEMORY_LARGE);
+        let small: Vec<u64> = SMALL_NODE_MEMORY_LIMITS.into_iter().filter(is_free).collect();
+        let is_roomy = self.random.below(6) == 0 && is_free(&LARGE_NODE_MEMORY_LIMIT);
         let small = small.get(self.random.below(small.len() as u64) as usize).copied();
-        self.memories.insert(id, if is_roomy { MEMORY_LARGE } else { small.unwrap_or(MEMORY_SMALL[0]) });
+        self.memories.insert(
+            id,
+            if is_roomy { LARGE_NODE_MEMORY_LIMIT } else { small.unwrap_or(SMALL_NODE_MEMORY_LIMITS[0]) },
+        );
     }
 
     pub(crate) fn memory(&self, id: u64) -> Option<u64> {
@@ -40,7 +43,7 @@ impl NodeMemories {
 
 /// What a node with these counters holds of its map in memory, and the bound on that, if it exceeds the bound: half of the node's
 /// memory. The bulk alone is larger than that on the smallest nodes.
-pub(crate) fn excess_in_memory(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
+pub(crate) fn map_bytes_over_memory_limit(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
     let of = |name: &str| counters.get(name).copied().unwrap_or(0);
     let held = match of("map_tables_now") {
         0 => of("map_used_bytes_now"),
@@ -51,7 +54,7 @@ pub(crate) fn excess_in_memory(counters: &BTreeMap<String, u64>) -> Option<(u64,
 }
 
 /// The counters of the nodes that the report has: each with its name in JSON, and its label in the text.
-const COUNTERS: [(&str, &str, &str); 5] = [
+const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
     ("map_tables_written", "written_min", "written"),
     ("map_table_merges", "merges_min", "merges"),
     ("map_cold_reads", "cold_reads_min", "cold reads"),
@@ -62,10 +65,10 @@ const COUNTERS: [(&str, &str, &str); 5] = [
 /// What the nodes have done with tables. The counts are lower bounds: a killed node takes its latest ones along.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TableStats {
-    /// The sums of [`COUNTERS`].
-    counts: [u64; COUNTERS.len()],
+    /// The sums of [`REPORTED_TABLE_COUNTERS`].
+    counts: [u64; REPORTED_TABLE_COUNTERS.len()],
     /// Each node's process, and its counts at the latest look.
-    latest: BTreeMap<u64, (Option<u32>, [u64; COUNTERS.len()])>,
+    latest: BTreeMap<u64, (Option<u32>, [u64; REPORTED_TABLE_COUNTERS.len()])>,
     /// The cycles at whose end members with tables were compared with one without.
     pub(crate) mixed_cycles: u64,
     /// The reads of bulk keys that were checked, and the acknowledged writes.
@@ -79,10 +82,10 @@ pub(crate) struct TableStats {
 
 impl TableStats {
     /// Adds what the nodes have counted since the last look. Returns how many of them have tables.
-    pub(crate) async fn sample_counters(&mut self, nodes: &Nodes) -> usize {
+    pub(crate) async fn sample_counters(&mut self, nodes: &NodeProcesses) -> usize {
         let all = nodes.counters().await;
         for (id, counters) in &all {
-            let counts = COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
+            let counts = REPORTED_TABLE_COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
             self.add(*id, nodes.pid(*id), counts);
         }
         all.values()
@@ -90,7 +93,12 @@ impl TableStats {
             .count()
     }
 
-    pub(super) fn add(&mut self, id: u64, process: Option<u32>, counts: [u64; COUNTERS.len()]) {
+    pub(super) fn add(
+        &mut self,
+        id: u64,
+        process: Option<u32>,
+        counts: [u64; REPORTED_TABLE_COUNTERS.len()],
+    ) {
         let latest = self.latest.insert(id, (process, counts)).filter(|(earlier, _)| *earlier == process);
         let before = latest.map(|(_, counts)| counts).unwrap_or_default();
         for ((sum, now), before) in self.counts.iter_mut().zip(counts).zip(before) {
@@ -111,14 +119,20 @@ impl TableStats {
             "damage_found": self.damage_found,
             "damage_repaired": self.damage_repaired,
         });
-        COUNTERS.iter().zip(self.counts).for_each(|((_, name, _), count)| all[name] = count.into());
+        REPORTED_TABLE_COUNTERS
+            .iter()
+            .zip(self.counts)
+            .for_each(|((_, name, _), count)| all[name] = count.into());
         all
     }
 }
 
 impl fmt::Display for TableStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = COUNTERS.iter().zip(self.counts).map(|((.., label), count)| format!("{count} {label}"));
+        let counts = REPORTED_TABLE_COUNTERS
+            .iter()
+            .zip(self.counts)
+            .map(|((.., label), count)| format!("{count} {label}"));
         writeln!(f, "tables      at least {}", counts.collect::<Vec<_>>().join(", "))?;
         let Self { mixed_cycles, bulk_reads, bulk_writes, damaged, damage_found, damage_repaired, .. } = self;
         writeln!(f, "            {damaged} damaged, {damage_found} found, {damage_repaired} repaired")?;
@@ -140,8 +154,9 @@ mod tests {
     fn drawn_node_memories_differ_and_at_most_one_holds_the_whole_map() {
         let mut with_roomy = 0;
         for seed in 0..100 {
-            let mut memories = NodeMemories::new(seed, &[1, 2, 3]);
-            with_roomy += u64::from(memories.memories.values().any(|memory| *memory == MEMORY_LARGE));
+            let mut memories = NodeMemoryLimits::new(seed, &[1, 2, 3]);
+            with_roomy +=
+                u64::from(memories.memories.values().any(|memory| *memory == LARGE_NODE_MEMORY_LIMIT));
             for id in [2, 1, 3, 3, 1] {
                 assert_eq!(memories.memories.values().collect::<BTreeSet<_>>().len(), 3, "{memories:?}");
                 memories.redraw(id);
@@ -154,7 +169,7 @@ mod tests {
     fn a_map_above_half_of_a_nodes_memory_is_reported_as_excess() {
         let excess = |counters: &[(&str, u64)]| {
             let all = counters.iter().chain(&[("node_memory_bytes_now", 16), ("map_used_bytes_now", 12)]);
-            excess_in_memory(&all.map(|(name, count)| (name.to_string(), *count)).collect())
+            map_bytes_over_memory_limit(&all.map(|(name, count)| (name.to_string(), *count)).collect())
         };
         assert_eq!(excess(&[]), Some((12, 8)));
         let with_tables =

@@ -16,29 +16,29 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc, oneshot};
 
 /// The capacity of the line queue. Senders wait while it is full.
-const QUEUED_LINES_MAX: usize = 4_096;
+const LEDGER_QUEUED_LINES_MAX: usize = 4_096;
 
-/// The ledger file cannot be written. [`LedgerThread::finish`] returns the cause.
+/// The ledger file cannot be written. [`HistoryLedgerThread::finish`] returns the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LedgerWriteError;
+pub(crate) struct HistoryLedgerWriteError;
 
 /// A handle for appending lines. The default discards them. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ledger(Option<mpsc::Sender<Entry>>);
+pub(crate) struct HistoryLedger(Option<mpsc::Sender<QueuedLedgerLine>>);
 
 #[derive(Debug)]
-struct Entry {
+struct QueuedLedgerLine {
     line: String,
     synced: Option<oneshot::Sender<()>>,
 }
 
 /// The writer thread, if there is a ledger.
 #[derive(Debug, Default)]
-pub(crate) struct LedgerThread(Option<JoinHandle<io::Result<()>>>);
+pub(crate) struct HistoryLedgerThread(Option<JoinHandle<io::Result<()>>>);
 
-impl Ledger {
+impl HistoryLedger {
     /// Creates a ledger at `path`, which must not exist.
-    pub(crate) fn create(path: &Path) -> io::Result<(Self, LedgerThread)> {
+    pub(crate) fn create(path: &Path) -> io::Result<(Self, HistoryLedgerThread)> {
         let file = OpenOptions::new().create_new(true).append(true).open(path)?;
         // Sync the directory, so that the file's name survives a power cut.
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
@@ -48,34 +48,40 @@ impl Ledger {
     }
 
     /// Creates a ledger in an open file.
-    pub(crate) fn in_file(file: File) -> io::Result<(Self, LedgerThread)> {
-        let (sender, receiver) = mpsc::channel(QUEUED_LINES_MAX);
+    pub(crate) fn in_file(file: File) -> io::Result<(Self, HistoryLedgerThread)> {
+        let (sender, receiver) = mpsc::channel(LEDGER_QUEUED_LINES_MAX);
         let syncs = file.metadata()?.is_file();
         let thread = std::thread::Builder::new().name("raftmap-ledger".into());
-        let thread = thread.spawn(move || write(file, syncs, receiver))?;
-        Ok((Self(Some(sender)), LedgerThread(Some(thread))))
+        let thread = thread.spawn(move || run_ledger_writer(file, syncs, receiver))?;
+        Ok((Self(Some(sender)), HistoryLedgerThread(Some(thread))))
     }
 
     /// Appends a line and waits until it is synced.
     pub(crate) async fn append_and_sync(
         &self,
         line: impl FnOnce() -> String,
-    ) -> Result<(), LedgerWriteError> {
+    ) -> Result<(), HistoryLedgerWriteError> {
         let Some(thread) = &self.0 else { return Ok(()) };
         let (sender, done) = oneshot::channel();
-        thread.send(Entry { line: line(), synced: Some(sender) }).await.map_err(|_| LedgerWriteError)?;
-        done.await.map_err(|_| LedgerWriteError)
+        thread
+            .send(QueuedLedgerLine { line: line(), synced: Some(sender) })
+            .await
+            .map_err(|_| HistoryLedgerWriteError)?;
+        done.await.map_err(|_| HistoryLedgerWriteError)
     }
 
     /// Queues a line without waiting for its write and sync.
-    pub(crate) async fn append(&self, line: impl FnOnce() -> String) -> Result<(), LedgerWriteError> {
+    pub(crate) async fn append(&self, line: impl FnOnce() -> String) -> Result<(), HistoryLedgerWriteError> {
         let Some(thread) = &self.0 else { return Ok(()) };
-        thread.send(Entry { line: line(), synced: None }).await.map_err(|_| LedgerWriteError)
+        thread
+            .send(QueuedLedgerLine { line: line(), synced: None })
+            .await
+            .map_err(|_| HistoryLedgerWriteError)
     }
 }
 
-impl LedgerThread {
-    /// Waits until all lines are written and synced. Every [`Ledger`] must have been dropped.
+impl HistoryLedgerThread {
+    /// Waits until all lines are written and synced. Every [`HistoryLedger`] must have been dropped.
     pub(crate) fn finish(self) -> io::Result<()> {
         let Some(thread) = self.0 else { return Ok(()) };
         thread.join().unwrap_or_else(|_| Err(io::Error::other("the ledger's thread panicked")))
@@ -84,22 +90,22 @@ impl LedgerThread {
 
 /// Writes until all senders are dropped. After an error no more lines are accepted, because a later sync would not cover the
 /// failed bytes. The channel closes before the waiters are notified, so that they cannot queue another line.
-fn write(file: File, syncs: bool, mut lines: mpsc::Receiver<Entry>) -> io::Result<()> {
+fn run_ledger_writer(file: File, syncs: bool, mut lines: mpsc::Receiver<QueuedLedgerLine>) -> io::Result<()> {
     let mut waiting = Vec::new();
-    let written = write_all(file, syncs, &mut lines, &mut waiting);
+    let written = write_queued_ledger_lines(file, syncs, &mut lines, &mut waiting);
     lines.close();
     written
 }
 
-fn write_all(
+fn write_queued_ledger_lines(
     mut file: File,
     syncs: bool,
-    lines: &mut mpsc::Receiver<Entry>,
+    lines: &mut mpsc::Receiver<QueuedLedgerLine>,
     waiting: &mut Vec<oneshot::Sender<()>>,
 ) -> io::Result<()> {
     let mut text = String::new();
     while let Some(first) = lines.blocking_recv() {
-        let more = std::iter::from_fn(|| lines.try_recv().ok()).take(QUEUED_LINES_MAX);
+        let more = std::iter::from_fn(|| lines.try_recv().ok()).take(LEDGER_QUEUED_LINES_MAX);
         for entry in std::iter::once(first).chain(more) {
             text.push_str(&entry.line);
             text.push('\n');
@@ -125,21 +131,21 @@ mod tests {
     use raftmap::{Clerk, ConnectOptions};
 
     use super::*;
-    use crate::cli::random::Random;
-    use crate::cli::torture::clients::{Client, SharedState};
+    use crate::cli::random::SeededRandom;
+    use crate::cli::torture::clients::{TortureClient, TortureSharedState};
 
     #[tokio::test]
     async fn a_ledger_line_is_in_the_file_when_its_sync_returns() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("history.jsonl");
-        let (ledger, thread) = Ledger::create(&path).expect("a ledger");
+        let (ledger, thread) = HistoryLedger::create(&path).expect("a ledger");
         ledger.append_and_sync(|| "one".into()).await.expect("synced");
         assert_eq!(std::fs::read_to_string(&path).expect("readable"), "one\n");
         ledger.append(|| "two".into()).await.expect("written");
         drop(ledger);
         thread.finish().expect("no error");
         assert_eq!(std::fs::read_to_string(&path).expect("readable"), "one\ntwo\n");
-        assert!(Ledger::create(&path).is_err(), "an older run's ledger is not written over");
+        assert!(HistoryLedger::create(&path).is_err(), "an older run's ledger is not written over");
     }
 
     /// Asserts that two appends and the writer thread all fail, on a device that refuses writes or syncs.
@@ -147,11 +153,11 @@ mod tests {
         let file = OpenOptions::new().append(true).open(device).expect("a device");
         let (sender, receiver) = mpsc::channel(8);
         let (ledger, thread) = (
-            Ledger(Some(sender)),
-            LedgerThread(Some(std::thread::spawn(move || write(file, true, receiver)))),
+            HistoryLedger(Some(sender)),
+            HistoryLedgerThread(Some(std::thread::spawn(move || run_ledger_writer(file, true, receiver)))),
         );
-        assert_eq!(ledger.append_and_sync(|| "one".into()).await, Err(LedgerWriteError), "{device}");
-        assert_eq!(ledger.append(|| "two".into()).await, Err(LedgerWriteError), "{device}");
+        assert_eq!(ledger.append_and_sync(|| "one".into()).await, Err(HistoryLedgerWriteError), "{device}");
+        assert_eq!(ledger.append(|| "two".into()).await, Err(HistoryLedgerWriteError), "{device}");
         assert!(thread.finish().is_err(), "{device}");
     }
 
@@ -159,7 +165,7 @@ mod tests {
     async fn a_ledger_on_a_device_skips_the_sync_and_fails_if_the_device_is_full() {
         for (device, takes) in [("/dev/null", true), ("/dev/full", false)] {
             let file = OpenOptions::new().append(true).open(device).expect("a device");
-            let (ledger, thread) = Ledger::in_file(file).expect("a ledger");
+            let (ledger, thread) = HistoryLedger::in_file(file).expect("a ledger");
             assert_eq!(ledger.append_and_sync(|| "one".into()).await.is_ok(), takes, "{device}");
             drop(ledger);
             assert_eq!(thread.finish().is_ok(), takes, "{device}");
@@ -185,10 +191,10 @@ mod tests {
         let address = server.local_addr().expect("bound");
         let clerk = Clerk::connect(&[address], &ConnectOptions::default()).expect("a clerk");
         // A client of this seed begins with a write.
-        let seed = (0..).find(|seed| Random::branch(*seed, 1).below(100) == 0).expect("a seed");
-        let shared = SharedState::new();
+        let seed = (0..).find(|seed| SeededRandom::branch(*seed, 1).below(100) == 0).expect("a seed");
+        let shared = TortureSharedState::new();
         shared.begin_cycle();
-        let client = Client::new(1, seed, clerk, shared, Ledger(Some(sender)));
+        let client = TortureClient::new(1, seed, clerk, shared, HistoryLedger(Some(sender)));
         let working = tokio::spawn(client.work(1, Duration::ZERO));
 
         let entry = receiver.recv().await.expect("a line");

@@ -31,13 +31,13 @@ use tokio::sync::watch;
 use self::catalogue::FaultKind;
 use self::cluster::directory::RunDirectory;
 use self::cluster::nodes::PeerFlags;
-use self::ledger::Ledger;
-use self::report::Report;
-use self::run::{RunParameters, TortureRun};
-use self::totals::Totals;
-use super::exit::{Exit, Failure, Outcome, chain};
+use self::ledger::HistoryLedger;
+use self::report::TortureReport;
+use self::run::{TortureParameters, TortureRun};
+use self::totals::TortureTotals;
+use super::exit::{CliExitCode, CliFailure, Outcome, chain};
 use super::random::random_seed;
-use super::terminal::output::{self, Style};
+use super::terminal::output::{self, OutputStyle};
 use super::terminal::signals;
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -46,11 +46,11 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 const DEFAULT_FAULT_KINDS: [FaultKind; 4] =
     [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk];
 /// Without `--faults`, runs of at least this length also include operator mistakes. One mistake may take longer than a shorter run.
-const OPERATOR_FAULTS_FROM: Duration = Duration::from_secs(60);
+const RUN_LENGTH_FOR_OPERATOR_FAULTS: Duration = Duration::from_secs(60);
 /// The ledger's default file name in the run's directory.
 const HISTORY_FILE: &str = "history.jsonl";
 
-const HELP: &str = "\
+const TORTURE_HELP: &str = "\
 Runs cycles of 20 to 50 s. Each injects faults chosen by the seed, heals them, and checks: one leader, equal replicas,
 every call resolved, memory and disk within bounds, and a linearizable history in which every acknowledged write took
 effect exactly once. Needs no privileges: built-in UDP relays cut links (also one way) and delay, drop, duplicate and
@@ -84,10 +84,10 @@ Examples:
 
 /// Run a cluster under every fault that needs no privileges, and check for lost or duplicated writes and stale reads.
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = TORTURE_HELP)]
+pub(crate) struct TortureArgs {
     /// Number of nodes: 3 or 5
-    #[arg(long, default_value_t = 3, value_parser = parse_nodes)]
+    #[arg(long, default_value_t = 3, value_parser = parse_node_count)]
     nodes: u64,
     /// Duration in minutes; fractions are allowed
     #[arg(long, value_name = "N", default_value = "2", value_parser = parse_minutes)]
@@ -118,7 +118,7 @@ pub(crate) struct Args {
     keep: bool,
 }
 
-fn parse_nodes(text: &str) -> Result<u64, String> {
+fn parse_node_count(text: &str) -> Result<u64, String> {
     match text {
         "3" => Ok(3),
         "5" => Ok(5),
@@ -127,11 +127,11 @@ fn parse_nodes(text: &str) -> Result<u64, String> {
 }
 
 /// From just long enough for one fault of each kind up to a week.
-const MINUTES_RANGE: std::ops::RangeInclusive<f64> = 0.2..=10_080.0;
+const RUN_MINUTES_RANGE: std::ops::RangeInclusive<f64> = 0.2..=10_080.0;
 
 fn parse_minutes(text: &str) -> Result<Duration, String> {
-    let (least, most) = (MINUTES_RANGE.start(), MINUTES_RANGE.end());
-    let minutes = text.parse::<f64>().ok().filter(|minutes| MINUTES_RANGE.contains(minutes));
+    let (least, most) = (RUN_MINUTES_RANGE.start(), RUN_MINUTES_RANGE.end());
+    let minutes = text.parse::<f64>().ok().filter(|minutes| RUN_MINUTES_RANGE.contains(minutes));
     minutes
         .map(|minutes| Duration::from_secs_f64(minutes * 60.0))
         .ok_or_else(|| format!("`{text}` is not a number from {least} to {most}"))
@@ -146,67 +146,67 @@ fn fault_kind_parser() -> impl TypedValueParser<Value = Option<FaultKind>> {
     PossibleValuesParser::new(values).map(|name| FaultKind::from_str(&name, false).ok())
 }
 
-impl Args {
-    fn fault_kinds(&self) -> Result<BTreeSet<FaultKind>, Failure> {
+impl TortureArgs {
+    fn fault_kinds(&self) -> Result<BTreeSet<FaultKind>, CliFailure> {
         if self.faults.is_empty() {
             let (mistake, damage) = (
-                (self.minutes >= OPERATOR_FAULTS_FROM).then_some(FaultKind::Operator),
+                (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(FaultKind::Operator),
                 self.large.then_some(FaultKind::Damage),
             );
             return Ok(DEFAULT_FAULT_KINDS.into_iter().chain(mistake).chain(damage).collect());
         }
         let named = self.faults.strip_suffix(&[None]).unwrap_or(&self.faults);
         if named.is_empty() || named.contains(&None) {
-            return Err(Failure::usage("--faults has an empty item"));
+            return Err(CliFailure::usage("--faults has an empty item"));
         }
         let fault_kinds: BTreeSet<FaultKind> = named.iter().flatten().copied().collect();
         if fault_kinds.len() != named.len() {
-            return Err(Failure::usage("--faults names a kind twice: name each once"));
+            return Err(CliFailure::usage("--faults names a kind twice: name each once"));
         }
         Ok(fault_kinds)
     }
 
-    fn history_path(&self, directory: &RunDirectory) -> Result<PathBuf, Failure> {
+    fn history_path(&self, directory: &RunDirectory) -> Result<PathBuf, CliFailure> {
         let Some(path) = &self.history else { return Ok(directory.path().join(HISTORY_FILE)) };
         if path.exists() {
             let message = format!(
                 "--history {} exists: name a new file, a ledger is never overwritten",
                 path.display()
             );
-            return Err(Failure::usage(message));
+            return Err(CliFailure::usage(message));
         }
         Ok(path.clone())
     }
 
     /// The seed from `--seed`, else the tally's next seed, else a random one.
-    fn seed(&self) -> Result<u64, Failure> {
+    fn seed(&self) -> Result<u64, CliFailure> {
         let Some(path) = &self.tally else { return Ok(self.seed.unwrap_or_else(random_seed)) };
-        let totals = Totals::load(path).map_err(Failure::usage)?;
+        let totals = TortureTotals::load(path).map_err(CliFailure::usage)?;
         // Detect an unwritable tally file now rather than after the run.
-        totals.save(path).map_err(Failure::usage)?;
+        totals.save(path).map_err(CliFailure::usage)?;
         Ok(self.seed.or(totals.next_seed()).unwrap_or_else(random_seed))
     }
 }
 
 /// Runs the test, prints the report, and keeps the data on failure.
-pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> Outcome {
     let fault_kinds = args.fault_kinds()?;
     let directory = RunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
     let (history, seed) = (args.history_path(&directory)?, args.seed()?);
     let peer_flags = if seed.is_multiple_of(2) { PeerFlags::Join } else { PeerFlags::Peers };
     let is_large = args.large || fault_kinds.contains(&FaultKind::Damage);
-    let report = Report {
+    let report = TortureReport {
         seed,
         nodes: args.nodes,
         clients: args.clients,
         fault_kinds,
         is_large,
         peer_flags,
-        ..Report::default()
+        ..TortureReport::default()
     };
-    let mut report = run_until_done(report, args.minutes, directory.path(), &history).await?;
+    let mut report = run_torture_until_done(report, args.minutes, directory.path(), &history).await?;
     if let Some(path) = &args.tally {
-        match Totals::add_to(path, &report) {
+        match TortureTotals::add_to(path, &report) {
             Ok(totals) => report.totals = Some(totals),
             Err(message) => report.stats.add_problem(message),
         }
@@ -215,17 +215,17 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     report.history = (args.history.is_some() || report.kept.is_some()).then_some(history);
     signals::exit_on_stop_signal();
     style.print(|| report.to_string(), || report.json())?;
-    Ok(if report.passed() { Exit::Done } else { Exit::No })
+    Ok(if report.passed() { CliExitCode::Done } else { CliExitCode::No })
 }
 
 /// Runs until the test is finished, healed and checked, or until a second stop signal arrives.
-async fn run_until_done(
-    mut report: Report,
+async fn run_torture_until_done(
+    mut report: TortureReport,
     load: Duration,
     dir: &Path,
     history: &Path,
-) -> Result<Report, Failure> {
-    let ledger = match Ledger::create(history) {
+) -> Result<TortureReport, CliFailure> {
+    let ledger = match HistoryLedger::create(history) {
         Ok(ledger) => ledger,
         Err(error) => {
             report.stats.add_problem(format!("cannot create the ledger {}: {error}", history.display()));
@@ -233,9 +233,9 @@ async fn run_until_done(
         }
     };
     let (dir, history) = (dir.to_owned(), Some(history.to_owned()));
-    let parameters = RunParameters { dir, load, kill_every: None, ledger: history };
+    let parameters = TortureParameters { dir, load, kill_every: None, ledger: history };
     let (stop, stopped) = watch::channel(None);
-    let signal = signals::stop_signal_future().map_err(|error| Failure::not_done(chain(&error)))?;
+    let signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
     let mut torture = TortureRun::new(report, parameters, ledger, stopped);
     let signals = async {
         let name = signal.await;

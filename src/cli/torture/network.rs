@@ -11,13 +11,13 @@ use raftmap::net::relay::{Counts, Relay, Weather};
 use tokio::runtime::{Builder, Runtime};
 
 use super::catalogue::FaultVariant;
-use super::cluster::nodes::Nodes;
-use crate::cli::random::Random;
+use super::cluster::nodes::NodeProcesses;
+use crate::cli::random::SeededRandom;
 
 const ANY_LOOPBACK_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// All relays of a run. There are none if the run injects no network faults.
-pub(crate) struct Network {
+pub(crate) struct FaultyNetwork {
     /// By target node.
     relays: BTreeMap<u64, Relay>,
     /// The counts of relays that were replaced.
@@ -28,10 +28,10 @@ pub(crate) struct Network {
     conditions: Weather,
     /// Runs the relays. Taken only on drop.
     runtime: Option<Runtime>,
-    random: Random,
+    random: SeededRandom,
 }
 
-impl Network {
+impl FaultyNetwork {
     /// A network without relays.
     pub(crate) fn direct() -> Self {
         Self {
@@ -40,13 +40,13 @@ impl Network {
             cuts: BTreeSet::new(),
             conditions: Weather::default(),
             runtime: None,
-            random: Random::new(0),
+            random: SeededRandom::new(0),
         }
     }
 
     /// Puts a relay in front of each node, and configures the nodes to use the relays.
-    pub(crate) async fn with_relays(nodes: &mut Nodes, seed: u64) -> io::Result<Self> {
-        let random = Random::branch(seed, u64::MAX - 1);
+    pub(crate) async fn with_relays(nodes: &mut NodeProcesses, seed: u64) -> io::Result<Self> {
+        let random = SeededRandom::branch(seed, u64::MAX - 1);
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("raftmap-relays")
@@ -65,7 +65,11 @@ impl Network {
     ///
     /// # Errors
     /// No port is free for another relay.
-    pub(crate) async fn readdress_restarted_node(&mut self, nodes: &mut Nodes, id: u64) -> io::Result<()> {
+    pub(crate) async fn readdress_restarted_node(
+        &mut self,
+        nodes: &mut NodeProcesses,
+        id: u64,
+    ) -> io::Result<()> {
         if self.runtime.is_some() && self.relays.get(&id).map(Relay::target) != nodes.address(id) {
             self.add_relay(nodes, id).await?;
         }
@@ -74,7 +78,7 @@ impl Network {
     }
 
     /// Puts a relay in front of the node's current address.
-    async fn add_relay(&mut self, nodes: &Nodes, id: u64) -> io::Result<()> {
+    async fn add_relay(&mut self, nodes: &NodeProcesses, id: u64) -> io::Result<()> {
         let (Some(runtime), Some(target)) = (&self.runtime, nodes.address(id)) else { return Ok(()) };
         let bound = runtime.handle().spawn(Relay::bind(ANY_LOOPBACK_PORT, target, self.random.next())).await;
         let relay = bound.unwrap_or_else(|error| Err(io::Error::other(error)))?;
@@ -88,7 +92,7 @@ impl Network {
     }
 
     /// Gives a node all current addresses, effective from its next start.
-    pub(crate) fn set_addresses_of(&self, nodes: &mut Nodes, id: u64) {
+    pub(crate) fn set_addresses_of(&self, nodes: &mut NodeProcesses, id: u64) {
         for other in nodes.ids() {
             let relay = self.relays.get(&other).map(Relay::address);
             if let Some(address) = relay.or(nodes.address(other)) {
@@ -98,7 +102,7 @@ impl Network {
     }
 
     /// The addresses for clients to use.
-    pub(crate) fn addresses(&self, nodes: &Nodes) -> Vec<SocketAddr> {
+    pub(crate) fn addresses(&self, nodes: &NodeProcesses) -> Vec<SocketAddr> {
         match self.relays.is_empty() {
             true => nodes.addresses(),
             false => self.relays.values().map(Relay::address).collect(),
@@ -106,7 +110,7 @@ impl Network {
     }
 
     /// Cuts these directed links, and restores all others.
-    pub(crate) fn cut(&mut self, cuts: BTreeSet<(u64, u64)>) {
+    pub(crate) fn cut_links(&mut self, cuts: BTreeSet<(u64, u64)>) {
         (self.cuts, self.conditions) = (cuts, Weather::default());
         self.update_relays();
     }
@@ -157,7 +161,7 @@ impl Network {
     }
 }
 
-impl Drop for Network {
+impl Drop for FaultyNetwork {
     fn drop(&mut self) {
         // Dropping a runtime blocks, which is not allowed inside another runtime.
         if let Some(runtime) = self.runtime.take() {
@@ -175,8 +179,8 @@ mod tests {
     /// Whether this fault affects any of many datagrams that pass through one relay.
     async fn is_any_datagram_affected(variant: FaultVariant, conditions: Weather) -> bool {
         const SENT: u64 = 200;
-        let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
-        let mut network = Network::with_relays(&mut nodes, 1).await.expect("relays");
+        let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
+        let mut network = FaultyNetwork::with_relays(&mut nodes, 1).await.expect("relays");
         let before = network.counts();
         network.set_conditions(conditions);
         let socket = std::net::UdpSocket::bind(ANY_LOOPBACK_PORT).expect("a socket");
@@ -216,11 +220,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_one_way_cut_applies_on_the_relays_of_both_nodes() {
-        let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
-        let mut network = Network::with_relays(&mut nodes, 1).await.expect("relays");
+        let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
+        let mut network = FaultyNetwork::with_relays(&mut nodes, 1).await.expect("relays");
         let homes = nodes.addresses();
         let (good, cut) = (Weather::default(), Weather::CUT);
-        network.cut([(1, 2)].into());
+        network.cut_links([(1, 2)].into());
         assert_eq!(network.relays[&2].weather_of(homes[0]), (cut, good));
         assert_eq!(network.relays[&1].weather_of(homes[1]), (good, cut));
         assert_eq!(network.relays[&3].weather_of(homes[0]), (good, good));
@@ -231,10 +235,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_replacement_of_a_partitioned_node_inherits_its_cut_links() {
-        let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
-        let mut network = Network::with_relays(&mut nodes, 1).await.expect("relays");
+        let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
+        let mut network = FaultyNetwork::with_relays(&mut nodes, 1).await.expect("relays");
         let before = network.addresses(&nodes);
-        network.cut([(1, 2)].into());
+        network.cut_links([(1, 2)].into());
         nodes.move_to_new_address(1).expect("a port");
         network.readdress_restarted_node(&mut nodes, 1).await.expect("a relay");
         let home = nodes.address(1).expect("it is there");

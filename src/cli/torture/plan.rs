@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::net::relay::Weather;
 
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
-use crate::cli::random::Random;
+use crate::cli::random::SeededRandom;
 
 /// One fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl PlannedFault {
 
 #[derive(Clone, Debug)]
 pub(crate) struct FaultPlan {
-    random: Random,
+    random: SeededRandom,
     nodes: Vec<u64>,
     variants: Vec<FaultVariant>,
     /// The variants to draw, last first, before any variant repeats.
@@ -83,18 +83,18 @@ pub(crate) struct FaultPlan {
     /// Set if the plan has only periodic kills.
     schedule: Option<KillSchedule>,
     /// Set if mistakes were requested.
-    mistakes: Option<MistakeDraws>,
+    mistakes: Option<OperatorMistakePicker>,
 }
 
 /// Mistakes have their own random stream, so that a seed gives the same other faults with and without them.
 #[derive(Clone, Debug)]
-struct MistakeDraws {
-    random: Random,
+struct OperatorMistakePicker {
+    random: SeededRandom,
     /// The mistakes to draw, last first, before any mistake repeats.
     bag: Vec<OperatorMistake>,
 }
 
-impl MistakeDraws {
+impl OperatorMistakePicker {
     fn next(&mut self, nodes: &[u64]) -> Option<(OperatorMistake, Vec<u64>)> {
         if self.bag.is_empty() {
             self.bag = shuffled(&mut self.random, &OperatorMistake::ALL);
@@ -118,17 +118,18 @@ const DOWNTIME_MAX: Duration = Duration::from_secs(3);
 /// The shortest kill interval. No node restarts faster, so a shorter one would only make the plan long.
 const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The approximate range of a cycle's length: faults run for this long before healing and checks.
-const CYCLE_LENGTHS: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(40));
+const TORTURE_CYCLE_LENGTHS: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(40));
 
 impl FaultPlan {
     pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<FaultKind>) -> Self {
         let mut variants = FaultVariant::of(kinds, nodes.len() as u64);
         variants.retain(|variant| variant.kind() != FaultKind::Operator);
-        let mistakes = MistakeDraws { random: Random::branch(seed, u64::MAX - 2), bag: Vec::new() };
+        let mistakes =
+            OperatorMistakePicker { random: SeededRandom::branch(seed, u64::MAX - 2), bag: Vec::new() };
         let mistakes = kinds.contains(&FaultKind::Operator).then_some(mistakes);
-        let random = Random::branch(seed, u64::MAX);
+        let random = SeededRandom::branch(seed, u64::MAX);
         let mut plan = Self { random, nodes, variants, bag: Vec::new(), schedule: None, mistakes };
-        plan.refill_bag();
+        plan.refill_variant_pool();
         // Start with one fault of each kind, so that even a short run covers all kinds.
         let mut first = BTreeMap::new();
         plan.bag.retain(|variant| match first.contains_key(&variant.kind()) {
@@ -163,9 +164,9 @@ impl FaultPlan {
         if self.has_only_mistakes() {
             return (Vec::new(), Duration::ZERO);
         }
-        let length = self.draw_between(CYCLE_LENGTHS.0, CYCLE_LENGTHS.1);
+        let length = self.draw_between(TORTURE_CYCLE_LENGTHS.0, TORTURE_CYCLE_LENGTHS.1);
         // A remainder that is too short for its own cycle is added to this one.
-        let length = if left < length + CYCLE_LENGTHS.0 / 2 { left } else { length };
+        let length = if left < length + TORTURE_CYCLE_LENGTHS.0 / 2 { left } else { length };
         let planned_faults = match self.schedule.take() {
             Some(schedule) => self.draw_periodic_kills(schedule, length),
             None => self.draw_mixed_faults(length),
@@ -221,7 +222,7 @@ impl FaultPlan {
         let conditions = self.draw_link_conditions(variant);
         let uptimes = match variant {
             FaultVariant::KillInRecovery => (0..3 + self.random.below(6))
-                .map(|_| self.draw_between(Duration::ZERO, RECOVERY_UPTIME_MAX))
+                .map(|_| self.draw_between(Duration::ZERO, UPTIME_BEFORE_RECOVERY_KILL_MAX))
                 .collect(),
             _ => Vec::new(),
         };
@@ -243,7 +244,7 @@ impl FaultPlan {
     }
 
     fn draw_link_conditions(&mut self, variant: FaultVariant) -> Weather {
-        let millis = |random: &mut Random, most| Duration::from_millis(1 + random.below(most));
+        let millis = |random: &mut SeededRandom, most| Duration::from_millis(1 + random.below(most));
         let mut per_mille = |least: u64, most: u64| (least + self.random.below(most - least)) as u16;
         let (lost, doubled, held) = (per_mille(20, 300), per_mille(50, 500), per_mille(50, 500));
         let (delay, jitter) = (millis(&mut self.random, 60), millis(&mut self.random, 30));
@@ -270,12 +271,12 @@ impl FaultPlan {
 
     fn draw_variant(&mut self) -> Option<FaultVariant> {
         if self.bag.is_empty() {
-            self.refill_bag();
+            self.refill_variant_pool();
         }
         self.bag.pop()
     }
 
-    fn refill_bag(&mut self) {
+    fn refill_variant_pool(&mut self) {
         self.bag = shuffled(&mut self.random, &self.variants);
     }
 
@@ -285,7 +286,7 @@ impl FaultPlan {
     }
 }
 
-fn shuffled<T: Clone>(random: &mut Random, items: &[T]) -> Vec<T> {
+fn shuffled<T: Clone>(random: &mut SeededRandom, items: &[T]) -> Vec<T> {
     let mut items = items.to_vec();
     for last in (1..items.len()).rev() {
         items.swap(last, random.below(last as u64 + 1) as usize);
@@ -294,7 +295,7 @@ fn shuffled<T: Clone>(random: &mut Random, items: &[T]) -> Vec<T> {
 }
 
 /// The longest time between locking the data directory and a kill during recovery.
-const RECOVERY_UPTIME_MAX: Duration = Duration::from_millis(25);
+const UPTIME_BEFORE_RECOVERY_KILL_MAX: Duration = Duration::from_millis(25);
 
 #[cfg(test)]
 mod tests {
@@ -450,7 +451,7 @@ mod tests {
     fn faults_end_within_their_cycle_and_faults_of_one_kind_never_overlap() {
         for seed in 0..100 {
             let (planned_faults, length) = plan(seed, 5).cycle(LONG);
-            assert!(length >= CYCLE_LENGTHS.0 && length <= CYCLE_LENGTHS.1);
+            assert!(length >= TORTURE_CYCLE_LENGTHS.0 && length <= TORTURE_CYCLE_LENGTHS.1);
             let mut free = BTreeMap::new();
             for fault in &planned_faults {
                 assert!(
@@ -460,7 +461,7 @@ mod tests {
                 let before = free.insert(fault.variant.kind(), fault.at + fault.duration);
                 assert!(before.is_none_or(|before| before <= fault.at), "seed {seed}: {fault:?}");
                 assert_eq!(fault.uptimes.is_empty(), fault.variant != FaultVariant::KillInRecovery);
-                assert!(fault.uptimes.iter().all(|life| *life <= RECOVERY_UPTIME_MAX));
+                assert!(fault.uptimes.iter().all(|life| *life <= UPTIME_BEFORE_RECOVERY_KILL_MAX));
             }
         }
     }
@@ -499,10 +500,10 @@ mod tests {
         let (planned_faults, _) = FaultPlan::periodic_kills(1, vec![1], Duration::from_nanos(1)).cycle(LONG);
         assert!(planned_faults.len() <= 800, "{}", planned_faults.len());
         let (planned_faults, length) =
-            FaultPlan::periodic_kills(1, vec![1], Duration::from_secs(15)).cycle(CYCLE_LENGTHS.0);
+            FaultPlan::periodic_kills(1, vec![1], Duration::from_secs(15)).cycle(TORTURE_CYCLE_LENGTHS.0);
         assert_eq!(
             (planned_faults.len(), length),
-            (1, CYCLE_LENGTHS.0),
+            (1, TORTURE_CYCLE_LENGTHS.0),
             "a short remainder gets no cycle of its own"
         );
         assert!(planned_faults[0].duration <= DOWNTIME_MAX);

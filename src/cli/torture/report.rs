@@ -10,16 +10,16 @@ use serde_json::{Map, Value, json};
 
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use super::cluster::nodes::PeerFlags;
-use super::stats::{PeakUsage, RunStats};
-use super::totals::Totals;
+use super::stats::{PeakUsage, TortureStats};
+use super::totals::TortureTotals;
 
 /// A cycle with fewer acknowledged operations is idle. A run fails if more than one in ten of its cycles are idle.
-pub(crate) const ACKNOWLEDGED_MIN: u64 = 50;
+pub(crate) const ACKNOWLEDGED_WRITES_MIN: u64 = 50;
 /// Once this many faults per variant have been started, a variant that never took effect fails the run.
 pub(crate) const FAULTS_PER_VARIANT_MIN: u64 = 6;
 /// A run's parameters and results.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct TortureReport {
     pub(crate) seed: u64,
     pub(crate) nodes: u64,
     pub(crate) clients: u64,
@@ -29,7 +29,7 @@ pub(crate) struct Report {
     /// The members' command line, and so how the cluster was bootstrapped.
     pub(crate) peer_flags: PeerFlags,
     pub(crate) ran: Duration,
-    pub(crate) stats: RunStats,
+    pub(crate) stats: TortureStats,
     pub(crate) datagrams: Counts,
     /// Whether the run finished all requested faults and checks.
     pub(crate) complete: bool,
@@ -38,10 +38,10 @@ pub(crate) struct Report {
     /// The directory with the nodes' data, if it was kept.
     pub(crate) kept: Option<PathBuf>,
     /// The totals including this run, with `--tally`.
-    pub(crate) totals: Option<Totals>,
+    pub(crate) totals: Option<TortureTotals>,
 }
 
-impl Report {
+impl TortureReport {
     /// Whether the run is clean and exercised enough to be conclusive.
     pub(crate) fn passed(&self) -> bool {
         self.is_clean() && self.why_inconclusive().is_none()
@@ -92,7 +92,7 @@ impl Report {
         if stats.idle_cycles * 10 > stats.cycles {
             let (idle, cycles) = (stats.idle_cycles, stats.cycles);
             return Some(format!(
-                "{idle} of {cycles} cycles acknowledged fewer than {ACKNOWLEDGED_MIN} operations"
+                "{idle} of {cycles} cycles acknowledged fewer than {ACKNOWLEDGED_WRITES_MIN} operations"
             ));
         }
         self.too_many_inconclusive_checks()
@@ -322,7 +322,7 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for TortureReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut text = String::new();
         self.write_faults(&mut text)?;
@@ -360,25 +360,25 @@ mod tests {
     use super::*;
 
     /// A run that passes.
-    fn passing_report() -> Report {
+    fn passing_report() -> TortureReport {
         let fired =
             [FaultVariant::KillLeader, FaultVariant::StopOne, FaultVariant::Storm, FaultVariant::FullOne]
                 .map(|variant| (variant, 1))
                 .into();
-        let stats = RunStats {
+        let stats = TortureStats {
             cycles: 20,
             fired,
             acknowledged_writes: 1_000,
             audited: 10,
             checks: Checks { answers: Budget { checks: 5_000, unknown: 0 }, ..Checks::default() },
-            ..RunStats::default()
+            ..TortureStats::default()
         };
         let fault_kinds = [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk].into();
-        Report { seed: 7, nodes: 3, fault_kinds, stats, complete: true, ..Report::default() }
+        TortureReport { seed: 7, nodes: 3, fault_kinds, stats, complete: true, ..TortureReport::default() }
     }
 
     #[track_caller]
-    fn assert_fails(change: impl FnOnce(&mut Report), message: &str) {
+    fn assert_fails(change: impl FnOnce(&mut TortureReport), message: &str) {
         let mut report = passing_report();
         change(&mut report);
         assert!(!report.passed() && report.json()["passed"] == false);
@@ -427,7 +427,7 @@ mod tests {
     #[test]
     fn a_run_with_a_large_map_fails_without_written_tables_or_a_repaired_damage() {
         assert_fails(|report| report.is_large = true, "no node wrote a table");
-        let mut large = Report { is_large: true, ..passing_report() };
+        let mut large = TortureReport { is_large: true, ..passing_report() };
         large.stats.tables.add(1, None, [1; 5]);
         assert_fails(|report| *report = large.clone(), "the bulk keys were not both written and read");
         (large.stats.tables.bulk_writes, large.stats.tables.bulk_reads) = (1, 1);
@@ -446,10 +446,11 @@ mod tests {
             let fired =
                 all.iter().filter(|variant| *variant != missing).map(|variant| (*variant, 1)).collect();
             let enough = FAULTS_PER_VARIANT_MIN * all.len() as u64;
-            let stats = RunStats { begun: enough, fired, ..passing_report().stats };
+            let stats = TortureStats { begun: enough, fired, ..passing_report().stats };
             let message = format!("`{missing}` never took effect in {enough} faults");
             assert_fails(|report| report.stats = stats.clone(), &message);
-            let short = Report { stats: RunStats { begun: enough - 1, ..stats }, ..passing_report() };
+            let short =
+                TortureReport { stats: TortureStats { begun: enough - 1, ..stats }, ..passing_report() };
             assert!(short.passed(), "{missing} was not to be expected yet");
             assert_eq!(short.json()["never_fired"], json!([missing.to_string()]));
         }
@@ -463,7 +464,7 @@ mod tests {
 
     #[test]
     fn a_run_fails_if_a_due_operator_mistake_never_took_effect() {
-        let with = |report: &mut Report, count| {
+        let with = |report: &mut TortureReport, count| {
             report.fault_kinds.insert(FaultKind::Operator);
             report.stats.fired.insert(FaultVariant::Operator(OperatorMistake::Unmounted), count);
         };

@@ -15,21 +15,21 @@ use raftmap::{Clerk, ConnectOptions};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::audit::{self, Auditor, CYCLES_LIVE};
+use super::audit::{self, TORTURE_CYCLES_WITH_KEYS, TortureAuditor};
 use super::bulk::{BulkWriters, RunningBulkWriters};
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
-use super::clients::{Client, ClientCycleResult, SharedState, cycle_of};
-use super::cluster::nodes::{Nodes, PeerFlags};
+use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
+use super::cluster::nodes::{NodeProcesses, PeerFlags};
 use super::faults::FaultInjector;
-use super::invariants::Observations;
-use super::ledger::{Ledger, LedgerThread};
-use super::network::Network;
-use super::operator::MistakeRunner;
+use super::invariants::WorkloadObservations;
+use super::ledger::{HistoryLedger, HistoryLedgerThread};
+use super::network::FaultyNetwork;
+use super::operator::OperatorMistakeRunner;
 use super::plan::{FaultPlan, PlannedFault};
-use super::report::{ACKNOWLEDGED_MIN, Report};
-use super::settings::{SERVE_ARGS, SERVE_ARGS_LARGE, SETTLE_TIMEOUT};
-use super::stats::{Problem, RunStats};
-use super::workloads::RecipeWorkloads;
+use super::report::{ACKNOWLEDGED_WRITES_MIN, TortureReport};
+use super::settings::{CLUSTER_SETTLE_TIMEOUT, LARGE_MAP_SERVE_ARGS, TORTURE_SERVE_ARGS};
+use super::stats::{Problem, TortureStats};
+use super::workloads::CoordinationWorkloads;
 use crate::cli::exit::chain;
 
 /// How long the report waits for the killed nodes. A node that is blocked in disk I/O exits when that returns.
@@ -39,7 +39,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 const SINGLE_CHECK_OPERATIONS_MAX: u64 = 5_000_000;
 
 /// The parameters of a run.
-pub(crate) struct RunParameters {
+pub(crate) struct TortureParameters {
     /// Where the nodes' directories are.
     pub(crate) dir: PathBuf,
     /// How long faults are injected under load.
@@ -53,25 +53,25 @@ pub(crate) struct RunParameters {
 
 /// A run in progress.
 pub(crate) struct TortureRun {
-    parameters: RunParameters,
-    shared: Arc<SharedState>,
+    parameters: TortureParameters,
+    shared: Arc<TortureSharedState>,
     /// Taken when the run starts.
-    ledger: Option<(Ledger, LedgerThread)>,
-    report: Report,
+    ledger: Option<(HistoryLedger, HistoryLedgerThread)>,
+    report: TortureReport,
     /// Receives the reason for an early stop.
     stop: watch::Receiver<Option<&'static str>>,
     begun: Instant,
-    nodes: Option<Nodes>,
-    network: Option<Network>,
+    nodes: Option<NodeProcesses>,
+    network: Option<FaultyNetwork>,
 }
 
 /// The state that carries over from cycle to cycle.
-struct Workload {
-    shared: Arc<SharedState>,
-    clients: Vec<Client>,
+struct TortureWorkload {
+    shared: Arc<TortureSharedState>,
+    clients: Vec<TortureClient>,
     /// The clients for transactions, mirrors and locks.
     recipe_clerks: [Clerk; 2],
-    auditor: Auditor,
+    auditor: TortureAuditor,
     /// With `--large`, between cycles.
     bulk: Option<BulkWriters>,
     plan: FaultPlan,
@@ -80,12 +80,12 @@ struct Workload {
 impl TortureRun {
     /// Starts the run's clock. `report` holds the requested parameters.
     pub(crate) fn new(
-        report: Report,
-        parameters: RunParameters,
-        ledger: (Ledger, LedgerThread),
+        report: TortureReport,
+        parameters: TortureParameters,
+        ledger: (HistoryLedger, HistoryLedgerThread),
         stop: watch::Receiver<Option<&'static str>>,
     ) -> Self {
-        let (shared, begun) = (SharedState::new(), Instant::now());
+        let (shared, begun) = (TortureSharedState::new(), Instant::now());
         Self { parameters, shared, ledger: Some(ledger), report, stop, begun, nodes: None, network: None }
     }
 
@@ -98,7 +98,7 @@ impl TortureRun {
     }
 
     /// Kills all nodes and returns the report, even if the run was cancelled.
-    pub(crate) async fn end(mut self) -> Report {
+    pub(crate) async fn end(mut self) -> TortureReport {
         self.shared.status_line.clear();
         if let Some(nodes) = &mut self.nodes {
             let _killed_on_drop = tokio::time::timeout(KILL_TIMEOUT, nodes.kill_all()).await;
@@ -115,16 +115,17 @@ impl TortureRun {
         let (seed, status_line) = (self.report.seed, self.shared.status_line);
         let (ledger, ledger_thread) = self.ledger.take().unwrap_or_default();
         status_line.show(&format!("starting {} nodes", self.report.nodes));
-        let nodes = Nodes::new(&self.parameters.dir, self.report.nodes).map_err(|error| cannot(&error))?;
+        let nodes =
+            NodeProcesses::new(&self.parameters.dir, self.report.nodes).map_err(|error| cannot(&error))?;
         let nodes = self.nodes.insert(match self.report.is_large {
-            true => nodes.with_settings(&SERVE_ARGS_LARGE).with_memory_limits(seed),
-            false => nodes.with_settings(&SERVE_ARGS),
+            true => nodes.with_settings(&LARGE_MAP_SERVE_ARGS).with_memory_limits(seed),
+            false => nodes.with_settings(&TORTURE_SERVE_ARGS),
         });
         let network = match self.report.fault_kinds.contains(&FaultKind::Partition) {
-            true => Network::with_relays(nodes, seed).await.map_err(|error| cannot(&error))?,
-            false => Network::direct(),
+            true => FaultyNetwork::with_relays(nodes, seed).await.map_err(|error| cannot(&error))?,
+            false => FaultyNetwork::direct(),
         };
-        let leader = bootstrap(nodes, &mut self.report, SETTLE_TIMEOUT).await?;
+        let leader = bootstrap_cluster(nodes, &mut self.report, CLUSTER_SETTLE_TIMEOUT).await?;
         self.shared
             .print_event(&format!("node {leader} leads; seed {seed}, in {}", self.parameters.dir.display()));
         let plan = match self.parameters.kill_every {
@@ -145,15 +146,15 @@ impl TortureRun {
         }
         let ended = self.run_cycles(workload).await;
         status_line.show("checking");
-        let written = finish_ledger(ledger_thread).await;
+        let written = finish_history_ledger(ledger_thread).await;
         self.report.stats.audited = self.shared.audited.load(Ordering::Relaxed);
         self.verify_directories().await;
-        self.check_ledger().await;
+        self.check_history_ledger().await;
         ended.and(written)
     }
 
     /// Runs cycles until the time is up or a stop is requested.
-    async fn run_cycles(&mut self, mut workload: Workload) -> Result<(), Problem> {
+    async fn run_cycles(&mut self, mut workload: TortureWorkload) -> Result<(), Problem> {
         let (begun, mut left) = (Instant::now(), self.parameters.load);
         for cycle in 1.. {
             let (planned_faults, length) = workload.plan.cycle(left);
@@ -182,7 +183,7 @@ impl TortureRun {
     /// be healthy and the clients' history is still worth checking.
     async fn run_cycle(
         &mut self,
-        workload: &mut Workload,
+        workload: &mut TortureWorkload,
         cycle: u64,
         planned_faults: Vec<PlannedFault>,
         length: Duration,
@@ -190,10 +191,15 @@ impl TortureRun {
     ) -> Result<(), Problem> {
         let (status_line, shared, load) =
             (self.shared.status_line, self.shared.clone(), self.parameters.load);
-        let working = workload.start_clients(cycle, SETTLE_TIMEOUT);
+        let working = workload.start_clients(cycle, CLUSTER_SETTLE_TIMEOUT);
         let bulk = workload.bulk.take().map(BulkWriters::work);
         let (begun, ends) = (Instant::now(), self.parameters.kill_every.is_some());
-        let recipes = RecipeWorkloads::new(&workload.recipe_clerks, cycle, shared.clone(), SETTLE_TIMEOUT);
+        let recipes = CoordinationWorkloads::new(
+            &workload.recipe_clerks,
+            cycle,
+            shared.clone(),
+            CLUSTER_SETTLE_TIMEOUT,
+        );
         let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
         let stopping = async {
             tokio::time::sleep(length).await;
@@ -217,7 +223,7 @@ impl TortureRun {
         let history = workload.join_clients(working).await?;
         let observations = self.check_observations(recipes).await;
         let built = self.report.stats.record_result(observations);
-        let bulk = self.check_bulk(bulk).await.map(|bulk| workload.bulk = bulk);
+        let bulk = self.check_bulk_writers(bulk).await.map(|bulk| workload.bulk = bulk);
         let built = self.report.stats.record_result(bulk) && built;
         let acknowledged = self.count_cycle_operations(&history);
         let (settled, verdict) = self.audit_cycle(&mut workload.auditor, history, since).await?;
@@ -241,9 +247,10 @@ impl TortureRun {
         for (mistake, order) in mistakes.into_iter().take_while(|_| self.stop.borrow().is_none()) {
             // A machine may have been replaced since the command lines were written.
             nodes.ids().into_iter().for_each(|id| network.set_addresses_of(nodes, id));
-            let played = MistakeRunner::new(nodes, &self.shared, stats, peer_flags, SETTLE_TIMEOUT)
-                .play(mistake, &order)
-                .await;
+            let played =
+                OperatorMistakeRunner::new(nodes, &self.shared, stats, peer_flags, CLUSTER_SETTLE_TIMEOUT)
+                    .play(mistake, &order)
+                    .await;
             played.map_err(|problem| format!("{}: {problem}", FaultVariant::Operator(mistake)))?;
         }
         let mut faults = FaultInjector::new(nodes, network, &self.shared, stats);
@@ -253,7 +260,7 @@ impl TortureRun {
 
     async fn check_observations(
         &mut self,
-        recipes: Option<JoinHandle<Result<Observations, Problem>>>,
+        recipes: Option<JoinHandle<Result<WorkloadObservations, Problem>>>,
     ) -> Result<(), Problem> {
         let Some(recipes) = recipes else { return Ok(()) };
         let observations = recipes.await.map_err(|error| format!("a client ended early: {error}"))??;
@@ -263,7 +270,7 @@ impl TortureRun {
         observations.check()
     }
 
-    async fn check_bulk(
+    async fn check_bulk_writers(
         &mut self,
         working: Option<RunningBulkWriters>,
     ) -> Result<Option<BulkWriters>, Problem> {
@@ -280,26 +287,26 @@ impl TortureRun {
         stats.count_operations(history);
         stats.unresolved = self.shared.unresolved.load(Ordering::Relaxed);
         let acknowledged = stats.acknowledged() - before;
-        stats.idle_cycles += u64::from(acknowledged < ACKNOWLEDGED_MIN);
+        stats.idle_cycles += u64::from(acknowledged < ACKNOWLEDGED_WRITES_MIN);
         acknowledged
     }
 
     /// Checks the healed cluster and its resource bounds. Returns whether it settled, and the verdict on the clients' history.
     async fn audit_cycle(
         &mut self,
-        auditor: &mut Auditor,
+        auditor: &mut TortureAuditor,
         history: History,
         since: Instant,
     ) -> Result<(bool, Verdict), Problem> {
         let (nodes, _, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
-        let settled = audit::wait_until_settled(nodes, SETTLE_TIMEOUT, stats).await;
+        let settled = audit::wait_until_settled(nodes, CLUSTER_SETTLE_TIMEOUT, stats).await;
         let settled = stats.record_result(settled);
         if settled {
             stats.converged.push(since.elapsed());
         }
         let verdict = auditor.audit(history, stats).await?;
         stats.record_verdict(&verdict);
-        audit::check_resource_bounds(nodes, auditor.map_bytes(), SETTLE_TIMEOUT, stats).await?;
+        audit::check_resource_bounds(nodes, auditor.map_bytes(), CLUSTER_SETTLE_TIMEOUT, stats).await?;
         stats.write_batches = stats.write_batches.max(nodes.counter_sum("node_write_batches").await);
         stats.span_transactions =
             stats.span_transactions.max(nodes.counter_sum("node_span_transactions").await);
@@ -314,7 +321,7 @@ impl TortureRun {
     }
 
     /// Rechecks the whole run from its ledger: consistency across cycles, and that no operation is missing.
-    async fn check_ledger(&mut self) {
+    async fn check_history_ledger(&mut self) {
         let Some(path) = self.parameters.ledger.clone() else { return };
         let stats = &mut self.report.stats;
         let at_once = stats.operations() <= SINGLE_CHECK_OPERATIONS_MAX;
@@ -342,7 +349,11 @@ impl TortureRun {
 }
 
 /// Starts all nodes with the run's command line, and returns the leader's id.
-async fn bootstrap(nodes: &mut Nodes, report: &mut Report, limit: Duration) -> Result<u64, Problem> {
+async fn bootstrap_cluster(
+    nodes: &mut NodeProcesses,
+    report: &mut TortureReport,
+    limit: Duration,
+) -> Result<u64, Problem> {
     nodes.set_peer_flags(&nodes.ids(), report.peer_flags);
     for id in nodes.ids() {
         nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
@@ -364,10 +375,12 @@ fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<Verdict, Problem> {
     let cannot = |error: &dyn std::fmt::Display| format!("the ledger {}: {error}", ledger.display());
     let file = BufReader::new(File::open(ledger).map_err(|error| cannot(&error))?);
     // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
-    let part = |key: &[u8]| if at_once { 0 } else { cycle_of(key) };
+    let part = |key: &[u8]| if at_once { 0 } else { torture_cycle_of_key(key) };
     let mut verdict = Verdict::default();
-    lines::read_parts(file, part, CYCLES_LIVE, |history| verdict += raftmap::check::check(&history))
-        .map_err(|error| cannot(&error))?;
+    lines::read_parts(file, part, TORTURE_CYCLES_WITH_KEYS, |history| {
+        verdict += raftmap::check::check(&history)
+    })
+    .map_err(|error| cannot(&error))?;
     Ok(verdict)
 }
 
@@ -377,17 +390,17 @@ fn verdict_text(verdict: &Verdict) -> &'static str {
 
 /// Borrows the parts of a run that a cycle needs, separately.
 fn split_borrows<'a>(
-    nodes: &'a mut Option<Nodes>,
-    network: &'a mut Option<Network>,
-    report: &'a mut Report,
-) -> Result<(&'a mut Nodes, &'a mut Network, &'a mut RunStats), Problem> {
+    nodes: &'a mut Option<NodeProcesses>,
+    network: &'a mut Option<FaultyNetwork>,
+    report: &'a mut TortureReport,
+) -> Result<(&'a mut NodeProcesses, &'a mut FaultyNetwork, &'a mut TortureStats), Problem> {
     match (nodes, network) {
         (Some(nodes), Some(network)) => Ok((nodes, network, &mut report.stats)),
         _ => Err("the nodes are not running".into()),
     }
 }
 
-impl Workload {
+impl TortureWorkload {
     /// Starts all clients on the cycle's keys.
     fn start_clients(&mut self, cycle: u64, timeout: Duration) -> Vec<JoinHandle<ClientCycleResult>> {
         self.shared.begin_cycle();
@@ -412,12 +425,12 @@ impl Workload {
 }
 
 fn build_workload(
-    report: &Report,
+    report: &TortureReport,
     plan: FaultPlan,
-    shared: Arc<SharedState>,
+    shared: Arc<TortureSharedState>,
     addresses: &[SocketAddr],
-    ledger: Ledger,
-) -> Result<Workload, raftmap::ConnectError> {
+    ledger: HistoryLedger,
+) -> Result<TortureWorkload, raftmap::ConnectError> {
     let seed = report.seed;
     let clerk = || Clerk::connect(addresses, &ConnectOptions::default());
     let count = u32::try_from(report.clients).unwrap_or(u32::MAX);
@@ -425,14 +438,14 @@ fn build_workload(
     let common = clerk()?;
     let client = |id| {
         let clerk = if id > count / 2 { common.clone() } else { clerk()? };
-        Ok(Client::new(id, seed, clerk, shared.clone(), ledger.clone()))
+        Ok(TortureClient::new(id, seed, clerk, shared.clone(), ledger.clone()))
     };
     let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
-    let auditor = Auditor::new(count + 1, clerk()?, shared.clone(), ledger.clone());
-    Ok(Workload { shared, clients, recipe_clerks: [clerk()?, clerk()?], auditor, bulk: None, plan })
+    let auditor = TortureAuditor::new(count + 1, clerk()?, shared.clone(), ledger.clone());
+    Ok(TortureWorkload { shared, clients, recipe_clerks: [clerk()?, clerk()?], auditor, bulk: None, plan })
 }
 
-async fn finish_ledger(thread: LedgerThread) -> Result<(), Problem> {
+async fn finish_history_ledger(thread: HistoryLedgerThread) -> Result<(), Problem> {
     let finished = tokio::task::spawn_blocking(|| thread.finish()).await;
     finished
         .map_err(|error| error.to_string())?
@@ -444,7 +457,7 @@ mod tests {
     use raftmap::check::{Call, Content, KeyId, Operation, Outcome, Reply};
 
     use super::*;
-    use crate::cli::torture::clients::cycle_prefix;
+    use crate::cli::torture::clients::cycle_key_prefix;
 
     /// A ledger in which each cycle puts, reads, and later removes its key; in one of them the read misses
     /// the put.
@@ -452,7 +465,7 @@ mod tests {
         let line = |cycle: u64, invoked_ns: u64, call, reply| {
             let outcome = Outcome::Done { returned_ns: invoked_ns + 5, index: invoked_ns, reply };
             let operation = Operation { client: 1, number: 1, key: KeyId(0), call, invoked_ns, outcome };
-            lines::line(&operation, format!("{}x", cycle_prefix(cycle)).as_bytes(), Some(b"v")) + "\n"
+            lines::line(&operation, format!("{}x", cycle_key_prefix(cycle)).as_bytes(), Some(b"v")) + "\n"
         };
         let (mut text, value) = (String::new(), Content::of(b"v"));
         for cycle in 1..=cycles {

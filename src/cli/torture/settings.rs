@@ -7,14 +7,14 @@ use raftmap::storage::segment_bytes;
 
 /// The time for each step that a healthy cluster must complete: an election, a catch-up, a pending call. Exceeding it fails the
 /// run, so it is long enough for a busy machine.
-pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const CLUSTER_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Extra `serve` arguments for every node.
-pub(crate) const SERVE_ARGS: [&str; 6] =
+pub(crate) const TORTURE_SERVE_ARGS: [&str; 6] =
     ["--max-raft-state", "256KiB", "--limit-value", "16KiB", "--disk-quota", "64MiB"];
 
 /// The same with `--large`. The quota of the map follows the disk, and a scrub passes several times in a cycle.
-pub(crate) const SERVE_ARGS_LARGE: [&str; 8] = [
+pub(crate) const LARGE_MAP_SERVE_ARGS: [&str; 8] = [
     "--max-raft-state",
     "256KiB",
     "--limit-value",
@@ -25,45 +25,48 @@ pub(crate) const SERVE_ARGS_LARGE: [&str; 8] = [
     "5s",
 ];
 /// With `--large`: the memories of nodes whose map moves to tables at 3 to 6 MiB, and of one that keeps it in memory.
-pub(crate) const MEMORY_SMALL: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
-pub(crate) const MEMORY_LARGE: u64 = 256 << 20;
+pub(crate) const SMALL_NODE_MEMORY_LIMITS: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
+pub(crate) const LARGE_NODE_MEMORY_LIMIT: u64 = 256 << 20;
 /// The [bulk](super::bulk) has 12 MiB at first, and up to a quarter less once its deletes and puts balance.
-pub(crate) const BULK_KEYS: u64 = 6_000;
-pub(crate) const BULK_VALUE_MAX: u64 = 4 << 10;
+pub(crate) const BULK_KEY_COUNT: u64 = 6_000;
+pub(crate) const BULK_VALUE_BYTES_MAX: u64 = 4 << 10;
 
-/// The values in [`SERVE_ARGS`], in bytes.
+/// The values in [`TORTURE_SERVE_ARGS`], in bytes.
 const MAX_RAFT_STATE: u64 = 256 << 10;
-const VALUE_MAX: u64 = 16 << 10;
+const TORTURE_VALUE_BYTES_MAX: u64 = 16 << 10;
 pub(crate) const DISK_QUOTA: u64 = 64 << 20;
-pub(crate) const DISK_QUOTA_LARGE: u64 = 256 << 20;
+pub(crate) const LARGE_MAP_DISK_QUOTA: u64 = 256 << 20;
 
 /// The file that uses up the quota of a node's data directory.
-pub(crate) const BALLAST_FILE: &str = "ballast";
+pub(crate) const DISK_FILLER_FILE: &str = "ballast";
 /// The exit code of a node that starts on a full disk.
-pub(crate) const NO_SPACE_EXIT: i32 = 5;
+pub(crate) const NO_SPACE_EXIT_CODE: i32 = 5;
 
 /// The largest log entry: a value, plus room for its key, session and framing.
-const ENTRY_MAX: u64 = VALUE_MAX + 4_096;
+const LOG_ENTRY_BYTES_MAX: u64 = TORTURE_VALUE_BYTES_MAX + 4_096;
 /// The bound on the log after the latest snapshot. A node takes no more entries at twice `--max-raft-state`; one may overshoot.
-pub(crate) const LOG_BYTES_MAX: u64 = 2 * MAX_RAFT_STATE + ENTRY_MAX;
+pub(crate) const LOG_BYTES_MAX: u64 = 2 * MAX_RAFT_STATE + LOG_ENTRY_BYTES_MAX;
 /// Segments allowed beyond twice `--max-raft-state`. A snapshot is due at four, as only whole segments are deleted. The other
 /// four: the active one, a spare, a spare from before a restart, and one being created.
-const EXTRA_SEGMENTS: u64 = 4 + 4;
+const EXTRA_LOG_SEGMENTS_ALLOWED: u64 = 4 + 4;
 /// Snapshots on disk: the current one, the previous one, and one being written or received.
 const SNAPSHOT_FILES_MAX: u64 = 3;
 /// Snapshot bytes beyond what the audit reads after a cycle: sessions, and values that were temporarily large.
-const EXTRA_SNAPSHOT_BYTES: u64 = 128 << 10;
+const EXTRA_SNAPSHOT_BYTES_ALLOWED: u64 = 128 << 10;
 /// Snapshot overhead per key-value pair.
-pub(crate) const PAIR_BYTES: u64 = 64;
+pub(crate) const SNAPSHOT_OVERHEAD_PER_PAIR: u64 = 64;
 
 /// The bound on a data directory without ballast, if the keys and values of all retained cycles never exceeded `map_bytes`.
 pub(crate) fn disk_bytes_max(map_bytes: u64) -> u64 {
-    let segment = segment_bytes(Some(MAX_RAFT_STATE), ENTRY_MAX as u32);
-    2 * MAX_RAFT_STATE + EXTRA_SEGMENTS * segment + SNAPSHOT_FILES_MAX * (map_bytes + EXTRA_SNAPSHOT_BYTES)
+    let segment = segment_bytes(Some(MAX_RAFT_STATE), LOG_ENTRY_BYTES_MAX as u32);
+    2 * MAX_RAFT_STATE
+        + EXTRA_LOG_SEGMENTS_ALLOWED * segment
+        + SNAPSHOT_FILES_MAX * (map_bytes + EXTRA_SNAPSHOT_BYTES_ALLOWED)
 }
 
 /// What the bulk adds to that bound: tables of up to twice its size, their merge, and a transfer or quarantined tables.
-pub(crate) const BULK_DISK_MAX: u64 = 5 * BULK_KEYS * (BULK_VALUE_MAX / 2 + PAIR_BYTES);
+pub(crate) const BULK_DISK_BYTES_MAX: u64 =
+    5 * BULK_KEY_COUNT * (BULK_VALUE_BYTES_MAX / 2 + SNAPSHOT_OVERHEAD_PER_PAIR);
 
 /// The bound on a node's peak memory: several times the usual 40 MB.
 pub(crate) const MEMORY_BYTES_MAX: u64 = 128 << 20;
@@ -76,17 +79,17 @@ mod tests {
     #[test]
     fn the_bound_constants_equal_the_serve_flags_that_the_nodes_get() {
         let argument_bytes = |name: &str| {
-            let at = SERVE_ARGS.iter().position(|argument| *argument == name).expect(name);
-            size::parse(SERVE_ARGS[at + 1]).expect(name)
+            let at = TORTURE_SERVE_ARGS.iter().position(|argument| *argument == name).expect(name);
+            size::parse_byte_size(TORTURE_SERVE_ARGS[at + 1]).expect(name)
         };
         assert_eq!(argument_bytes("--max-raft-state"), MAX_RAFT_STATE);
         assert_eq!(
             (argument_bytes("--limit-value"), argument_bytes("--disk-quota")),
-            (VALUE_MAX, DISK_QUOTA)
+            (TORTURE_VALUE_BYTES_MAX, DISK_QUOTA)
         );
         assert_eq!(
-            (&SERVE_ARGS_LARGE[..5], size::parse(SERVE_ARGS_LARGE[5])),
-            (&SERVE_ARGS[..5], Ok(DISK_QUOTA_LARGE))
+            (&LARGE_MAP_SERVE_ARGS[..5], size::parse_byte_size(LARGE_MAP_SERVE_ARGS[5])),
+            (&TORTURE_SERVE_ARGS[..5], Ok(LARGE_MAP_DISK_QUOTA))
         );
     }
 

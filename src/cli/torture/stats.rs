@@ -10,7 +10,7 @@ use super::catalogue::{FaultKind, FaultVariant};
 use super::large::TableStats;
 
 /// The most problem messages that are kept, and the most finding messages.
-const PROBLEMS_MAX: usize = 50;
+const REPORTED_PROBLEMS_MAX: usize = 50;
 
 /// A reason why a run fails, as text for the report. No code interprets it.
 pub(crate) type Problem = String;
@@ -27,7 +27,7 @@ pub(crate) struct LeaderKill {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RunStats {
+pub(crate) struct TortureStats {
     /// Completed cycles of faults, healing and checks.
     pub(crate) cycles: u64,
     /// Cycles with too few acknowledged operations to check.
@@ -110,9 +110,9 @@ impl PeakUsage {
     }
 }
 
-impl RunStats {
+impl TortureStats {
     pub(crate) fn add_problem(&mut self, problem: Problem) {
-        if self.problems.len() < PROBLEMS_MAX {
+        if self.problems.len() < REPORTED_PROBLEMS_MAX {
             self.problems.push(problem);
         }
     }
@@ -128,14 +128,14 @@ impl RunStats {
     }
 
     fn add_example(&mut self, message: String) {
-        if self.examples.len() < PROBLEMS_MAX {
+        if self.examples.len() < REPORTED_PROBLEMS_MAX {
             self.examples.push(message);
         }
     }
 
     /// Counts what clients did in a cycle.
     pub(crate) fn count_operations(&mut self, history: &History) {
-        self.failovers.extend(failovers(&std::mem::take(&mut self.leader_kills), history));
+        self.failovers.extend(failover_durations(&std::mem::take(&mut self.leader_kills), history));
         for operation in history.operations() {
             match operation.outcome {
                 Outcome::Done { .. } if operation.is_write() => self.acknowledged_writes += 1,
@@ -220,7 +220,7 @@ fn findings_by_kind(verdict: &Verdict) -> BTreeMap<&'static str, u64> {
 }
 
 /// The time from each leader kill to the first acknowledgement of a write that was sent after the leader had exited.
-fn failovers(leader_kills: &[LeaderKill], history: &History) -> Vec<Duration> {
+fn failover_durations(leader_kills: &[LeaderKill], history: &History) -> Vec<Duration> {
     let acked = |write: &&Operation| write.is_write() && write.reply().is_some();
     let next = |kill: &LeaderKill| {
         let writes = history.operations().iter().filter(acked).filter(|write| write.invoked_ns >= kill.after);
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_finding_of_both_a_cycle_and_the_ledger_check_counts_once() {
-        let mut stats = RunStats { acknowledged_writes: 7, audited: 3, ..RunStats::default() };
+        let mut stats = TortureStats { acknowledged_writes: 7, audited: 3, ..TortureStats::default() };
         stats.record_verdict(&lost(1));
         stats.record_verdict(&lost(1));
         stats.record_ledger_verdict(&lost(2));
@@ -263,7 +263,7 @@ mod tests {
         for (held, message) in
             [(9, "holds 9 operations, 10 were done"), (10, ""), (11, "holds 11 operations")]
         {
-            let mut stats = RunStats { acknowledged_writes: 7, audited: 3, ..RunStats::default() };
+            let mut stats = TortureStats { acknowledged_writes: 7, audited: 3, ..TortureStats::default() };
             stats.record_ledger_verdict(&Verdict { operations: held, ..lost(0) });
             assert_eq!(stats.problems.len(), usize::from(held != 10), "{held}");
             assert!(stats.problems.iter().all(|problem| problem.contains(message)), "{:?}", stats.problems);
@@ -298,7 +298,7 @@ mod tests {
             (vec![kill(512, 512, u64::MAX)], &[]), // nothing was acknowledged after it
             (vec![kill(100, 102, 510)], &[]),      // another fault was in the way
         ] {
-            let mut stats = RunStats { leader_kills, ..RunStats::default() };
+            let mut stats = TortureStats { leader_kills, ..TortureStats::default() };
             stats.count_operations(&history);
             assert_eq!(stats.failovers, seen.iter().copied().map(Duration::from_nanos).collect::<Vec<_>>());
             assert!(stats.leader_kills.is_empty(), "the next cycle has its own");
@@ -309,7 +309,7 @@ mod tests {
     fn a_finding_of_several_checkers_counts_once() {
         let mut verdict = lost(2);
         verdict.witness.note(Found::Lost, || "1".into());
-        let mut stats = RunStats::default();
+        let mut stats = TortureStats::default();
         stats.record_verdict(&verdict);
         assert_eq!((stats.findings_of_kind("lost"), stats.examples.len()), (2, 3));
     }
@@ -327,8 +327,8 @@ mod tests {
 
     #[test]
     fn the_number_of_kept_problem_messages_is_capped() {
-        let mut stats = RunStats::default();
+        let mut stats = TortureStats::default();
         (0..1_000).for_each(|number| stats.add_problem(number.to_string()));
-        assert_eq!(stats.problems.len(), PROBLEMS_MAX);
+        assert_eq!(stats.problems.len(), REPORTED_PROBLEMS_MAX);
     }
 }

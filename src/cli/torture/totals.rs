@@ -10,7 +10,7 @@ use raftmap::storage::os::OsFs;
 use serde::{Deserialize, Serialize};
 
 use super::catalogue::FaultKind;
-use super::report::Report;
+use super::report::TortureReport;
 use super::stats::Problem;
 
 /// The most failed runs that are listed.
@@ -19,7 +19,7 @@ const FAILED_RUNS_LISTED_MAX: usize = 100;
 /// Sums of all runs so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Totals {
+pub(crate) struct TortureTotals {
     /// The seed of the next run, unless `--seed` is given.
     next_seed: u64,
     runs: u64,
@@ -47,7 +47,7 @@ pub(crate) struct Totals {
     not_passed: BTreeMap<u64, String>,
 }
 
-impl Totals {
+impl TortureTotals {
     /// Reads the file. A missing file gives empty totals.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ impl Totals {
     ///
     /// # Errors
     /// As [`load`](Self::load) and [`save`](Self::save).
-    pub(crate) fn add_to(path: &Path, report: &Report) -> Result<Self, Problem> {
+    pub(crate) fn add_to(path: &Path, report: &TortureReport) -> Result<Self, Problem> {
         let mut totals = Self::load(path)?;
         totals.add(report);
         totals.save(path)?;
@@ -88,7 +88,7 @@ impl Totals {
         (self.runs > 0).then_some(self.next_seed)
     }
 
-    fn add(&mut self, report: &Report) {
+    fn add(&mut self, report: &TortureReport) {
         let stats = &report.stats;
         self.next_seed = self.next_seed.max(report.seed.saturating_add(1));
         self.runs += 1;
@@ -128,7 +128,7 @@ impl Totals {
     }
 }
 
-impl fmt::Display for Totals {
+impl fmt::Display for TortureTotals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { runs, passed, acknowledged, lost, doubled, stale, problems, .. } = self;
         let minutes = self.seconds as f64 / 60.0;
@@ -169,28 +169,28 @@ mod tests {
 
     use super::*;
     use crate::cli::torture::catalogue::FaultVariant;
-    use crate::cli::torture::stats::RunStats;
+    use crate::cli::torture::stats::TortureStats;
 
-    fn report(seed: u64) -> Report {
+    fn report(seed: u64) -> TortureReport {
         let fired =
             [(FaultVariant::KillLeader, 2), (FaultVariant::Lossy, 1), (FaultVariant::FullOne, 1)].into();
-        let stats = RunStats {
+        let stats = TortureStats {
             cycles: 3,
             processes_killed: 2,
             fired,
             acknowledged_writes: 500,
             answered_reads: 100,
-            ..RunStats::default()
+            ..TortureStats::default()
         };
         let fault_kinds = [FaultKind::Kill].into();
-        Report {
+        TortureReport {
             seed,
             nodes: 3,
             fault_kinds,
             ran: Duration::from_secs(90),
             stats,
             complete: true,
-            ..Report::default()
+            ..TortureReport::default()
         }
     }
 
@@ -198,14 +198,14 @@ mod tests {
     fn the_tally_file_sums_up_runs_and_gives_the_next_seed() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("tally.json");
-        assert_eq!(Totals::load(&path).expect("none yet").next_seed(), None);
-        Totals::add_to(&path, &report(7)).expect("added");
+        assert_eq!(TortureTotals::load(&path).expect("none yet").next_seed(), None);
+        TortureTotals::add_to(&path, &report(7)).expect("added");
         let mut lossy = report(5);
         lossy.stats.found.insert("lost", 4);
         lossy.stats.found.insert("torn read", 1);
         lossy.stats.add_problem("lost: x".into());
-        let totals = Totals::add_to(&path, &lossy).expect("added");
-        assert_eq!(Totals::load(&path), Ok(totals.clone()));
+        let totals = TortureTotals::add_to(&path, &lossy).expect("added");
+        assert_eq!(TortureTotals::load(&path), Ok(totals.clone()));
         assert_eq!(totals.next_seed(), Some(8), "of the highest so far");
         assert_eq!((totals.runs, totals.passed, totals.seconds, totals.cycles), (2, 1, 180, 6));
         assert_eq!((totals.faults["kill"]["leader"], totals.faults["partition"]["lossy"]), (4, 2));
@@ -225,7 +225,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("notes.txt");
         std::fs::write(&path, "mine").expect("written");
-        let refused = Totals::add_to(&path, &report(1)).expect_err("no tally");
+        let refused = TortureTotals::add_to(&path, &report(1)).expect_err("no tally");
         assert!(
             refused.contains("notes.txt is not a tally file") && refused.contains("name another file"),
             "{refused}"
@@ -235,8 +235,8 @@ mod tests {
 
     #[test]
     fn the_tally_file_lists_a_bounded_number_of_failed_runs() {
-        let mut totals = Totals::default();
-        (0..1_000).for_each(|seed| totals.add(&Report { complete: false, ..report(seed) }));
+        let mut totals = TortureTotals::default();
+        (0..1_000).for_each(|seed| totals.add(&TortureReport { complete: false, ..report(seed) }));
         assert_eq!((totals.runs, totals.passed, totals.not_passed.len()), (1_000, 0, FAILED_RUNS_LISTED_MAX));
     }
 }

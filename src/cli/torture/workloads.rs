@@ -1,5 +1,5 @@
 //! Application workloads that run alongside the plain clients, under the same faults: transfers, reads on any member, a mirror, a
-//! watch, a lock, a semaphore, a registration, keys with a TTL and a hot key. Their observations are recorded in [`Observations`].
+//! watch, a lock, a semaphore, a registration, keys with a TTL and a hot key. Their observations are recorded in [`WorkloadObservations`].
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -7,44 +7,46 @@ use std::time::{Duration, Instant};
 use raftmap::{Attempt, Clerk, Error, Event, Keys, Reads, Scan, Transacted, Transaction, Versioned};
 use tokio::time::{sleep, timeout};
 
-use super::clients::SharedState;
-use super::invariants::{ACCOUNTS, BalanceView, Balances, LockedIncrement, Observations, Transfer};
+use super::clients::TortureSharedState;
+use super::invariants::{
+    BANK_ACCOUNT_COUNT, Balances, BankTransfer, IncrementUnderLock, ObservedBalances, WorkloadObservations,
+};
 use super::stats::Problem;
-use crate::cli::random::Random;
+use crate::cli::random::SeededRandom;
 
-const ACCOUNT_KEYS: [&str; ACCOUNTS] = ["account/0", "account/1", "account/2", "account/3"];
-const PAUSE: Duration = Duration::from_millis(25);
+const ACCOUNT_KEYS: [&str; BANK_ACCOUNT_COUNT] = ["account/0", "account/1", "account/2", "account/3"];
+const WORKLOAD_STEP_PAUSE: Duration = Duration::from_millis(25);
 /// The deadline of a call, and the TTL of a lease or a key.
-const DEADLINE_AND_TTL: Duration = Duration::from_secs(1);
+const WORKLOAD_DEADLINE_AND_TTL: Duration = Duration::from_secs(1);
 
 /// The clients of one cycle.
-pub(super) struct RecipeWorkloads {
+pub(super) struct CoordinationWorkloads {
     clerks: [Clerk; 2],
-    shared: Arc<SharedState>,
+    shared: Arc<TortureSharedState>,
     /// The time allowed for the workloads to finish after healing.
     heal_timeout: Duration,
-    observations: Mutex<Observations>,
+    observations: Mutex<WorkloadObservations>,
 }
 
-impl RecipeWorkloads {
+impl CoordinationWorkloads {
     pub(super) fn new(
         clerks: &[Clerk; 2],
         cycle: u64,
-        shared: Arc<SharedState>,
+        shared: Arc<TortureSharedState>,
         heal_timeout: Duration,
     ) -> Self {
         let clerks = clerks
             .each_ref()
-            .map(|clerk| clerk.within(format!("recipes/{cycle}/")).with_deadline(DEADLINE_AND_TTL));
+            .map(|clerk| clerk.within(format!("recipes/{cycle}/")).with_deadline(WORKLOAD_DEADLINE_AND_TTL));
         Self { clerks, shared, heal_timeout, observations: Mutex::default() }
     }
 
     /// Runs until the clients are told to stop and the cluster is healed, then deletes its keys.
-    pub(super) async fn work(self, seed: u64) -> Result<Observations, Problem> {
+    pub(super) async fn work(self, seed: u64) -> Result<WorkloadObservations, Problem> {
         let [one, other] = &self.clerks;
         let all = async {
             let [first, second] =
-                [0, 1].map(|at| self.run_transfers(&self.clerks[at], Random::branch(seed, at as u64)));
+                [0, 1].map(|at| self.run_transfers(&self.clerks[at], SeededRandom::branch(seed, at as u64)));
             tokio::try_join!(
                 first,
                 second,
@@ -76,7 +78,7 @@ impl RecipeWorkloads {
         Ok(std::mem::take(&mut *self.observations()))
     }
 
-    async fn run_transfers(&self, clerk: &Clerk, mut random: Random) -> Result<(), Problem> {
+    async fn run_transfers(&self, clerk: &Clerk, mut random: SeededRandom) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             let mut moved: Balances = std::array::from_fn(|_| random.below(1_000) as i64);
             moved[0] -= moved.iter().sum::<i64>();
@@ -84,7 +86,7 @@ impl RecipeWorkloads {
                 ACCOUNT_KEYS.iter().zip(moved).fold(Transaction::new(), |all, (key, by)| all.add(key, by));
             let called = self.shared.elapsed_ns();
             if let Some(version) = self.commit(clerk, transfer).await? {
-                self.observations().transfers.push(Transfer {
+                self.observations().transfers.push(BankTransfer {
                     version,
                     moved,
                     time: called..self.shared.elapsed_ns(),
@@ -92,7 +94,7 @@ impl RecipeWorkloads {
             }
             self.read_balances(
                 clerk,
-                [Reads::Newest, Reads::Own, Reads::Within(PAUSE * 4)][random.below(3) as usize],
+                [Reads::Newest, Reads::Own, Reads::Within(WORKLOAD_STEP_PAUSE * 4)][random.below(3) as usize],
             )
             .await;
         }
@@ -108,11 +110,11 @@ impl RecipeWorkloads {
             _ => ("a read-your-writes read", 0),
         };
         let Ok((index, found)) = clerk.with_reads(reads).get_many(ACCOUNT_KEYS).await else {
-            sleep(PAUSE).await;
+            sleep(WORKLOAD_STEP_PAUSE).await;
             return false;
         };
         let balances = std::array::from_fn(|at| parse_number(found.get(at).and_then(Option::as_ref)));
-        self.observations().views.push(BalanceView { by, index, balances, as_of, at_least });
+        self.observations().views.push(ObservedBalances { by, index, balances, as_of, at_least });
         true
     }
 
@@ -127,7 +129,7 @@ impl RecipeWorkloads {
             let view = follower.view();
             if view.index() != at_least {
                 let (index, balances) = (view.index(), ACCOUNT_KEYS.map(|key| parse_number(view.get(key))));
-                self.observations().views.push(BalanceView {
+                self.observations().views.push(ObservedBalances {
                     by: "a mirror",
                     index,
                     balances,
@@ -148,14 +150,14 @@ impl RecipeWorkloads {
             return Ok(());
         };
         while !self.shared.is_stopped() || after < self.last_transfer() {
-            let Ok(event) = timeout(PAUSE, watch.next()).await else { continue };
+            let Ok(event) = timeout(WORKLOAD_STEP_PAUSE, watch.next()).await else { continue };
             after = match event.map_err(|error| format!("a watch has ended: {error}"))? {
                 Event::Gap { until, .. } => until,
                 Event::Changes { index, changes } => {
                     let balances = std::array::from_fn(|at| {
                         parse_number(changes.get(at).and_then(|change| change.now.as_ref()))
                     });
-                    self.observations().views.push(BalanceView {
+                    self.observations().views.push(ObservedBalances {
                         by: "a watch",
                         index,
                         balances,
@@ -172,15 +174,17 @@ impl RecipeWorkloads {
 
     /// Increments a counter by read and write, so that only the lock prevents lost updates.
     async fn count_under_lock(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(lease) = self.retry_until_ok(|| clerk.lease(DEADLINE_AND_TTL)).await else { return Ok(()) };
+        let Some(lease) = self.retry_until_ok(|| clerk.lease(WORKLOAD_DEADLINE_AND_TTL)).await else {
+            return Ok(());
+        };
         while self.pause_and_is_running().await {
             let Ok(lock) = lease.lock("lock").await else { continue };
             let Ok(found) = clerk.get("counter").await else { continue };
-            sleep(PAUSE * 2).await;
+            sleep(WORKLOAD_STEP_PAUSE * 2).await;
             let written = parse_number(found.as_ref()) + 1;
             let store = Transaction::new().when(lock.held()).put("counter", written.to_string());
             if let Some(version) = self.commit(clerk, store).await? {
-                self.observations().counts.push(LockedIncrement { version, token: lock.token(), written });
+                self.observations().counts.push(IncrementUnderLock { version, token: lock.token(), written });
             }
             let _expires = lock.release().await;
         }
@@ -207,7 +211,9 @@ impl RecipeWorkloads {
 
     /// One of three contenders for a semaphore with two permits.
     async fn contend_for_permits(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(lease) = self.retry_until_ok(|| clerk.lease(DEADLINE_AND_TTL)).await else { return Ok(()) };
+        let Some(lease) = self.retry_until_ok(|| clerk.lease(WORKLOAD_DEADLINE_AND_TTL)).await else {
+            return Ok(());
+        };
         while self.pause_and_is_running().await {
             let Ok(permit) = lease.permit("permits", 2).await else { continue };
             let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
@@ -217,7 +223,7 @@ impl RecipeWorkloads {
                     permit.token()
                 ));
             }
-            sleep(PAUSE * 8).await;
+            sleep(WORKLOAD_STEP_PAUSE * 8).await;
             let _expires = permit.release().await;
         }
         Ok(())
@@ -225,13 +231,14 @@ impl RecipeWorkloads {
 
     /// Deletes a registration's key repeatedly, and waits for it to be recreated.
     async fn check_registration(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(here) = self.retry_until_ok(|| clerk.register("here", "", DEADLINE_AND_TTL)).await else {
+        let Some(here) = self.retry_until_ok(|| clerk.register("here", "", WORKLOAD_DEADLINE_AND_TTL)).await
+        else {
             return Ok(());
         };
         while self.pause_and_is_running().await {
             self.commit(clerk, Transaction::new().delete("here")).await?;
             while !matches!(clerk.get("here").await, Ok(Some(_))) {
-                sleep(PAUSE * 4).await;
+                sleep(WORKLOAD_STEP_PAUSE * 4).await;
             }
         }
         let _expires = here.end().await;
@@ -241,17 +248,20 @@ impl RecipeWorkloads {
     async fn check_key_expiry(&self, clerk: &Clerk) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             let called = Instant::now();
-            if self.commit(clerk, Transaction::new().put_for("brief", "", DEADLINE_AND_TTL)).await?.is_none()
+            if self
+                .commit(clerk, Transaction::new().put_for("brief", "", WORKLOAD_DEADLINE_AND_TTL))
+                .await?
+                .is_none()
             {
                 continue;
             }
             while !matches!(clerk.get("brief").await, Ok(None)) {
-                sleep(PAUSE * 2).await;
+                sleep(WORKLOAD_STEP_PAUSE * 2).await;
             }
             // Log time counts whole milliseconds.
-            if called.elapsed() + Duration::from_millis(1) < DEADLINE_AND_TTL {
+            if called.elapsed() + Duration::from_millis(1) < WORKLOAD_DEADLINE_AND_TTL {
                 return Err(format!(
-                    "a key with a TTL of {DEADLINE_AND_TTL:?} expired after {:?}",
+                    "a key with a TTL of {WORKLOAD_DEADLINE_AND_TTL:?} expired after {:?}",
                     called.elapsed()
                 ));
             }
@@ -266,7 +276,7 @@ impl RecipeWorkloads {
         loop {
             result = match result {
                 Ok(Transacted::Done { version, .. }) => return Ok(Some(version)),
-                Err(Error::Unknown(pending)) => pending.transacted(DEADLINE_AND_TTL).await,
+                Err(Error::Unknown(pending)) => pending.transacted(WORKLOAD_DEADLINE_AND_TTL).await,
                 Err(error @ (Error::SessionExpired | Error::Undone(_))) => {
                     return Err(format!("a transaction: {error}"));
                 }
@@ -289,7 +299,7 @@ impl RecipeWorkloads {
     }
 
     async fn pause_and_is_running(&self) -> bool {
-        sleep(if self.shared.is_slow() { PAUSE * 16 } else { PAUSE }).await;
+        sleep(if self.shared.is_slow() { WORKLOAD_STEP_PAUSE * 16 } else { WORKLOAD_STEP_PAUSE }).await;
         !self.shared.is_stopped()
     }
 
@@ -297,7 +307,7 @@ impl RecipeWorkloads {
         self.observations().transfers.iter().map(|transfer| transfer.version).max().unwrap_or(0)
     }
 
-    fn observations(&self) -> MutexGuard<'_, Observations> {
+    fn observations(&self) -> MutexGuard<'_, WorkloadObservations> {
         self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

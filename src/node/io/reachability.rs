@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::inbox::InboxLane;
-use crate::admin::Conversation;
+use crate::admin::AdminConnection;
 use crate::clerk::error::Error;
 use crate::node::membership::AddressProbeResult;
 use crate::node::replica::ReplicaInput;
@@ -89,7 +89,7 @@ async fn probe_all_sockets(
 }
 
 async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<AddressProbeResult, Error> {
-    let mut conversation = Conversation::connect(socket, endpoint, ADDRESS_PROBE_TIMEOUT).await?;
+    let mut conversation = AdminConnection::connect(socket, endpoint, ADDRESS_PROBE_TIMEOUT).await?;
     let unexpected = || Error::Protocol("the response is of another kind than the request".into());
     let ResponseBody::Status(status) = conversation.request(RequestBody::Status).await? else {
         return Err(unexpected());

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use crate::redis::resp::parse_canonical_integer;
 
 /// The most unused cursors, and separately the most used ones. Beyond it the oldest is forgotten.
-const CURSORS_MAX: usize = 4_096;
+const SCAN_CURSORS_MAX: usize = 4_096;
 
 /// The cursors of one listener.
-pub(in crate::redis) struct Cursors(Mutex<CursorTables>);
+pub(in crate::redis) struct ScanCursors(Mutex<ScanCursorTables>);
 
-struct CursorTables {
+struct ScanCursorTables {
     last: i64,
     /// One for each scan in progress, so that a long scan evicts no other scan's.
     unused: BTreeMap<i64, Bytes>,
@@ -22,12 +22,12 @@ struct CursorTables {
     used: BTreeMap<i64, Bytes>,
 }
 
-impl Cursors {
+impl ScanCursors {
     /// Numbering starts at random, so that another node's cursor is rejected. Cursors fit in 53 bits, which every language can
     /// represent.
     pub(in crate::redis) fn new() -> Self {
         let last = (RandomState::new().hash_one(()) >> 12) as i64;
-        Self(Mutex::new(CursorTables { last, unused: BTreeMap::new(), used: BTreeMap::new() }))
+        Self(Mutex::new(ScanCursorTables { last, unused: BTreeMap::new(), used: BTreeMap::new() }))
     }
 
     pub(in crate::redis) fn new_cursor(&self, after: Bytes) -> i64 {
@@ -47,7 +47,7 @@ impl Cursors {
 }
 
 fn insert_bounded(cursors: &mut BTreeMap<i64, Bytes>, cursor: i64, after: Bytes) {
-    if cursors.len() == CURSORS_MAX {
+    if cursors.len() == SCAN_CURSORS_MAX {
         cursors.pop_first();
     }
     // A copy, because the key may share its buffer with a whole page.

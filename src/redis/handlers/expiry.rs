@@ -3,8 +3,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::redis::commands::Command;
-use crate::redis::reply::{CommandResult, ErrorReply, Reply, err_reply};
+use crate::redis::commands::RedisCommand;
+use crate::redis::reply::{CommandResult, ErrorReply, RespReply, err_reply};
 use crate::redis::resp::parse_integer_arg;
 
 /// Named after the options of `SET`: seconds or milliseconds, relative to now or to the Unix epoch.
@@ -30,7 +30,11 @@ impl ExpiryUnit {
     }
 
     /// The duration until `time`, or zero if it has passed.
-    pub(in crate::redis) fn parse_ttl(self, time: &[u8], command: &Command) -> Result<Duration, ErrorReply> {
+    pub(in crate::redis) fn parse_ttl(
+        self,
+        time: &[u8],
+        command: &RedisCommand,
+    ) -> Result<Duration, ErrorReply> {
         let now = i64::try_from(unix_time().as_millis()).unwrap_or(i64::MAX);
         let from = match self {
             Self::Ex | Self::Px => now,
@@ -57,7 +61,7 @@ impl ExpiryUnit {
     pub(in crate::redis) fn parse_positive_ttl(
         self,
         time: &[u8],
-        command: &Command,
+        command: &RedisCommand,
     ) -> Result<Duration, ErrorReply> {
         if parse_integer_arg(time)? > 0 {
             self.parse_ttl(time, command)
@@ -67,16 +71,16 @@ impl ExpiryUnit {
     }
 }
 
-pub(in crate::redis) fn time(_: &Command) -> CommandResult {
+pub(in crate::redis) fn time(_: &RedisCommand) -> CommandResult {
     let now = unix_time();
     let parts = [now.as_secs(), now.subsec_micros().into()];
-    Ok(Reply::Array(parts.map(|part| Reply::text(part.to_string())).into()))
+    Ok(RespReply::Array(parts.map(|part| RespReply::text(part.to_string())).into()))
 }
 
 fn unix_time() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-fn invalid_expiry_error(command: &Command) -> ErrorReply {
+fn invalid_expiry_error(command: &RedisCommand) -> ErrorReply {
     err_reply(format!("invalid expire time in '{}' command", command.name.to_lowercase()))
 }

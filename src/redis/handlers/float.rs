@@ -1,16 +1,16 @@
 //! `INCRBYFLOAT`. Redis adds in 80-bit floating point and prints 17 decimals, so that 0.1 + 0.2 is 0.3. Fixed point with 17
 //! decimals gives the same digits, without the rounding noise. Numbers beyond its range of 10^21 are added as `f64`.
 
-use crate::redis::commands::Command;
-use crate::redis::draft::{Draft, NewTtl};
-use crate::redis::reply::{CommandResult, ErrorReply, Reply, err_reply};
+use crate::redis::commands::RedisCommand;
+use crate::redis::draft::{NewTtl, TransactionDraft};
+use crate::redis::reply::{CommandResult, ErrorReply, RespReply, err_reply};
 
-const DECIMALS: usize = 17;
-const FIXED_POINT_ONE: u128 = 10_u128.pow(DECIMALS as u32);
+const FIXED_POINT_DECIMALS: usize = 17;
+const FIXED_POINT_ONE: u128 = 10_u128.pow(FIXED_POINT_DECIMALS as u32);
 /// The longest number, as in Redis.
-const DIGITS_MAX: usize = 5 << 10;
+const FLOAT_DIGITS_MAX: usize = 5 << 10;
 
-pub(in crate::redis) fn incrbyfloat(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn incrbyfloat(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, by], _) = command.split_args()?;
     let ((old, old_fixed), (by, by_fixed)) =
         (parse_float(&draft.get(key).unwrap_or("0".into()))?, parse_float(by)?);
@@ -20,21 +20,21 @@ pub(in crate::redis) fn incrbyfloat(draft: &mut Draft, command: &Command) -> Com
         None => return Err(err_reply("increment would produce NaN or Infinity")),
     };
     draft.set(key, sum.clone().into(), NewTtl::Unchanged);
-    Ok(Reply::text(sum))
+    Ok(RespReply::text(sum))
 }
 
 /// The number as `f64`, and in fixed point if it fits.
 fn parse_float(arg: &[u8]) -> Result<(f64, Option<i128>), ErrorReply> {
     let invalid = || err_reply("value is not a valid float");
-    let text = str::from_utf8(arg).ok().filter(|text| text.len() < DIGITS_MAX).ok_or_else(invalid)?;
+    let text = str::from_utf8(arg).ok().filter(|text| text.len() < FLOAT_DIGITS_MAX).ok_or_else(invalid)?;
     let float = text.parse::<f64>().ok().filter(|float| !float.is_nan()).ok_or_else(invalid)?;
     let plain = if text.contains(['e', 'E']) { float.to_string() } else { text.into() };
     let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
-    Ok((float, format!("{whole}{fraction:0<DECIMALS$.DECIMALS$}").parse().ok()))
+    Ok((float, format!("{whole}{fraction:0<FIXED_POINT_DECIMALS$.FIXED_POINT_DECIMALS$}").parse().ok()))
 }
 
 fn format_fixed_point(fixed: i128) -> String {
     let (sign, size) = (if fixed < 0 { "-" } else { "" }, fixed.unsigned_abs());
-    let text = format!("{sign}{}.{:0DECIMALS$}", size / FIXED_POINT_ONE, size % FIXED_POINT_ONE);
+    let text = format!("{sign}{}.{:0FIXED_POINT_DECIMALS$}", size / FIXED_POINT_ONE, size % FIXED_POINT_ONE);
     text.trim_end_matches('0').trim_end_matches('.').into()
 }

@@ -1,24 +1,28 @@
 //! Commands over all keys. They read page by page, not at one point in time.
 
-use super::cursors::Cursors;
+use super::cursors::ScanCursors;
 use crate::redis::channels;
-use crate::redis::commands::Command;
+use crate::redis::commands::RedisCommand;
 use crate::redis::glob::Glob;
-use crate::redis::reply::{CommandResult, OK, Reply, err_reply, syntax_error};
+use crate::redis::reply::{CommandResult, OK_REPLY, RespReply, err_reply, syntax_error};
 use crate::redis::resp::{parse_integer_arg, upper_case_arg};
 use crate::redis::store::partial_delete_error;
 use crate::{Clerk, Keys, Page, Scan};
 
 /// The most keys that `KEYS` returns.
-const KEYS_MAX: usize = 10_000;
+const KEYS_COMMAND_RESULTS_MAX: usize = 10_000;
 
 /// The number of keys, without that of published messages.
 pub(in crate::redis) async fn count_keys(clerk: &Clerk) -> crate::Result<u64> {
-    let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::MESSAGES_KEY))?;
+    let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::PUBSUB_MESSAGES_KEY))?;
     Ok(all.saturating_sub(hidden.is_some().into()))
 }
 
-pub(in crate::redis) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) -> CommandResult {
+pub(in crate::redis) async fn scan(
+    clerk: &Clerk,
+    cursors: &ScanCursors,
+    command: &RedisCommand,
+) -> CommandResult {
     let ([cursor], options) = command.split_args()?;
     let after = (cursor != "0")
         .then(|| cursors.resume_key(cursor).ok_or_else(|| err_reply("invalid cursor")))
@@ -38,13 +42,13 @@ pub(in crate::redis) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &C
     let scan = Scan { keys: Keys::prefix(pattern.literal_prefix()), after, limit };
     let page = if wants_strings { clerk.scan(scan.clone()).await? } else { Page::default() };
     let next = scan.next(&page).and_then(|next| next.after).map_or(0, |after| cursors.new_cursor(after));
-    Ok(Reply::Array(vec![
-        Reply::text(next.to_string()),
-        Reply::Array(matching_keys(page, &pattern).collect()),
+    Ok(RespReply::Array(vec![
+        RespReply::text(next.to_string()),
+        RespReply::Array(matching_keys(page, &pattern).collect()),
     ]))
 }
 
-pub(in crate::redis) async fn keys(clerk: &Clerk, command: &Command) -> CommandResult {
+pub(in crate::redis) async fn keys(clerk: &Clerk, command: &RedisCommand) -> CommandResult {
     let ([pattern], _) = command.split_args()?;
     let pattern = Glob::new(pattern)?;
     let clerk = clerk.with_one_cluster();
@@ -53,25 +57,25 @@ pub(in crate::redis) async fn keys(clerk: &Clerk, command: &Command) -> CommandR
         let page = clerk.scan(scan.clone()).await?;
         next = scan.next(&page);
         found.extend(matching_keys(page, &pattern));
-        if found.len() > KEYS_MAX {
-            return Err(err_reply(format!("more than {KEYS_MAX} keys match: use SCAN")));
+        if found.len() > KEYS_COMMAND_RESULTS_MAX {
+            return Err(err_reply(format!("more than {KEYS_COMMAND_RESULTS_MAX} keys match: use SCAN")));
         }
     }
-    Ok(Reply::Array(found))
+    Ok(RespReply::Array(found))
 }
 
-fn matching_keys(page: Page, pattern: &Glob) -> impl Iterator<Item = Reply> {
+fn matching_keys(page: Page, pattern: &Glob) -> impl Iterator<Item = RespReply> {
     page.pairs
         .into_iter()
         .map(|pair| pair.key)
-        .filter(|key| key != channels::MESSAGES_KEY && pattern.matches(key))
-        .map(Reply::Bulk)
+        .filter(|key| key != channels::PUBSUB_MESSAGES_KEY && pattern.matches(key))
+        .map(RespReply::Bulk)
 }
 
-pub(in crate::redis) async fn flush(clerk: &Clerk, command: &Command) -> CommandResult {
+pub(in crate::redis) async fn flush_database(clerk: &Clerk, command: &RedisCommand) -> CommandResult {
     if command.args.iter().any(|option| !["SYNC", "ASYNC"].contains(&upper_case_arg(option).as_str())) {
         return Err(syntax_error());
     }
     clerk.delete_all(Keys::all()).await.map_err(partial_delete_error)?;
-    Ok(OK)
+    Ok(OK_REPLY)
 }

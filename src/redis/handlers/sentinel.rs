@@ -4,28 +4,28 @@
 use std::net::SocketAddr;
 
 use crate::Address;
-use crate::redis::commands::Command;
-use crate::redis::reply::{CommandResult, ErrorReply, Reply, err_reply};
+use crate::redis::commands::RedisCommand;
+use crate::redis::reply::{CommandResult, ErrorReply, RespReply, err_reply};
 use crate::redis::resp::upper_case_arg;
 
 /// The name of the one master.
-const MASTER_NAME: &str = "raftmap";
+const SENTINEL_MASTER_NAME: &str = "raftmap";
 
 /// The host and port at which a client reaches this listener.
 #[derive(Clone, Debug)]
-pub(in crate::redis) struct Endpoint {
+pub(in crate::redis) struct HostAndPort {
     host: String,
     port: u16,
 }
 
-impl Endpoint {
+impl HostAndPort {
     pub(in crate::redis) fn from_address(address: &Address) -> Option<Self> {
         let (host, port) = address.as_str().rsplit_once(':')?;
         Some(Self { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? })
     }
 }
 
-impl From<SocketAddr> for Endpoint {
+impl From<SocketAddr> for HostAndPort {
     fn from(address: SocketAddr) -> Self {
         Self { host: address.ip().to_canonical().to_string(), port: address.port() }
     }
@@ -33,22 +33,27 @@ impl From<SocketAddr> for Endpoint {
 
 /// Without a quorum, each reply is the one that makes clients ask their next sentinel.
 pub(in crate::redis) fn sentinel(
-    command: &Command,
-    own: &Endpoint,
+    command: &RedisCommand,
+    own: &HostAndPort,
     quorum: Result<(), ErrorReply>,
 ) -> CommandResult {
     let ([verb], args) = command.split_args()?;
     match (upper_case_arg(verb).as_str(), args) {
-        ("GET-MASTER-ADDR-BY-NAME", [name]) if name == MASTER_NAME && quorum.is_ok() => {
-            Ok(Reply::Array(vec![Reply::text(own.host.clone()), Reply::text(own.port.to_string())]))
+        ("GET-MASTER-ADDR-BY-NAME", [name]) if name == SENTINEL_MASTER_NAME && quorum.is_ok() => {
+            Ok(RespReply::Array(vec![
+                RespReply::text(own.host.clone()),
+                RespReply::text(own.port.to_string()),
+            ]))
         }
-        ("GET-MASTER-ADDR-BY-NAME", [_]) => Ok(Reply::NilArray),
-        ("MASTERS", []) => Ok(Reply::Array(vec![describe_master(own, quorum.is_ok())])),
-        ("MASTER" | "SENTINELS" | "REPLICAS" | "SLAVES", [name]) if name != MASTER_NAME => {
-            Err(err_reply(format!("No such master with that name: the master's name is '{MASTER_NAME}'")))
+        ("GET-MASTER-ADDR-BY-NAME", [_]) => Ok(RespReply::NilArray),
+        ("MASTERS", []) => Ok(RespReply::Array(vec![describe_sentinel_master(own, quorum.is_ok())])),
+        ("MASTER" | "SENTINELS" | "REPLICAS" | "SLAVES", [name]) if name != SENTINEL_MASTER_NAME => {
+            Err(err_reply(format!(
+                "No such master with that name: the master's name is '{SENTINEL_MASTER_NAME}'"
+            )))
         }
-        ("MASTER", [_]) => quorum.map(|()| describe_master(own, true)),
-        ("SENTINELS" | "REPLICAS" | "SLAVES", [_]) => quorum.map(|()| Reply::Array(Vec::new())),
+        ("MASTER", [_]) => quorum.map(|()| describe_sentinel_master(own, true)),
+        ("SENTINELS" | "REPLICAS" | "SLAVES", [_]) => quorum.map(|()| RespReply::Array(Vec::new())),
         (verb, _) => Err(err_reply(format!(
             "unknown subcommand or wrong number of arguments for '{verb}': raftmap knows SENTINEL GET-MASTER-ADDR-BY-NAME, \
              MASTERS, MASTER, SENTINELS, REPLICAS"
@@ -56,9 +61,9 @@ pub(in crate::redis) fn sentinel(
     }
 }
 
-fn describe_master(own: &Endpoint, is_up: bool) -> Reply {
+fn describe_sentinel_master(own: &HostAndPort, is_up: bool) -> RespReply {
     let fields = [
-        ("name", MASTER_NAME),
+        ("name", SENTINEL_MASTER_NAME),
         ("ip", &own.host),
         ("port", &own.port.to_string()),
         ("runid", ""),
@@ -68,11 +73,11 @@ fn describe_master(own: &Endpoint, is_up: bool) -> Reply {
         ("num-other-sentinels", "0"),
         ("quorum", "1"),
     ];
-    Reply::Map(
+    RespReply::Map(
         fields
             .iter()
             .flat_map(|(name, value)| [name, value])
-            .map(|arg| Reply::text(arg.to_string()))
+            .map(|arg| RespReply::text(arg.to_string()))
             .collect(),
     )
 }

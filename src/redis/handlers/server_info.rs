@@ -1,21 +1,21 @@
 //! Server information that clients request when they connect.
 
 use super::keyspace;
-use crate::redis::commands::Command;
+use crate::redis::commands::RedisCommand;
 use crate::redis::glob::Glob;
-use crate::redis::reply::{CommandResult, Reply, RespVersion, err_reply};
+use crate::redis::reply::{CommandResult, RespReply, RespVersion, err_reply};
 use crate::redis::resp::upper_case_arg;
-use crate::redis::store::DatabaseStore;
+use crate::redis::store::RedisDatabaseStore;
 
 /// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.
 const REPORTED_REDIS_VERSION: &str = "7.0.0";
 
-pub(in crate::redis) fn ping(command: &Command) -> CommandResult {
-    Ok(command.args.first().cloned().map_or(Reply::Status("PONG"), Reply::Bulk))
+pub(in crate::redis) fn ping(command: &RedisCommand) -> CommandResult {
+    Ok(command.args.first().cloned().map_or(RespReply::Status("PONG"), RespReply::Bulk))
 }
 
 /// `CONFIG GET` reports the settings of a Redis server with equivalent behaviour.
-pub(in crate::redis) fn config(command: &Command, databases: usize) -> CommandResult {
+pub(in crate::redis) fn config(command: &RedisCommand, databases: usize) -> CommandResult {
     let ([verb], patterns) = command.split_args()?;
     if upper_case_arg(verb) != "GET" {
         return Err(err_reply("raftmap knows CONFIG GET alone: it is set up when it is started"));
@@ -35,15 +35,15 @@ pub(in crate::redis) fn config(command: &Command, databases: usize) -> CommandRe
     let pair = |(name, value): &(&'static str, &str)| {
         // Redis repeats a name as the client has spelled it.
         let spelled = patterns.iter().find(|pattern| pattern.eq_ignore_ascii_case(name.as_bytes()));
-        [Reply::Bulk(spelled.cloned().unwrap_or((*name).into())), Reply::text(value.to_string())]
+        [RespReply::Bulk(spelled.cloned().unwrap_or((*name).into())), RespReply::text(value.to_string())]
     };
-    Ok(Reply::Map(asked.flat_map(pair).collect()))
+    Ok(RespReply::Map(asked.flat_map(pair).collect()))
 }
 
 /// Without a quorum, the member describes itself as Redis does a replica that has lost its master.
 pub(in crate::redis) async fn info(
-    command: &Command,
-    stores: &[DatabaseStore],
+    command: &RedisCommand,
+    stores: &[RedisDatabaseStore],
     has_quorum: bool,
 ) -> CommandResult {
     let asked: Vec<String> = command.args.iter().map(|name| upper_case_arg(name)).collect();
@@ -71,22 +71,22 @@ pub(in crate::redis) async fn info(
         }
         sections.push(section);
     }
-    Ok(Reply::text(sections.join("\r\n")))
+    Ok(RespReply::text(sections.join("\r\n")))
 }
 
-pub(in crate::redis) fn role() -> Reply {
-    Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())])
+pub(in crate::redis) fn role_reply() -> RespReply {
+    RespReply::Array(vec![RespReply::text("master"), RespReply::Integer(0), RespReply::Array(Vec::new())])
 }
 
-pub(in crate::redis) fn hello(version: RespVersion, id: i64) -> Reply {
+pub(in crate::redis) fn hello_reply(version: RespVersion, id: i64) -> RespReply {
     let fields = [
-        ("server", Reply::text("raftmap")),
-        ("version", Reply::text(REPORTED_REDIS_VERSION)),
-        ("proto", Reply::Integer(version as i64)),
-        ("id", Reply::Integer(id)),
-        ("mode", Reply::text("standalone")),
-        ("role", Reply::text("master")),
-        ("modules", Reply::Array(Vec::new())),
+        ("server", RespReply::text("raftmap")),
+        ("version", RespReply::text(REPORTED_REDIS_VERSION)),
+        ("proto", RespReply::Integer(version as i64)),
+        ("id", RespReply::Integer(id)),
+        ("mode", RespReply::text("standalone")),
+        ("role", RespReply::text("master")),
+        ("modules", RespReply::Array(Vec::new())),
     ];
-    Reply::Map(fields.into_iter().flat_map(|(name, value)| [Reply::text(name), value]).collect())
+    RespReply::Map(fields.into_iter().flat_map(|(name, value)| [RespReply::text(name), value]).collect())
 }

@@ -6,29 +6,29 @@
 use bytes::Bytes;
 
 use super::expiry::ExpiryUnit;
-use crate::redis::commands::Command;
-use crate::redis::draft::{Draft, NewTtl};
-use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, err_reply, syntax_error};
+use crate::redis::commands::RedisCommand;
+use crate::redis::draft::{NewTtl, TransactionDraft};
+use crate::redis::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply, syntax_error};
 use crate::redis::resp::{parse_integer_arg, upper_case_arg};
 
 /// The largest value that any cluster allows.
-const VALUE_MAX: usize = 1 << 20;
+const STRING_VALUE_BYTES_MAX: usize = 1 << 20;
 
-pub(in crate::redis) fn get(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn get(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
-    Ok(Reply::bulk_or_nil(draft.get(key)))
+    Ok(RespReply::bulk_or_nil(draft.get(key)))
 }
 
-pub(in crate::redis) fn mget(draft: &mut Draft, command: &Command) -> CommandResult {
-    Ok(Reply::Array(command.args.iter().map(|key| Reply::bulk_or_nil(draft.get(key))).collect()))
+pub(in crate::redis) fn mget(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
+    Ok(RespReply::Array(command.args.iter().map(|key| RespReply::bulk_or_nil(draft.get(key))).collect()))
 }
 
-pub(in crate::redis) fn strlen(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn strlen(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
-    Ok(Reply::count(draft.get(key).unwrap_or_default().len()))
+    Ok(RespReply::count(draft.get(key).unwrap_or_default().len()))
 }
 
-pub(in crate::redis) fn getrange(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn getrange(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, first, last], _) = command.split_args()?;
     let (first, last, value) =
         (parse_integer_arg(first)?, parse_integer_arg(last)?, draft.get(key).unwrap_or_default());
@@ -36,16 +36,16 @@ pub(in crate::redis) fn getrange(draft: &mut Draft, command: &Command) -> Comman
     let offset = |at: i64| (if at < 0 { length + at } else { at }).clamp(0, length) as usize;
     let range = offset(first)..(offset(last) + 1).min(value.len());
     let is_empty = range.is_empty() || last < first && first < 0;
-    Ok(Reply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
+    Ok(RespReply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
 }
 
-pub(in crate::redis) fn exists(draft: &mut Draft, command: &Command) -> CommandResult {
-    Ok(Reply::count(command.args.iter().filter_map(|key| draft.get(key)).count()))
+pub(in crate::redis) fn exists(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
+    Ok(RespReply::count(command.args.iter().filter_map(|key| draft.get(key)).count()))
 }
 
-pub(in crate::redis) fn type_of_key(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn type_of_key(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
-    Ok(Reply::Status(draft.get(key).map_or("none", |_| "string")))
+    Ok(RespReply::Status(draft.get(key).map_or("none", |_| "string")))
 }
 
 /// What a key must hold for a command to change it.
@@ -73,7 +73,7 @@ fn set_exclusive_option<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) 
     if *chosen.get_or_insert(option) == option { Ok(()) } else { Err(syntax_error()) }
 }
 
-pub(in crate::redis) fn set(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, value], options) = command.split_args()?;
     let (mut options, mut only, mut returns_old) = (options.iter(), None, false);
     let (mut unit, mut time) = (None, &[][..]);
@@ -100,48 +100,52 @@ pub(in crate::redis) fn set(draft: &mut Draft, command: &Command) -> CommandResu
         Some(None) => NewTtl::Unchanged,
         Some(Some(unit)) => NewTtl::For(unit.parse_positive_ttl(time, command)?),
     };
-    let old_reply = returns_old.then(|| Reply::bulk_or_nil(draft.get(key)));
+    let old_reply = returns_old.then(|| RespReply::bulk_or_nil(draft.get(key)));
     if only.is_some_and(|only| !only.is_met(draft.get(key))) {
-        return Ok(old_reply.unwrap_or(Reply::Nil));
+        return Ok(old_reply.unwrap_or(RespReply::Nil));
     }
     draft.set(key, value.clone(), ttl);
-    Ok(old_reply.unwrap_or(OK))
+    Ok(old_reply.unwrap_or(OK_REPLY))
 }
 
-pub(in crate::redis) fn setex(draft: &mut Draft, command: &Command, unit: ExpiryUnit) -> CommandResult {
+pub(in crate::redis) fn setex(
+    draft: &mut TransactionDraft,
+    command: &RedisCommand,
+    unit: ExpiryUnit,
+) -> CommandResult {
     let ([key, time, value], _) = command.split_args()?;
     draft.set(key, value.clone(), NewTtl::For(unit.parse_positive_ttl(time, command)?));
-    Ok(OK)
+    Ok(OK_REPLY)
 }
 
-pub(in crate::redis) fn mset(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn mset(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     key_value_args(command)?.iter().for_each(|[key, value]| draft.set(key, value.clone(), NewTtl::Forever));
-    Ok(OK)
+    Ok(OK_REPLY)
 }
 
-pub(in crate::redis) fn msetnx(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn msetnx(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let are_absent = key_value_args(command)?.iter().all(|[key, _]| draft.get(key).is_none());
     if are_absent {
         mset(draft, command)?;
     }
-    Ok(Reply::count(are_absent))
+    Ok(RespReply::count(are_absent))
 }
 
-fn key_value_args(command: &Command) -> Result<&[[Bytes; 2]], ErrorReply> {
+fn key_value_args(command: &RedisCommand) -> Result<&[[Bytes; 2]], ErrorReply> {
     if let (pairs, []) = command.args.as_chunks() { Ok(pairs) } else { Err(command.wrong_arity_error()) }
 }
 
-pub(in crate::redis) fn getset(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn getset(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let before = get(draft, command);
     mset(draft, command).and(before)
 }
 
-pub(in crate::redis) fn getdel(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn getdel(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
-    Ok(Reply::bulk_or_nil(draft.remove(key)))
+    Ok(RespReply::bulk_or_nil(draft.remove(key)))
 }
 
-pub(in crate::redis) fn getex(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn getex(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], options) = command.split_args()?;
     let (mut options, mut unit, mut time) = (options.iter(), None, &[][..]);
     while let Some(option) = options.next() {
@@ -161,43 +165,49 @@ pub(in crate::redis) fn getex(draft: &mut Draft, command: &Command) -> CommandRe
         Some(None) => return persist(draft, command).and(get(draft, command)),
         Some(Some(unit)) => unit.parse_positive_ttl(time, command),
     };
-    let Some(value) = draft.get(key) else { return Ok(Reply::Nil) };
+    let Some(value) = draft.get(key) else { return Ok(RespReply::Nil) };
     draft.set(key, value.clone(), NewTtl::For(ttl?));
-    Ok(Reply::Bulk(value))
+    Ok(RespReply::Bulk(value))
 }
 
-pub(in crate::redis) fn append(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn append(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, tail], _) = command.split_args()?;
     let head = draft.get(key).unwrap_or_default();
     overwrite_range(draft, key, &head, head.len(), tail)
 }
 
-pub(in crate::redis) fn setrange(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn setrange(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, offset, part], _) = command.split_args()?;
     let offset =
         usize::try_from(parse_integer_arg(offset)?).map_err(|_| err_reply("offset is out of range"))?;
     let old = draft.get(key).unwrap_or_default();
     if part.is_empty() {
-        Ok(Reply::count(old.len()))
+        Ok(RespReply::count(old.len()))
     } else {
         overwrite_range(draft, key, &old, offset, part)
     }
 }
 
-fn overwrite_range(draft: &mut Draft, key: &Bytes, old: &[u8], offset: usize, part: &[u8]) -> CommandResult {
+fn overwrite_range(
+    draft: &mut TransactionDraft,
+    key: &Bytes,
+    old: &[u8],
+    offset: usize,
+    part: &[u8],
+) -> CommandResult {
     let end = offset.saturating_add(part.len());
-    if end > VALUE_MAX {
+    if end > STRING_VALUE_BYTES_MAX {
         return Err(err_reply("string exceeds maximum allowed size (1 MiB)"));
     }
     let (mut value, length) = (old.to_vec(), old.len().max(end));
     value.resize(length, 0);
     value[offset..end].copy_from_slice(part);
     draft.set(key, value.into(), NewTtl::Unchanged);
-    Ok(Reply::count(length))
+    Ok(RespReply::count(length))
 }
 
 /// The signed amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
-pub(in crate::redis) fn parse_increment(command: &Command) -> Result<i64, ErrorReply> {
+pub(in crate::redis) fn parse_increment(command: &RedisCommand) -> Result<i64, ErrorReply> {
     let by = command.args.get(1).map_or(Ok(1), |by| parse_integer_arg(by))?;
     let by = if command.name.starts_with("DECR") { by.checked_neg() } else { Some(by) };
     by.ok_or_else(|| err_reply("decrement would overflow"))
@@ -207,7 +217,7 @@ pub(in crate::redis) fn overflow_error() -> ErrorReply {
     err_reply("increment or decrement would overflow")
 }
 
-pub(in crate::redis) fn incrby(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn incrby(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let (([key], _), by) = (command.split_args()?, parse_increment(command)?);
     let sum = draft
         .get(key)
@@ -215,14 +225,14 @@ pub(in crate::redis) fn incrby(draft: &mut Draft, command: &Command) -> CommandR
         .checked_add(by)
         .ok_or_else(overflow_error)?;
     draft.set(key, sum.to_string().into(), NewTtl::Unchanged);
-    Ok(Reply::Integer(sum))
+    Ok(RespReply::Integer(sum))
 }
 
-pub(in crate::redis) fn del(draft: &mut Draft, command: &Command) -> CommandResult {
-    Ok(Reply::count(command.args.iter().filter_map(|key| draft.remove(key)).count()))
+pub(in crate::redis) fn del(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
+    Ok(RespReply::count(command.args.iter().filter_map(|key| draft.remove(key)).count()))
 }
 
-pub(in crate::redis) fn delex(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn delex(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     match command.split_args()? {
         ([key], []) => remove_if(draft, key, ValueCondition::Present),
         ([key], [option, value]) if upper_case_arg(option) == "IFEQ" => {
@@ -235,16 +245,16 @@ pub(in crate::redis) fn delex(draft: &mut Draft, command: &Command) -> CommandRe
     }
 }
 
-pub(in crate::redis) fn delifeq(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn delifeq(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, value], _) = command.split_args()?;
     remove_if(draft, key, ValueCondition::Equal(value))
 }
 
-fn remove_if(draft: &mut Draft, key: &Bytes, only: ValueCondition<'_>) -> CommandResult {
-    Ok(Reply::count(only.is_met(draft.get(key)) && draft.remove(key).is_some()))
+fn remove_if(draft: &mut TransactionDraft, key: &Bytes, only: ValueCondition<'_>) -> CommandResult {
+    Ok(RespReply::count(only.is_met(draft.get(key)) && draft.remove(key).is_some()))
 }
 
-pub(in crate::redis) fn rename(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn rename(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([from, to], _) = command.split_args()?;
     let value = draft.get(from).ok_or_else(|| err_reply("no such key"))?;
     if from != to {
@@ -252,16 +262,16 @@ pub(in crate::redis) fn rename(draft: &mut Draft, command: &Command) -> CommandR
         draft.remove(from);
         draft.set(to, value, ttl);
     }
-    Ok(OK)
+    Ok(OK_REPLY)
 }
 
-pub(in crate::redis) fn renamenx(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn renamenx(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([from, to], _) = command.split_args()?;
     let is_taken = draft.get(from).and(draft.get(to)).is_some();
-    if is_taken { Ok(Reply::Integer(0)) } else { rename(draft, command).map(|_| Reply::Integer(1)) }
+    if is_taken { Ok(RespReply::Integer(0)) } else { rename(draft, command).map(|_| RespReply::Integer(1)) }
 }
 
-pub(in crate::redis) fn copy(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([from, to], options) = command.split_args()?;
     let (mut options, mut replaces) = (options.iter(), false);
     while let Some(option) = options.next() {
@@ -277,13 +287,17 @@ pub(in crate::redis) fn copy(draft: &mut Draft, command: &Command) -> CommandRes
         return Err(err_reply("source and destination objects are the same"));
     }
     let is_free = replaces || draft.get(to).is_none();
-    let Some(value) = draft.get(from).filter(|_| is_free) else { return Ok(Reply::Integer(0)) };
+    let Some(value) = draft.get(from).filter(|_| is_free) else { return Ok(RespReply::Integer(0)) };
     let ttl = draft.remaining_ttl(from).map_or(NewTtl::Forever, NewTtl::For);
     draft.set(to, value, ttl);
-    Ok(Reply::Integer(1))
+    Ok(RespReply::Integer(1))
 }
 
-pub(in crate::redis) fn expire(draft: &mut Draft, command: &Command, unit: ExpiryUnit) -> CommandResult {
+pub(in crate::redis) fn expire(
+    draft: &mut TransactionDraft,
+    command: &RedisCommand,
+    unit: ExpiryUnit,
+) -> CommandResult {
     const OPTIONS: [&str; 4] = ["NX", "XX", "GT", "LT"];
     let ([key, time], options) = command.split_args()?;
     let options: Vec<String> = options.iter().map(|option| upper_case_arg(option)).collect();
@@ -303,23 +317,27 @@ pub(in crate::redis) fn expire(draft: &mut Draft, command: &Command, unit: Expir
         None => if_any || if_longer,
         Some(left) => if_none || if_longer && ttl <= left || if_shorter && ttl >= left,
     };
-    let Some(value) = draft.get(key).filter(|_| !stays) else { return Ok(Reply::Integer(0)) };
+    let Some(value) = draft.get(key).filter(|_| !stays) else { return Ok(RespReply::Integer(0)) };
     draft.set(key, value, NewTtl::For(ttl));
-    Ok(Reply::Integer(1))
+    Ok(RespReply::Integer(1))
 }
 
-pub(in crate::redis) fn persist(draft: &mut Draft, command: &Command) -> CommandResult {
+pub(in crate::redis) fn persist(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
-    let Some(value) = draft.remaining_ttl(key).and(draft.get(key)) else { return Ok(Reply::Integer(0)) };
+    let Some(value) = draft.remaining_ttl(key).and(draft.get(key)) else { return Ok(RespReply::Integer(0)) };
     draft.set(key, value, NewTtl::Forever);
-    Ok(Reply::Integer(1))
+    Ok(RespReply::Integer(1))
 }
 
-pub(in crate::redis) fn ttl(draft: &mut Draft, command: &Command, unit: ExpiryUnit) -> CommandResult {
+pub(in crate::redis) fn ttl(
+    draft: &mut TransactionDraft,
+    command: &RedisCommand,
+    unit: ExpiryUnit,
+) -> CommandResult {
     let ([key], _) = command.split_args()?;
     Ok(match (draft.get(key), draft.remaining_ttl(key)) {
-        (None, _) => Reply::Integer(-2),
-        (Some(_), None) => Reply::Integer(-1),
-        (Some(_), Some(left)) => Reply::count(unit.ttl_in_unit(left)),
+        (None, _) => RespReply::Integer(-2),
+        (Some(_), None) => RespReply::Integer(-1),
+        (Some(_), Some(left)) => RespReply::count(unit.ttl_in_unit(left)),
     })
 }

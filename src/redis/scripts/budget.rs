@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Instructions of Lua's virtual machine, and steps of the library functions, in one run of a script.
-const STEPS_MAX: u64 = 10_000_000;
+const SCRIPT_STEPS_MAX: u64 = 10_000_000;
 /// The bytes that a library function copies or scans in one step.
-pub(super) const STEP_BYTES: u64 = 32;
+pub(super) const BYTES_PER_SCRIPT_STEP: u64 = 32;
 /// The steps between two looks at the clock.
-pub(super) const STEPS_PER_CLOCK_CHECK: u32 = 128;
+pub(super) const SCRIPT_STEPS_PER_CLOCK_CHECK: u32 = 128;
 
 /// Why a script was stopped.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(super) enum BudgetExceeded {
-    #[error("the script was stopped after {STEPS_MAX} instructions, and changed nothing")]
+pub(super) enum ScriptBudgetExceeded {
+    #[error("the script was stopped after {SCRIPT_STEPS_MAX} instructions, and changed nothing")]
     Steps,
     #[error("the script ran out of processor time")]
     Time,
@@ -29,9 +29,9 @@ pub(super) enum BudgetExceeded {
 
 /// Belongs to the thread that made it. It is `Sync` because `mlua` requires that if any crate turns on its feature `send`.
 pub(super) struct ScriptBudget {
-    /// Above `STEPS_MAX` once the run is stopped, for whatever reason.
+    /// Above `SCRIPT_STEPS_MAX` once the run is stopped, for whatever reason.
     used: AtomicU64,
-    stopped: Mutex<Option<BudgetExceeded>>,
+    stopped: Mutex<Option<ScriptBudgetExceeded>>,
     /// The thread's processor time at which all scripts end.
     end: Duration,
     /// `end` cannot be reached sooner. Until then the processor time is not read, which takes a system call.
@@ -56,13 +56,13 @@ impl ScriptBudget {
         *lock(&self.stopped) = None;
     }
 
-    pub(super) fn spend_steps(&self, steps: u64) -> Result<(), BudgetExceeded> {
-        let steps = steps.min(STEPS_MAX + 1);
+    pub(super) fn spend_steps(&self, steps: u64) -> Result<(), ScriptBudgetExceeded> {
+        let steps = steps.min(SCRIPT_STEPS_MAX + 1);
         let used = self.used.fetch_add(steps, Ordering::Relaxed) + steps;
-        if used > STEPS_MAX {
-            Err(self.stop(BudgetExceeded::Steps))
-        } else if used % u64::from(STEPS_PER_CLOCK_CHECK) < steps && self.is_out_of_time() {
-            Err(self.stop(BudgetExceeded::Time))
+        if used > SCRIPT_STEPS_MAX {
+            Err(self.stop(ScriptBudgetExceeded::Steps))
+        } else if used % u64::from(SCRIPT_STEPS_PER_CLOCK_CHECK) < steps && self.is_out_of_time() {
+            Err(self.stop(ScriptBudgetExceeded::Time))
         } else {
             Ok(())
         }
@@ -79,8 +79,8 @@ impl ScriptBudget {
     }
 
     /// Returns the first reason that was given.
-    pub(super) fn stop(&self, why: BudgetExceeded) -> BudgetExceeded {
-        self.used.store(STEPS_MAX + 1, Ordering::Relaxed);
+    pub(super) fn stop(&self, why: ScriptBudgetExceeded) -> ScriptBudgetExceeded {
+        self.used.store(SCRIPT_STEPS_MAX + 1, Ordering::Relaxed);
         *lock(&self.stopped).get_or_insert(why)
     }
 }
@@ -94,8 +94,8 @@ fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-impl From<BudgetExceeded> for mlua::Error {
-    fn from(why: BudgetExceeded) -> Self {
+impl From<ScriptBudgetExceeded> for mlua::Error {
+    fn from(why: ScriptBudgetExceeded) -> Self {
         Self::runtime(why)
     }
 }
@@ -109,8 +109,11 @@ mod tests {
         let time = Duration::from_millis(200);
         let budget = ScriptBudget::new(time);
         std::thread::sleep(2 * time);
-        assert!(budget.spend_steps(STEPS_PER_CLOCK_CHECK.into()).is_ok());
+        assert!(budget.spend_steps(SCRIPT_STEPS_PER_CLOCK_CHECK.into()).is_ok());
         while !budget.is_out_of_time() {}
-        assert!(matches!(budget.spend_steps(STEPS_PER_CLOCK_CHECK.into()), Err(BudgetExceeded::Time)));
+        assert!(matches!(
+            budget.spend_steps(SCRIPT_STEPS_PER_CLOCK_CHECK.into()),
+            Err(ScriptBudgetExceeded::Time)
+        ));
     }
 }

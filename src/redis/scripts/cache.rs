@@ -5,9 +5,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-/// Beyond this many scripts or `BYTES_MAX`, the least recently used one is evicted.
-const SCRIPTS_MAX: usize = 1_024;
-const BYTES_MAX: usize = 8 << 20;
+/// Beyond this many scripts or `SCRIPT_CACHE_BYTES_MAX`, the least recently used one is evicted.
+const CACHED_SCRIPTS_MAX: usize = 1_024;
+const SCRIPT_CACHE_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
 pub(super) struct ScriptCache(Mutex<CachedScripts>);
@@ -32,8 +32,8 @@ impl ScriptCache {
         let CachedScripts { scripts, uses } = &mut *self.lock_scripts();
         *uses += 1;
         scripts.insert(sha, (source, *uses));
-        while scripts.len() > SCRIPTS_MAX
-            || scripts.values().map(|(source, _)| source.len()).sum::<usize>() > BYTES_MAX
+        while scripts.len() > CACHED_SCRIPTS_MAX
+            || scripts.values().map(|(source, _)| source.len()).sum::<usize>() > SCRIPT_CACHE_BYTES_MAX
         {
             let oldest = scripts.values().map(|(_, used)| *used).min();
             scripts.retain(|_, (_, used)| Some(*used) != oldest);

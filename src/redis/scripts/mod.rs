@@ -26,21 +26,21 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use self::cache::{ScriptCache, sha1};
-use self::sandbox::{Sandbox, ScriptCall};
+use self::sandbox::{LuaSandbox, ScriptCall};
 use super::Options;
-use super::commands::{Command, CommandKind};
-use super::draft::{Draft, EvaluateFn};
-use super::reply::{CommandResult, ErrorReply, OK, Reply, err_reply};
+use super::commands::{RedisCommand, RedisCommandKind};
+use super::draft::{EvaluateFn, TransactionDraft};
+use super::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply};
 use super::resp::upper_case_arg;
 use crate::Error;
 
 /// The most scripts that run at once, each on a thread of Tokio's blocking pool. Others wait until their deadline.
 const RUNNING_SCRIPTS_MAX: usize = 4;
 /// The longest script. Compilation cannot be interrupted, and its time can grow with the square of the length.
-const SOURCE_BYTES_MAX: usize = 64 << 10;
+const SCRIPT_SOURCE_BYTES_MAX: usize = 64 << 10;
 
 /// The scripts of one listener.
-pub(super) struct Scripts {
+pub(super) struct LuaScriptEngine {
     cache: ScriptCache,
     running: Arc<Semaphore>,
     /// The processor time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's. A test with a
@@ -48,7 +48,7 @@ pub(super) struct Scripts {
     time_max: Duration,
 }
 
-impl Scripts {
+impl LuaScriptEngine {
     /// `None` if scripts are turned off.
     pub(super) fn new(options: &Options) -> Option<Self> {
         options.scripts.then(|| Self {
@@ -67,7 +67,7 @@ impl Scripts {
         let evaluated = async {
             let permit = self.running.clone().acquire_owned().await;
             let thread = tokio::task::spawn_blocking(move || {
-                let (_permit, mut sandbox) = (permit, Sandbox::new(self.time_max));
+                let (_permit, mut sandbox) = (permit, LuaSandbox::new(self.time_max));
                 Ok(work(&mut |draft, command| self.evaluate_command(draft, command, &mut sandbox)))
             });
             thread.await.unwrap_or_else(|_| Err(Error::Protocol("the script's interpreter failed".into())))
@@ -78,13 +78,13 @@ impl Scripts {
     /// A limit on time or size fails the whole transaction, because its commands share those limits.
     fn evaluate_command(
         &self,
-        draft: &mut Draft,
-        command: &Command,
-        sandbox: &mut Sandbox,
-    ) -> crate::Result<Reply> {
+        draft: &mut TransactionDraft,
+        command: &RedisCommand,
+        sandbox: &mut LuaSandbox,
+    ) -> crate::Result<RespReply> {
         let outcome = match command.kind {
-            CommandKind::Eval => self.eval(draft, command, sandbox),
-            CommandKind::Script => self.script_subcommand(command),
+            RedisCommandKind::Eval => self.eval(draft, command, sandbox),
+            RedisCommandKind::Script => self.script_subcommand(command),
             _ => return draft.evaluate(command),
         };
         if sandbox.is_out_of_time() {
@@ -96,7 +96,12 @@ impl Scripts {
         draft.charge_bytes(0).map(|()| outcome.into())
     }
 
-    fn eval(&self, draft: &mut Draft, command: &Command, sandbox: &mut Sandbox) -> CommandResult {
+    fn eval(
+        &self,
+        draft: &mut TransactionDraft,
+        command: &RedisCommand,
+        sandbox: &mut LuaSandbox,
+    ) -> CommandResult {
         let (([script, _], rest), keys) = (command.split_args()?, command.keys()?);
         let (sha, source) = if command.name.starts_with("EVALSHA") {
             let unknown = || ErrorReply("NOSCRIPT No matching script. Please use EVAL.".into());
@@ -108,7 +113,7 @@ impl Scripts {
         // The declared keys are read first. Any other key that the script uses costs it one more run.
         keys.iter().filter(|key| !key.is_empty()).for_each(|key| _ = draft.version(key));
         if keys.iter().any(|key| draft.missing_keys.contains(key)) {
-            return Ok(Reply::Nil);
+            return Ok(RespReply::Nil);
         }
         let (flags, body) = split_shebang(&source)?;
         let is_read_only =
@@ -121,21 +126,21 @@ impl Scripts {
         })
     }
 
-    fn script_subcommand(&self, command: &Command) -> CommandResult {
+    fn script_subcommand(&self, command: &RedisCommand) -> CommandResult {
         let ([verb], args) = command.split_args()?;
         match (upper_case_arg(verb).as_str(), args) {
-            ("LOAD", [source]) => self.compile_and_cache(source).map(Reply::text),
+            ("LOAD", [source]) => self.compile_and_cache(source).map(RespReply::text),
             ("EXISTS", [_, ..]) => {
                 let exists = |sha: &Bytes| {
-                    Reply::count(self.cache.find(&upper_case_arg(sha).to_ascii_lowercase()).is_some())
+                    RespReply::count(self.cache.find(&upper_case_arg(sha).to_ascii_lowercase()).is_some())
                 };
-                Ok(Reply::Array(args.iter().map(exists).collect()))
+                Ok(RespReply::Array(args.iter().map(exists).collect()))
             }
             ("FLUSH", [] | [_])
                 if args.iter().all(|mode| ["SYNC", "ASYNC"].contains(&upper_case_arg(mode).as_str())) =>
             {
                 self.cache.clear();
-                Ok(OK)
+                Ok(OK_REPLY)
             }
             ("KILL", []) => Err(ErrorReply("NOTBUSY No scripts in execution right now.".into())),
             (verb, _) => Err(err_reply(format!(
@@ -146,12 +151,12 @@ impl Scripts {
 
     /// Caches a script if it compiles, and returns its SHA-1.
     fn compile_and_cache(&self, source: &Bytes) -> Result<String, ErrorReply> {
-        if source.len() > SOURCE_BYTES_MAX {
+        if source.len() > SCRIPT_SOURCE_BYTES_MAX {
             return Err(err_reply("a script has 64 KiB at most"));
         }
         let sha = sha1(source);
         if self.cache.find(&sha).is_none() {
-            sandbox::check_compiles(split_shebang(source)?.1)?;
+            sandbox::check_lua_compiles(split_shebang(source)?.1)?;
             self.cache.add(sha.clone(), source.clone());
         }
         Ok(sha)

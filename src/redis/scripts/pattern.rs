@@ -3,14 +3,14 @@
 
 use std::ops::Range;
 
-use super::budget::{BudgetExceeded, ScriptBudget};
+use super::budget::{ScriptBudget, ScriptBudgetExceeded};
 
 /// The limits of Lua 5.2.
-const DEPTH_MAX: usize = 200;
-const CAPTURES_MAX: usize = 32;
+const LUA_PATTERN_DEPTH_MAX: usize = 200;
+const LUA_PATTERN_CAPTURES_MAX: usize = 32;
 
 #[derive(Clone, Debug)]
-pub(super) enum Capture {
+pub(super) enum LuaPatternCapture {
     /// Begun at this offset, and not closed yet.
     Open(usize),
     Text(Range<usize>),
@@ -18,26 +18,26 @@ pub(super) enum Capture {
     Position(usize),
 }
 
-pub(super) enum MatchFailure {
+pub(super) enum LuaPatternFailure {
     /// With Lua's message.
     Malformed(&'static str),
-    Stopped(BudgetExceeded),
+    Stopped(ScriptBudgetExceeded),
 }
 
-impl From<BudgetExceeded> for MatchFailure {
-    fn from(why: BudgetExceeded) -> Self {
+impl From<ScriptBudgetExceeded> for LuaPatternFailure {
+    fn from(why: ScriptBudgetExceeded) -> Self {
         Self::Stopped(why)
     }
 }
 
-pub(super) struct Matcher<'a> {
+pub(super) struct LuaPatternMatcher<'a> {
     text: &'a [u8],
     budget: &'a ScriptBudget,
     /// Those of the latest match.
-    pub(super) captures: Vec<Capture>,
+    pub(super) captures: Vec<LuaPatternCapture>,
 }
 
-impl<'a> Matcher<'a> {
+impl<'a> LuaPatternMatcher<'a> {
     pub(super) fn new(text: &'a [u8], budget: &'a ScriptBudget) -> Self {
         Self { text, budget, captures: Vec::new() }
     }
@@ -47,7 +47,7 @@ impl<'a> Matcher<'a> {
         &self,
         needle: &[u8],
         from: usize,
-    ) -> Result<Option<Range<usize>>, MatchFailure> {
+    ) -> Result<Option<Range<usize>>, LuaPatternFailure> {
         for start in from..=self.text.len() {
             self.budget.spend_steps(1 + needle.len() as u64 / 256)?;
             if self.text[start..].starts_with(needle) {
@@ -58,7 +58,11 @@ impl<'a> Matcher<'a> {
     }
 
     /// The first match at or after `from`.
-    pub(super) fn find(&mut self, pattern: &[u8], from: usize) -> Result<Option<Range<usize>>, MatchFailure> {
+    pub(super) fn find(
+        &mut self,
+        pattern: &[u8],
+        from: usize,
+    ) -> Result<Option<Range<usize>>, LuaPatternFailure> {
         self.budget.spend_steps(pattern.len() as u64)?;
         // A pattern is a C string.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
@@ -78,23 +82,25 @@ impl<'a> Matcher<'a> {
         mut at: usize,
         mut pattern: &[u8],
         depth: usize,
-    ) -> Result<Option<usize>, MatchFailure> {
-        if depth > DEPTH_MAX {
-            return Err(MatchFailure::Malformed("pattern too complex"));
+    ) -> Result<Option<usize>, LuaPatternFailure> {
+        if depth > LUA_PATTERN_DEPTH_MAX {
+            return Err(LuaPatternFailure::Malformed("pattern too complex"));
         }
         loop {
             self.budget.spend_steps(1)?;
             let (next, rest) = match pattern {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok((at == self.text.len()).then_some(at)),
-                [b'(', b')', rest @ ..] => return self.open_capture(Capture::Position(at), at, rest, depth),
-                [b'(', rest @ ..] => return self.open_capture(Capture::Open(at), at, rest, depth),
+                [b'(', b')', rest @ ..] => {
+                    return self.open_capture(LuaPatternCapture::Position(at), at, rest, depth);
+                }
+                [b'(', rest @ ..] => return self.open_capture(LuaPatternCapture::Open(at), at, rest, depth),
                 [b')', rest @ ..] => return self.close_capture(at, rest, depth),
                 [b'%', b'b', open, close, rest @ ..] => (self.match_balanced(at, *open, *close)?, rest),
-                [b'%', b'b', ..] => return Err(MatchFailure::Malformed("unbalanced pattern")),
+                [b'%', b'b', ..] => return Err(LuaPatternFailure::Malformed("unbalanced pattern")),
                 [b'%', b'f', rest @ ..] => self.match_frontier(at, rest)?,
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.match_back_reference(at, *digit)?, rest),
-                _ => match split_class(pattern)? {
+                _ => match split_character_class(pattern)? {
                     (class, [b'*', rest @ ..]) => {
                         return self.match_greedy(at, class, 0..usize::MAX, rest, depth);
                     }
@@ -111,9 +117,9 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn is_class_match_at(&self, at: usize, class: &[u8]) -> Result<bool, MatchFailure> {
+    fn is_class_match_at(&self, at: usize, class: &[u8]) -> Result<bool, LuaPatternFailure> {
         self.budget.spend_steps(class.len() as u64)?;
-        Ok(self.text.get(at).is_some_and(|byte| is_in_class(*byte, class)))
+        Ok(self.text.get(at).is_some_and(|byte| is_in_character_class(*byte, class)))
     }
 
     fn match_greedy(
@@ -123,7 +129,7 @@ impl<'a> Matcher<'a> {
         counts: Range<usize>,
         rest: &[u8],
         depth: usize,
-    ) -> Result<Option<usize>, MatchFailure> {
+    ) -> Result<Option<usize>, LuaPatternFailure> {
         let mut most = 0;
         while most + 1 < counts.end && self.is_class_match_at(at + most, class)? {
             most += 1;
@@ -142,7 +148,7 @@ impl<'a> Matcher<'a> {
         class: &[u8],
         rest: &[u8],
         depth: usize,
-    ) -> Result<Option<usize>, MatchFailure> {
+    ) -> Result<Option<usize>, LuaPatternFailure> {
         loop {
             let end = self.match_at(at, rest, depth + 1)?;
             if end.is_some() || !self.is_class_match_at(at, class)? {
@@ -154,13 +160,13 @@ impl<'a> Matcher<'a> {
 
     fn open_capture(
         &mut self,
-        capture: Capture,
+        capture: LuaPatternCapture,
         at: usize,
         rest: &[u8],
         depth: usize,
-    ) -> Result<Option<usize>, MatchFailure> {
-        if self.captures.len() == CAPTURES_MAX {
-            return Err(MatchFailure::Malformed("too many captures"));
+    ) -> Result<Option<usize>, LuaPatternFailure> {
+        if self.captures.len() == LUA_PATTERN_CAPTURES_MAX {
+            return Err(LuaPatternFailure::Malformed("too many captures"));
         }
         self.captures.push(capture);
         let end = self.match_at(at, rest, depth + 1)?;
@@ -170,22 +176,27 @@ impl<'a> Matcher<'a> {
         Ok(end)
     }
 
-    fn close_capture(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, MatchFailure> {
+    fn close_capture(
+        &mut self,
+        at: usize,
+        rest: &[u8],
+        depth: usize,
+    ) -> Result<Option<usize>, LuaPatternFailure> {
         let innermost = self.captures.iter().enumerate().rev().find_map(|(index, capture)| match capture {
-            Capture::Open(start) => Some((index, *start)),
-            Capture::Text(_) | Capture::Position(_) => None,
+            LuaPatternCapture::Open(start) => Some((index, *start)),
+            LuaPatternCapture::Text(_) | LuaPatternCapture::Position(_) => None,
         });
-        let (index, start) = innermost.ok_or(MatchFailure::Malformed("invalid pattern capture"))?;
-        self.captures[index] = Capture::Text(start..at);
+        let (index, start) = innermost.ok_or(LuaPatternFailure::Malformed("invalid pattern capture"))?;
+        self.captures[index] = LuaPatternCapture::Text(start..at);
         let end = self.match_at(at, rest, depth + 1)?;
         if end.is_none() {
-            self.captures[index] = Capture::Open(start);
+            self.captures[index] = LuaPatternCapture::Open(start);
         }
         Ok(end)
     }
 
     /// `%b()`.
-    fn match_balanced(&self, at: usize, open: u8, close: u8) -> Result<Option<usize>, MatchFailure> {
+    fn match_balanced(&self, at: usize, open: u8, close: u8) -> Result<Option<usize>, LuaPatternFailure> {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
         }
@@ -205,40 +216,45 @@ impl<'a> Matcher<'a> {
         &self,
         at: usize,
         pattern: &'p [u8],
-    ) -> Result<(Option<usize>, &'p [u8]), MatchFailure> {
+    ) -> Result<(Option<usize>, &'p [u8]), LuaPatternFailure> {
         if !pattern.starts_with(b"[") {
-            return Err(MatchFailure::Malformed("missing '[' after '%f' in pattern"));
+            return Err(LuaPatternFailure::Malformed("missing '[' after '%f' in pattern"));
         }
-        let (set, rest) = split_class(pattern)?;
+        let (set, rest) = split_character_class(pattern)?;
         self.budget.spend_steps(set.len() as u64)?;
-        let has = |at: Option<usize>| is_in_class(*at.and_then(|at| self.text.get(at)).unwrap_or(&0), set);
+        let has = |at: Option<usize>| {
+            is_in_character_class(*at.and_then(|at| self.text.get(at)).unwrap_or(&0), set)
+        };
         Ok(((!has(at.checked_sub(1)) && has(Some(at))).then_some(at), rest))
     }
 
     /// `%1` to `%9`.
-    fn match_back_reference(&self, at: usize, digit: u8) -> Result<Option<usize>, MatchFailure> {
+    fn match_back_reference(&self, at: usize, digit: u8) -> Result<Option<usize>, LuaPatternFailure> {
         match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
-            Some(Capture::Text(range)) => {
+            Some(LuaPatternCapture::Text(range)) => {
                 self.budget.spend_steps(range.len() as u64 / 256)?;
                 Ok(self.text[at..].starts_with(&self.text[range.clone()]).then_some(at + range.len()))
             }
-            Some(Capture::Position(_)) => Ok(None),
-            Some(Capture::Open(_)) | None => Err(MatchFailure::Malformed("invalid capture index")),
+            Some(LuaPatternCapture::Position(_)) => Ok(None),
+            Some(LuaPatternCapture::Open(_)) | None => {
+                Err(LuaPatternFailure::Malformed("invalid capture index"))
+            }
         }
     }
 }
 
 /// Splits off the first character class: a byte, an escape or a set.
-fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), MatchFailure> {
+fn split_character_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), LuaPatternFailure> {
     let length = match pattern {
-        [b'%'] => return Err(MatchFailure::Malformed("malformed pattern (ends with '%')")),
+        [b'%'] => return Err(LuaPatternFailure::Malformed("malformed pattern (ends with '%')")),
         [b'%', ..] => 2,
         [b'[', rest @ ..] => {
             // The first member may be `]`.
             let mut end = 1 + usize::from(rest.starts_with(b"^"));
             loop {
-                let member =
-                    pattern.get(end).ok_or(MatchFailure::Malformed("malformed pattern (missing ']')"))?;
+                let member = pattern
+                    .get(end)
+                    .ok_or(LuaPatternFailure::Malformed("malformed pattern (missing ']')"))?;
                 end += 1 + usize::from(*member == b'%');
                 if pattern.get(end) == Some(&b']') {
                     break end + 1;
@@ -250,17 +266,17 @@ fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), MatchFailure> {
     Ok(pattern.split_at(length))
 }
 
-fn is_in_class(byte: u8, class: &[u8]) -> bool {
+fn is_in_character_class(byte: u8, class: &[u8]) -> bool {
     match class {
         [b'.'] => true,
         [b'%', letter] => is_in_escape_class(byte, *letter),
-        [b'[', b'^', members @ .., b']'] => !is_in_set(byte, members),
-        [b'[', members @ .., b']'] => is_in_set(byte, members),
+        [b'[', b'^', members @ .., b']'] => !is_in_character_set(byte, members),
+        [b'[', members @ .., b']'] => is_in_character_set(byte, members),
         _ => class == [byte],
     }
 }
 
-fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
+fn is_in_character_set(byte: u8, mut members: &[u8]) -> bool {
     loop {
         let is_member;
         (is_member, members) = match members {

@@ -11,19 +11,21 @@ use bytes::Bytes;
 use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaOptions, LuaResult, LuaString, LuaTable, LuaValue};
 use mlua::{ChunkMode, FromLuaMulti, HookTriggers, IntoLuaMulti, StdLib, VmState};
 
-use super::budget::{BudgetExceeded, STEP_BYTES, STEPS_PER_CLOCK_CHECK, ScriptBudget};
+use super::budget::{
+    BYTES_PER_SCRIPT_STEP, SCRIPT_STEPS_PER_CLOCK_CHECK, ScriptBudget, ScriptBudgetExceeded,
+};
 use super::cache::sha1;
 use super::json;
-use super::pattern::{Capture, MatchFailure, Matcher};
+use super::pattern::{LuaPatternCapture, LuaPatternFailure, LuaPatternMatcher};
 use super::values::{self, LuaValueReader};
-use crate::redis::commands::{Command, CommandKind};
-use crate::redis::draft::Draft;
-use crate::redis::reply::{CommandResult, ErrorReply, Reply, err_reply};
+use crate::redis::commands::{RedisCommand, RedisCommandKind};
+use crate::redis::draft::TransactionDraft;
+use crate::redis::reply::{CommandResult, ErrorReply, RespReply, err_reply};
 
 /// The memory of one state, including garbage that has not been collected yet.
-pub(super) const MEMORY_MAX: usize = 32 << 20;
+pub(super) const LUA_MEMORY_BYTES_MAX: usize = 32 << 20;
 /// A state with more memory in use is not inherited.
-const REUSED_STATE_BYTES_MAX: usize = 512 << 10;
+const REUSED_LUA_STATE_BYTES_MAX: usize = 512 << 10;
 
 static PRELUDE: LuaModule = LuaModule::new("=prelude", include_str!("prelude.lua"));
 
@@ -35,14 +37,14 @@ pub(super) struct ScriptCall<'a> {
     pub(super) is_read_only: bool,
 }
 
-pub(super) struct Sandbox {
+pub(super) struct LuaSandbox {
     budget: Arc<ScriptBudget>,
     /// That of the latest script, if it has returned.
-    used: Option<Interpreter>,
+    used: Option<LuaInterpreter>,
 }
 
 /// A state in which the prelude has run, and the two functions that it has returned.
-struct Interpreter {
+struct LuaInterpreter {
     run: LuaFunction,
     is_unchanged: LuaFunction,
     /// The latest script, and its SHA-1.
@@ -73,11 +75,11 @@ impl LuaModule {
 }
 
 /// Compiles a script without running it.
-pub(super) fn check_compiles(body: &[u8]) -> Result<(), ErrorReply> {
+pub(super) fn check_lua_compiles(body: &[u8]) -> Result<(), ErrorReply> {
     new_lua_state(StdLib::NONE).and_then(|lua| compile(&lua, body).map(drop)).map_err(lua_error_reply)
 }
 
-impl Sandbox {
+impl LuaSandbox {
     /// `time` is the processor time of all its scripts.
     pub(super) fn new(time: Duration) -> Self {
         Self { budget: ScriptBudget::new(time).into(), used: None }
@@ -88,11 +90,11 @@ impl Sandbox {
     }
 
     /// Fails if the script raises an error or reaches a limit. The draft may then have some of its writes.
-    pub(super) fn run(&mut self, call: &ScriptCall<'_>, draft: &mut Draft) -> CommandResult {
+    pub(super) fn run(&mut self, call: &ScriptCall<'_>, draft: &mut TransactionDraft) -> CommandResult {
         self.budget.reset_steps();
-        let inherited = self.used.take().filter(Interpreter::is_reusable);
+        let inherited = self.used.take().filter(LuaInterpreter::is_reusable);
         let mut interpreter =
-            inherited.map_or_else(|| Interpreter::new(&self.budget), Ok).map_err(lua_error_reply)?;
+            inherited.map_or_else(|| LuaInterpreter::new(&self.budget), Ok).map_err(lua_error_reply)?;
         self.budget.reset_steps();
         let outcome = interpreter.evaluate(call, draft, &self.budget);
         self.budget.spend_steps(0).map_err(err_reply)?;
@@ -102,7 +104,7 @@ impl Sandbox {
 
 fn new_lua_state(libraries: StdLib) -> LuaResult<Lua> {
     let lua = Lua::new_with(libraries, LuaOptions::default())?;
-    lua.set_memory_limit(MEMORY_MAX)?;
+    lua.set_memory_limit(LUA_MEMORY_BYTES_MAX)?;
     Ok(lua)
 }
 
@@ -111,7 +113,7 @@ fn compile(lua: &Lua, body: &[u8]) -> LuaResult<LuaFunction> {
     lua.load(body).set_name("@user_script").set_mode(ChunkMode::Text).into_function()
 }
 
-impl Interpreter {
+impl LuaInterpreter {
     fn new(budget: &Arc<ScriptBudget>) -> LuaResult<Self> {
         let lua = new_lua_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH)?;
         let search = metered_function(&lua, budget, string_find)?;
@@ -124,18 +126,18 @@ impl Interpreter {
         let budget = budget.clone();
         let load_json = lua.create_function(move |lua, basics| json::load_cjson(lua, &budget, basics))?;
         let (run, is_unchanged) =
-            PRELUDE.load(&lua)?.call((search, spend, sha1hex, load_json, STEP_BYTES))?;
+            PRELUDE.load(&lua)?.call((search, spend, sha1hex, load_json, BYTES_PER_SCRIPT_STEP))?;
         Ok(Self { run, is_unchanged, compiled: None, lua })
     }
 
     fn is_reusable(&self) -> bool {
-        self.lua.used_memory() <= REUSED_STATE_BYTES_MAX && self.is_unchanged.call(()).unwrap_or(false)
+        self.lua.used_memory() <= REUSED_LUA_STATE_BYTES_MAX && self.is_unchanged.call(()).unwrap_or(false)
     }
 
     fn evaluate(
         &mut self,
         call: &ScriptCall<'_>,
-        draft: &mut Draft,
+        draft: &mut TransactionDraft,
         budget: &Arc<ScriptBudget>,
     ) -> LuaResult<CommandResult> {
         let lua = &self.lua;
@@ -147,17 +149,20 @@ impl Interpreter {
             (values::to_lua_string_table(lua, call.keys)?, values::to_lua_string_table(lua, call.args)?);
         // Set for each run, which restarts its count.
         let hooked = budget.clone();
-        lua.set_hook(HookTriggers::new().every_nth_instruction(STEPS_PER_CLOCK_CHECK), move |_, _| {
-            hooked.spend_steps(STEPS_PER_CLOCK_CHECK.into())?;
-            Ok(VmState::Continue)
-        })?;
+        lua.set_hook(
+            HookTriggers::new().every_nth_instruction(SCRIPT_STEPS_PER_CLOCK_CHECK),
+            move |_, _| {
+                hooked.spend_steps(SCRIPT_STEPS_PER_CLOCK_CHECK.into())?;
+                Ok(VmState::Continue)
+            },
+        )?;
 
         let mut reader = LuaValueReader { draft, budget };
         let (has_returned, value): (bool, LuaValue) = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, args: LuaTable| {
                 let args = reader.read_args(&args)?;
                 let reply = execute_redis_call(reader.draft, args, call.is_read_only)
-                    .map_err(|_| budget.stop(BudgetExceeded::Size))?;
+                    .map_err(|_| budget.stop(ScriptBudgetExceeded::Size))?;
                 values::to_lua(lua, &reply)
             })?;
             self.run.call((script, execute, keys, args))
@@ -185,19 +190,26 @@ pub(super) fn metered_function<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'sta
 }
 
 /// A command of `redis.call`. Fails if the draft has become too large.
-fn execute_redis_call(draft: &mut Draft, args: Vec<Bytes>, is_read_only: bool) -> crate::Result<Reply> {
-    let command = match Command::parse(args) {
+fn execute_redis_call(
+    draft: &mut TransactionDraft,
+    args: Vec<Bytes>,
+    is_read_only: bool,
+) -> crate::Result<RespReply> {
+    let command = match RedisCommand::parse(args) {
         Ok(command) => command,
-        Err(refusal) => return Ok(Reply::Error(refusal)),
+        Err(refusal) => return Ok(RespReply::Error(refusal)),
     };
     match command.kind {
-        CommandKind::Write(_) if is_read_only => {
-            Ok(Reply::Error(err_reply("Write commands are not allowed from read-only scripts.")))
+        RedisCommandKind::Write(_) if is_read_only => {
+            Ok(RespReply::Error(err_reply("Write commands are not allowed from read-only scripts.")))
         }
-        CommandKind::Read(_) | CommandKind::Write(_) | CommandKind::Local(_) | CommandKind::Ping => {
-            draft.evaluate(&command)
+        RedisCommandKind::Read(_)
+        | RedisCommandKind::Write(_)
+        | RedisCommandKind::Local(_)
+        | RedisCommandKind::Ping => draft.evaluate(&command),
+        _ => {
+            Ok(RespReply::Error(err_reply(format!("raftmap cannot run '{}' inside a script", command.name))))
         }
-        _ => Ok(Reply::Error(err_reply(format!("raftmap cannot run '{}' inside a script", command.name)))),
     }
 }
 
@@ -210,20 +222,20 @@ fn string_find(
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
     let (init, length) = (init.trunc(), text.len() as f64);
     let from = (if init < 0.0 { length + init } else { init - 1.0 }).clamp(0.0, length) as usize;
-    let mut matcher = Matcher::new(&text, budget);
+    let mut matcher = LuaPatternMatcher::new(&text, budget);
     let found = if is_plain { matcher.find_plain(&pattern, from) } else { matcher.find(&pattern, from) };
     let range = match found {
         Ok(Some(range)) => range,
         Ok(None) => return LuaValue::Nil.into_lua_multi(lua),
-        Err(MatchFailure::Malformed(why)) => return (false, why).into_lua_multi(lua),
-        Err(MatchFailure::Stopped(why)) => return Err(why.into()),
+        Err(LuaPatternFailure::Malformed(why)) => return (false, why).into_lua_multi(lua),
+        Err(LuaPatternFailure::Stopped(why)) => return Err(why.into()),
     };
     let mut results = (range.start + 1, range.end).into_lua_multi(lua)?;
     for capture in matcher.captures {
         results.push_back(match capture {
-            Capture::Text(range) => LuaValue::String(lua.create_string(&text[range])?),
-            Capture::Position(at) => LuaValue::Number((at + 1) as f64),
-            Capture::Open(_) => return (false, "unfinished capture").into_lua_multi(lua),
+            LuaPatternCapture::Text(range) => LuaValue::String(lua.create_string(&text[range])?),
+            LuaPatternCapture::Position(at) => LuaValue::Number((at + 1) as f64),
+            LuaPatternCapture::Open(_) => return (false, "unfinished capture").into_lua_multi(lua),
         });
     }
     Ok(results)
@@ -241,5 +253,8 @@ fn lua_error_reply(error: mlua::Error) -> ErrorReply {
 }
 
 fn out_of_memory_error() -> ErrorReply {
-    err_reply(format!("the script needs more than {} MiB of memory, and changed nothing", MEMORY_MAX >> 20))
+    err_reply(format!(
+        "the script needs more than {} MiB of memory, and changed nothing",
+        LUA_MEMORY_BYTES_MAX >> 20
+    ))
 }

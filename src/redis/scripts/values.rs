@@ -4,19 +4,19 @@
 use bytes::Bytes;
 use mlua::prelude::{Lua, LuaResult, LuaString, LuaTable, LuaValue};
 
-use super::budget::{BudgetExceeded, STEP_BYTES, ScriptBudget};
-use crate::redis::draft::Draft;
-use crate::redis::reply::{ErrorReply, Reply};
-use crate::redis::resp::WORD_BYTES;
+use super::budget::{BYTES_PER_SCRIPT_STEP, ScriptBudget, ScriptBudgetExceeded};
+use crate::redis::draft::TransactionDraft;
+use crate::redis::reply::{ErrorReply, RespReply};
+use crate::redis::resp::ARG_OVERHEAD_BYTES;
 
 /// The deepest nesting of tables in a script's reply.
-const DEPTH_MAX: usize = 32;
+const LUA_REPLY_DEPTH_MAX: usize = 32;
 /// The fields by which Redis marks a table as a type of RESP3.
 const RESP3_TYPES: [&str; 5] = ["double", "map", "set", "big_number", "verbatim_string"];
 
 /// Copies values out of Lua.
 pub(super) struct LuaValueReader<'a> {
-    pub(super) draft: &'a mut Draft,
+    pub(super) draft: &'a mut TransactionDraft,
     pub(super) budget: &'a ScriptBudget,
 }
 
@@ -27,27 +27,29 @@ impl LuaValueReader<'_> {
     }
 
     /// What a script has returned.
-    pub(super) fn read_reply(&mut self, value: &LuaValue, depth: usize) -> LuaResult<Reply> {
+    pub(super) fn read_reply(&mut self, value: &LuaValue, depth: usize) -> LuaResult<RespReply> {
         self.charge_bytes(0)?;
         Ok(match value {
-            LuaValue::Boolean(true) => Reply::Integer(1),
-            LuaValue::Integer(number) => Reply::count(*number),
-            LuaValue::Number(number) => Reply::Integer(*number as i64),
-            LuaValue::String(text) => Reply::Bulk(self.read_bytes(text)?),
+            LuaValue::Boolean(true) => RespReply::Integer(1),
+            LuaValue::Integer(number) => RespReply::count(*number),
+            LuaValue::Number(number) => RespReply::Integer(*number as i64),
+            LuaValue::String(text) => RespReply::Bulk(self.read_bytes(text)?),
             LuaValue::Table(table) => self.read_table(table, depth)?,
-            _ => Reply::Nil,
+            _ => RespReply::Nil,
         })
     }
 
-    fn read_table(&mut self, table: &LuaTable, depth: usize) -> LuaResult<Reply> {
-        if depth == DEPTH_MAX {
-            return Err(mlua::Error::runtime(format!("a script's reply nests {DEPTH_MAX} tables at most")));
+    fn read_table(&mut self, table: &LuaTable, depth: usize) -> LuaResult<RespReply> {
+        if depth == LUA_REPLY_DEPTH_MAX {
+            return Err(mlua::Error::runtime(format!(
+                "a script's reply nests {LUA_REPLY_DEPTH_MAX} tables at most"
+            )));
         }
         if let LuaValue::String(text) = table.raw_get("err")? {
-            return Ok(Reply::Error(ErrorReply(self.read_text(&text)?)));
+            return Ok(RespReply::Error(ErrorReply(self.read_text(&text)?)));
         }
         if let LuaValue::String(text) = table.raw_get("ok")? {
-            return Ok(Reply::ScriptStatus(self.read_text(&text)?));
+            return Ok(RespReply::ScriptStatus(self.read_text(&text)?));
         }
         for name in RESP3_TYPES {
             if !table.raw_get::<LuaValue>(name)?.is_nil() {
@@ -57,7 +59,7 @@ impl LuaValueReader<'_> {
         let mut items = Vec::new();
         loop {
             match table.raw_get(items.len() + 1)? {
-                LuaValue::Nil => return Ok(Reply::Array(items)),
+                LuaValue::Nil => return Ok(RespReply::Array(items)),
                 item => items.push(self.read_reply(&item, depth + 1)?),
             }
         }
@@ -73,23 +75,25 @@ impl LuaValueReader<'_> {
         Ok(Bytes::copy_from_slice(&bytes))
     }
 
-    fn charge_bytes(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
-        self.draft.charge_bytes(WORD_BYTES + bytes).map_err(|_| self.budget.stop(BudgetExceeded::Size))?;
-        self.budget.spend_steps(1 + bytes as u64 / STEP_BYTES)
+    fn charge_bytes(&mut self, bytes: usize) -> Result<(), ScriptBudgetExceeded> {
+        self.draft
+            .charge_bytes(ARG_OVERHEAD_BYTES + bytes)
+            .map_err(|_| self.budget.stop(ScriptBudgetExceeded::Size))?;
+        self.budget.spend_steps(1 + bytes as u64 / BYTES_PER_SCRIPT_STEP)
     }
 }
 
 /// What `redis.pcall` returns.
-pub(super) fn to_lua(lua: &Lua, reply: &Reply) -> LuaResult<LuaValue> {
+pub(super) fn to_lua(lua: &Lua, reply: &RespReply) -> LuaResult<LuaValue> {
     let field = |name: &str, text: &str| lua.create_table_from([(name, text)]).map(LuaValue::Table);
     match reply {
-        Reply::Status(text) => field("ok", text),
-        Reply::ScriptStatus(text) => field("ok", text),
-        Reply::Error(ErrorReply(text)) => field("err", text),
-        Reply::Integer(number) => Ok(LuaValue::Number(*number as f64)),
-        Reply::Bulk(bytes) => lua.create_string(bytes).map(LuaValue::String),
-        Reply::Nil | Reply::NilArray => Ok(LuaValue::Boolean(false)),
-        Reply::Array(items) | Reply::Map(items) | Reply::Push(items) => {
+        RespReply::Status(text) => field("ok", text),
+        RespReply::ScriptStatus(text) => field("ok", text),
+        RespReply::Error(ErrorReply(text)) => field("err", text),
+        RespReply::Integer(number) => Ok(LuaValue::Number(*number as f64)),
+        RespReply::Bulk(bytes) => lua.create_string(bytes).map(LuaValue::String),
+        RespReply::Nil | RespReply::NilArray => Ok(LuaValue::Boolean(false)),
+        RespReply::Array(items) | RespReply::Map(items) | RespReply::Push(items) => {
             let table = lua.create_table()?;
             items.iter().try_for_each(|item| table.raw_push(to_lua(lua, item)?))?;
             Ok(LuaValue::Table(table))

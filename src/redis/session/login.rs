@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 
-use super::{LoginState, Session};
-use crate::redis::commands::Command;
+use super::{LoginState, RedisSession};
+use crate::redis::commands::RedisCommand;
 use crate::redis::handlers::server_info;
-use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, RespVersion, err_reply, syntax_error};
+use crate::redis::reply::{
+    CommandResult, ErrorReply, OK_REPLY, RespReply, RespVersion, err_reply, syntax_error,
+};
 use crate::redis::resp::upper_case_arg;
 
-impl Session {
+impl RedisSession {
     pub(super) fn auth(&mut self, args: &[Bytes]) -> CommandResult {
         let wanted = self.server.access.password;
         if wanted.is_none() && args.len() == 1 {
@@ -24,7 +26,7 @@ impl Session {
             return Err(ErrorReply("WRONGPASS invalid username-password pair or user is disabled.".into()));
         }
         self.login_state = LoginState::Authenticated;
-        Ok(OK)
+        Ok(OK_REPLY)
     }
 
     pub(super) fn hello(&mut self, args: &[Bytes]) -> CommandResult {
@@ -50,19 +52,19 @@ impl Session {
             return Err(ErrorReply("NOAUTH HELLO needs AUTH <user> <password> here".into()));
         }
         self.version = version;
-        Ok(server_info::hello(version, self.id))
+        Ok(server_info::hello_reply(version, self.id))
     }
 
-    pub(super) fn client(&mut self, command: &Command) -> CommandResult {
+    pub(super) fn client(&mut self, command: &RedisCommand) -> CommandResult {
         let ([verb], args) = command.split_args()?;
         match (upper_case_arg(verb).as_str(), args) {
-            ("ID", []) => Ok(Reply::Integer(self.id)),
-            ("GETNAME", []) => Ok(Reply::bulk_or_nil(self.name.clone())),
+            ("ID", []) => Ok(RespReply::Integer(self.id)),
+            ("GETNAME", []) => Ok(RespReply::bulk_or_nil(self.name.clone())),
             ("SETNAME", [name]) => {
                 self.name = Some(name.clone()).filter(|name| !name.is_empty());
-                Ok(OK)
+                Ok(OK_REPLY)
             }
-            ("SETINFO", [_, _]) => Ok(OK),
+            ("SETINFO", [_, _]) => Ok(OK_REPLY),
             (verb, _) => Err(err_reply(format!(
                 "unknown subcommand '{verb}': raftmap knows CLIENT ID, GETNAME, SETNAME, SETINFO"
             ))),

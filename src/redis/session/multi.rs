@@ -2,33 +2,36 @@
 
 use bytes::Bytes;
 
-use super::{COMMAND_BYTES_MAX, Session};
-use crate::redis::commands::{Command, CommandKind};
+use super::{COMMAND_BYTES_MAX, RedisSession};
+use crate::redis::commands::{RedisCommand, RedisCommandKind};
 use crate::redis::handlers::server_info;
-use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, err_reply};
+use crate::redis::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply};
 use crate::redis::store::WatchedKeys;
 
-const WATCHED_MAX: usize = 512;
+const WATCHED_KEYS_MAX: usize = 512;
 
 #[derive(Default)]
-pub(super) struct Multi {
-    commands: Vec<Command>,
+pub(super) struct MultiExecQueue {
+    commands: Vec<RedisCommand>,
     bytes: usize,
     /// A command was rejected, so `EXEC` aborts.
     is_aborted: bool,
 }
 
-impl Multi {
-    pub(super) fn queue(&mut self, command: Command) -> Result<(), ErrorReply> {
+impl MultiExecQueue {
+    pub(super) fn queue(&mut self, command: RedisCommand) -> Result<(), ErrorReply> {
         let on_draft = command.kind.runs_on_draft()
-            || matches!(command.kind, CommandKind::Local(_) | CommandKind::Ping | CommandKind::Script);
+            || matches!(
+                command.kind,
+                RedisCommandKind::Local(_) | RedisCommandKind::Ping | RedisCommandKind::Script
+            );
         let on_session = matches!(
             command.kind,
-            CommandKind::Unwatch
-                | CommandKind::Select
-                | CommandKind::Config
-                | CommandKind::Info
-                | CommandKind::Client
+            RedisCommandKind::Unwatch
+                | RedisCommandKind::Select
+                | RedisCommandKind::Config
+                | RedisCommandKind::Info
+                | RedisCommandKind::Client
         );
         if !on_draft && !on_session {
             return Err(err_reply(format!("raftmap cannot run '{}' inside MULTI", command.name)));
@@ -46,7 +49,7 @@ impl Multi {
     }
 }
 
-impl Session {
+impl RedisSession {
     pub(super) async fn watch(&mut self, keys: Vec<Bytes>) -> CommandResult {
         if self.multi.is_some() {
             return Err(err_reply("WATCH inside MULTI is not allowed"));
@@ -58,8 +61,8 @@ impl Session {
     }
 
     async fn read_watched_versions(&mut self, keys: Vec<Bytes>) -> CommandResult {
-        if self.watched.versions.len() + keys.len() > WATCHED_MAX {
-            return Err(err_reply(format!("a connection watches {WATCHED_MAX} keys at most")));
+        if self.watched.versions.len() + keys.len() > WATCHED_KEYS_MAX {
+            return Err(err_reply(format!("a connection watches {WATCHED_KEYS_MAX} keys at most")));
         }
         let store = self.database_unless_timed_out()?;
         let bound = self.watched.clerk.clone().unwrap_or_else(|| store.root.with_one_cluster());
@@ -69,27 +72,27 @@ impl Session {
         for (key, found) in keys.into_iter().zip(found) {
             self.watched.versions.entry(key).or_insert(found.map_or(0, |found| found.version));
         }
-        Ok(OK)
+        Ok(OK_REPLY)
     }
 
-    pub(super) fn unwatch(&mut self) -> Reply {
+    pub(super) fn unwatch(&mut self) -> RespReply {
         self.watched = WatchedKeys::default();
-        OK
+        OK_REPLY
     }
 
     pub(super) fn multi(&mut self) -> CommandResult {
         if self.multi.is_some() {
             return Err(err_reply("MULTI calls can not be nested"));
         }
-        self.multi = Some(Multi::default());
-        Ok(OK)
+        self.multi = Some(MultiExecQueue::default());
+        Ok(OK_REPLY)
     }
 
     pub(super) fn discard(&mut self) -> CommandResult {
         self.multi.take().map(|_| self.unwatch()).ok_or_else(|| err_reply("DISCARD without MULTI"))
     }
 
-    pub(super) async fn exec(&mut self, exec: &Command) -> CommandResult {
+    pub(super) async fn exec(&mut self, exec: &RedisCommand) -> CommandResult {
         if !exec.args.is_empty() {
             (self.multi, self.watched) = Default::default();
             return Err(ErrorReply(
@@ -105,17 +108,17 @@ impl Session {
         let Some(mut replies) =
             self.database_unless_timed_out()?.exec(&multi.commands, &watched, self.end).await?
         else {
-            return Ok(Reply::NilArray);
+            return Ok(RespReply::NilArray);
         };
         for (command, reply) in multi.commands.iter().zip(&mut replies) {
-            *reply = Reply::from(match command.kind {
-                CommandKind::Select => self.parse_database_number(command).map(|_| OK),
-                CommandKind::Config => server_info::config(command, self.server.stores.len()),
-                CommandKind::Info => self.info(command).await,
-                CommandKind::Client => self.client(command),
+            *reply = RespReply::from(match command.kind {
+                RedisCommandKind::Select => self.parse_database_number(command).map(|_| OK_REPLY),
+                RedisCommandKind::Config => server_info::config(command, self.server.stores.len()),
+                RedisCommandKind::Info => self.info(command).await,
+                RedisCommandKind::Client => self.client(command),
                 _ => continue,
             });
         }
-        Ok(Reply::Array(replies))
+        Ok(RespReply::Array(replies))
     }
 }

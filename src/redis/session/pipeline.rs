@@ -6,37 +6,37 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::time::Instant;
 
-use super::{COMMAND_BYTES_MAX, Session, UNAUTHENTICATED_BYTES_MAX};
+use super::{COMMAND_BYTES_MAX, RedisSession, UNAUTHENTICATED_BYTES_MAX};
 use crate::Error;
-use crate::redis::commands::Command;
-use crate::redis::reply::{ErrorReply, Reply, err_reply};
-use crate::redis::resp::Parser;
-use crate::redis::rounds::COMMIT_TIME_MIN;
-use crate::redis::store::{DEADLINE, DatabaseStore};
+use crate::redis::commands::RedisCommand;
+use crate::redis::reply::{ErrorReply, RespReply, err_reply};
+use crate::redis::resp::RespParser;
+use crate::redis::rounds::TIME_LEFT_TO_COMMIT_MIN;
+use crate::redis::store::{DEFAULT_COMMAND_DEADLINE, RedisDatabaseStore};
 
 /// The most pipelined commands that are batched into one transaction.
 const BATCH_COMMANDS_MAX: usize = 256;
 /// A script joins a batch only among its first commands, because the scripts of a transaction share one time limit.
 const BATCH_SCRIPTS_MAX: usize = 32;
-/// Replies are flushed after this time or `FLUSH_BYTES`, because a client that gets no reply resends its whole pipeline.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
-const FLUSH_BYTES: usize = 1 << 20;
+/// Replies are flushed after this time or `REPLY_FLUSH_BYTES`, because a client that gets no reply resends its whole pipeline.
+const REPLY_FLUSH_INTERVAL: Duration = Duration::from_millis(100);
+const REPLY_FLUSH_BYTES: usize = 1 << 20;
 /// The longest time for which commands are refused after a timeout, for a client that never pauses.
-const REFUSE_AFTER_TIMEOUT_MAX: Duration = DEADLINE;
+const PIPELINE_REFUSAL_TIME_MAX: Duration = DEFAULT_COMMAND_DEADLINE;
 
-impl Session {
-    /// Executes the complete commands in `input` for one [`FLUSH_INTERVAL`]. Returns whether more may remain.
+impl RedisSession {
+    /// Executes the complete commands in `input` for one [`REPLY_FLUSH_INTERVAL`]. Returns whether more may remain.
     pub(in crate::redis) async fn execute_input(
         &mut self,
-        parser: &mut Parser,
+        parser: &mut RespParser,
         input: &mut BytesMut,
     ) -> bool {
         let (mut batch, replied) = (Vec::new(), self.output.len());
         let begun = Instant::now();
         self.end = begun + self.current_database().deadline;
         while self.is_open() {
-            if begun.elapsed() > FLUSH_INTERVAL && batch.is_empty()
-                || self.output.len() > replied + FLUSH_BYTES
+            if begun.elapsed() > REPLY_FLUSH_INTERVAL && batch.is_empty()
+                || self.output.len() > replied + REPLY_FLUSH_BYTES
             {
                 return true;
             }
@@ -48,7 +48,7 @@ impl Session {
                 input,
                 if self.is_authenticated() { COMMAND_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX },
             );
-            match next.map(|args| args.map(Command::parse)) {
+            match next.map(|args| args.map(RedisCommand::parse)) {
                 // A lone command needs no batch.
                 Ok(Some(command)) if batch.is_empty() && input.is_empty() => {
                     self.run_and_reply(command).await
@@ -75,7 +75,7 @@ impl Session {
         false
     }
 
-    fn may_join_batch(&self, command: &Command, batch: usize) -> bool {
+    fn may_join_batch(&self, command: &RedisCommand, batch: usize) -> bool {
         let is_plain = self.is_authenticated()
             && self.multi.is_none()
             && self.subscriptions.is_empty()
@@ -88,7 +88,7 @@ impl Session {
     }
 
     /// Executes a batch in one transaction. If the transaction is rejected, the commands run one by one.
-    async fn run_batch(&mut self, commands: Vec<Command>) {
+    async fn run_batch(&mut self, commands: Vec<RedisCommand>) {
         let replies = match commands.len() {
             ..2 => None,
             count => match self.current_database().execute_batch(&commands, self.end).await {
@@ -103,7 +103,7 @@ impl Session {
                 Err(error) => {
                     let refusal = ErrorReply::from(error);
                     self.refuse_pipeline_if_timeout(&refusal);
-                    Some(vec![Reply::Error(refusal); count])
+                    Some(vec![RespReply::Error(refusal); count])
                 }
             },
         };
@@ -113,13 +113,13 @@ impl Session {
     }
 
     fn is_too_late_to_commit(&self) -> bool {
-        Instant::now() + COMMIT_TIME_MIN > self.end
+        Instant::now() + TIME_LEFT_TO_COMMIT_MIN > self.end
     }
 
     /// Starts refusing the rest of the pipeline if the failure is a timeout.
     pub(super) fn refuse_pipeline_if_timeout(&mut self, ErrorReply(why): &ErrorReply) {
         if self.is_too_late_to_commit() && (why.contains("TRYAGAIN") || why.contains("unknown outcome")) {
-            self.late_until = Some(Instant::now() + REFUSE_AFTER_TIMEOUT_MAX);
+            self.late_until = Some(Instant::now() + PIPELINE_REFUSAL_TIME_MAX);
             self.server.health.request_check();
         }
     }
@@ -134,7 +134,7 @@ impl Session {
     }
 
     /// The selected database, for a command that needs the cluster.
-    pub(super) fn database_unless_timed_out(&self) -> Result<&DatabaseStore, ErrorReply> {
+    pub(super) fn database_unless_timed_out(&self) -> Result<&RedisDatabaseStore, ErrorReply> {
         match self.is_refusing_pipeline() {
             true => {
                 Err(ErrorReply("TRYAGAIN not done: an earlier command of this pipeline timed out".into()))

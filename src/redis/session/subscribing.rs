@@ -6,16 +6,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
-use super::Session;
-use crate::redis::channels::TopicKind;
-use crate::redis::events::{MissedMessages, Published};
+use super::RedisSession;
+use crate::redis::channels::PubSubTopicKind;
+use crate::redis::events::{MissedPubSubMessages, PublishedMessages};
 use crate::redis::reply::{ErrorReply, err_reply};
 
 /// What a subscriber's watches get beyond a command's time. Beside many writes, they may have to sit out a long poll of 5 s.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
+const SUBSCRIBER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
 
-impl Session {
-    pub(super) async fn subscribe(&mut self, topic: TopicKind, names: &[Bytes]) -> Result<(), ErrorReply> {
+impl RedisSession {
+    pub(super) async fn subscribe(
+        &mut self,
+        topic: PubSubTopicKind,
+        names: &[Bytes],
+    ) -> Result<(), ErrorReply> {
         let added = match self.database_unless_timed_out() {
             Ok(_) => self.subscriptions.subscribe(&self.server.stores[0].clerk, topic, names).await,
             Err(refusal) => Err(refusal),
@@ -31,7 +35,7 @@ impl Session {
         Ok(())
     }
 
-    pub(super) async fn unsubscribe(&mut self, topic: TopicKind, names: Vec<Bytes>) {
+    pub(super) async fn unsubscribe(&mut self, topic: PubSubTopicKind, names: Vec<Bytes>) {
         self.push_pending_messages().await;
         let confirmations = self.subscriptions.unsubscribe(topic, names);
         self.reply_all(confirmations);
@@ -42,25 +46,28 @@ impl Session {
         let index = match self.subscriptions.published_index().await {
             Ok(Some(index)) => index,
             Ok(None) => return,
-            Err(_) => return self.push_published(Err(MissedMessages)),
+            Err(_) => return self.push_published(Err(MissedPubSubMessages)),
         };
-        let end = Instant::now() + self.current_database().deadline + CATCH_UP_TIMEOUT;
+        let end = Instant::now() + self.current_database().deadline + SUBSCRIBER_CATCH_UP_TIMEOUT;
         while self.is_open()
             && let Some(published) = timeout_at(end, self.subscriptions.next_published_until(index))
                 .await
-                .unwrap_or(Err(MissedMessages))
+                .unwrap_or(Err(MissedPubSubMessages))
                 .transpose()
         {
             self.push_published(published);
         }
     }
 
-    pub(in crate::redis) fn push_published(&mut self, published: Result<Published, MissedMessages>) {
+    pub(in crate::redis) fn push_published(
+        &mut self,
+        published: Result<PublishedMessages, MissedPubSubMessages>,
+    ) {
         match published {
-            Ok(Published { index, messages }) => messages
+            Ok(PublishedMessages { index, messages }) => messages
                 .iter()
                 .for_each(|message| self.reply_all(self.subscriptions.pushes_for(index, message))),
-            Err(MissedMessages) => self
+            Err(MissedPubSubMessages) => self
                 .close_with_error(err_reply("messages or keyspace events were missed: read the keys again")),
         }
     }

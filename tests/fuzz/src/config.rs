@@ -52,33 +52,34 @@ fn text(bytes: &[u8], read: fn(&str)) {
 }
 
 fn check_size(text: &str) {
-    let Ok(bytes) = size::parse(text) else { return };
+    let Ok(bytes) = size::parse_byte_size(text) else { return };
     let shown = size::format_bytes(bytes);
     if !shown.contains('.') {
-        assert_eq!(size::parse(&shown), Ok(bytes), "{text} is shown as {shown}");
+        assert_eq!(size::parse_byte_size(&shown), Ok(bytes), "{text} is shown as {shown}");
     }
-    assert_eq!(size::parse_or_never(text), Ok(size::SizeLimit(Some(bytes))));
-    match size::parse_with_unit_below::<1_024>(text) {
+    assert_eq!(size::parse_byte_size_or_never(text), Ok(size::SizeLimit(Some(bytes))));
+    match size::parse_byte_size_requiring_unit_below::<1_024>(text) {
         Ok(same) => assert_eq!(same, bytes, "{text}"),
         Err(_) => assert!(bytes < 1_024, "{text}"),
     }
 }
 
 fn check_duration(text: &str) {
-    let Ok(time) = duration::parse(text) else { return };
+    let Ok(time) = duration::parse_duration(text) else { return };
     assert!(time <= Duration::from_secs(365 * 24 * 3600), "{text} is {time:?}");
-    assert_eq!(duration::parse(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
-    assert_eq!(duration::parse_positive(text).is_ok(), !time.is_zero(), "{text}");
+    assert_eq!(duration::parse_duration(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
+    assert_eq!(duration::parse_positive_duration(text).is_ok(), !time.is_zero(), "{text}");
     assert!(duration::parse_millisecond_setting(text).ok().is_none_or(|same| same == time), "{text}");
 }
 
 fn check_member_list(text: &str) {
-    let listed: Result<Vec<_>, _> = text.split(',').map(members::parse).collect();
+    let listed: Result<Vec<_>, _> = text.split(',').map(members::parse_member_id_and_address).collect();
     let Ok(listed) = listed else { return };
-    let Ok(members) = members::collect_by_id(listed.clone()) else { return };
+    let Ok(members) = members::collect_addresses_by_id(listed.clone()) else { return };
     assert_eq!(members.len(), listed.len(), "{text}: a member is missing");
     let shown: Vec<_> = members.iter().map(|(id, address)| format!("{id}={address}")).collect();
-    let again: Result<Vec<_>, _> = shown.iter().map(|member| members::parse(member)).collect();
+    let again: Result<Vec<_>, _> =
+        shown.iter().map(|member| members::parse_member_id_and_address(member)).collect();
     assert!(again.unwrap().into_iter().eq(members.clone()), "{text} is shown as {shown:?}");
     for id in members.keys().chain([&0, &1]) {
         let config = NodeConfig::new(*id, "d", SocketAddr::from(([127, 0, 0, 1], 1)));

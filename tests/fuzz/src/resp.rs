@@ -2,7 +2,7 @@
 //! memory.
 
 use bytes::{Bytes, BytesMut};
-use raftmap::redis::resp::{Malformed, Parser};
+use raftmap::redis::resp::{RespParser, RespProtocolError};
 
 use crate::memory;
 
@@ -20,8 +20,8 @@ pub(crate) fn resp(data: &[u8]) {
     }
 }
 
-fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<Result<Vec<Bytes>, Malformed>> {
-    let (mut parser, mut input, mut commands) = (Parser::default(), BytesMut::new(), Vec::new());
+fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<Result<Vec<Bytes>, RespProtocolError>> {
+    let (mut parser, mut input, mut commands) = (RespParser::default(), BytesMut::new(), Vec::new());
     for piece in pieces {
         input.extend_from_slice(piece);
         while !matches!(commands.last(), Some(Err(_)))

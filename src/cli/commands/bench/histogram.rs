@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 
 /// Characters of the longest bar.
-const BAR_WIDTH_MAX: u64 = 40;
+const HISTOGRAM_BAR_WIDTH_MAX: u64 = 40;
 
 /// Each bucket's exclusive upper bound in microseconds, and its number of calls.
 #[derive(Debug, PartialEq)]
-pub(super) struct Histogram(Vec<(u64, u64)>);
+pub(super) struct LatencyHistogram(Vec<(u64, u64)>);
 
-impl Histogram {
+impl LatencyHistogram {
     /// `sorted` holds latencies in microseconds, in ascending order.
     pub(super) fn of(sorted: &[u32]) -> Self {
         let mut buckets = Vec::new();
@@ -28,7 +28,7 @@ impl Histogram {
     pub(super) fn to_text(&self) -> String {
         let most = self.0.iter().map(|(_, calls)| *calls).max().unwrap_or(0).max(1);
         let line = |(below, calls): &(u64, u64)| {
-            let bar = "#".repeat((calls * BAR_WIDTH_MAX).div_ceil(most) as usize);
+            let bar = "#".repeat((calls * HISTOGRAM_BAR_WIDTH_MAX).div_ceil(most) as usize);
             format!("\n  below {below:>8} us {calls:>9}  {bar}")
         };
         self.0.iter().map(line).collect()
@@ -45,17 +45,17 @@ mod tests {
 
     #[test]
     fn each_latency_is_counted_in_the_next_power_of_two_bucket() {
-        assert_eq!(Histogram::of(&[]).0, []);
+        assert_eq!(LatencyHistogram::of(&[]).0, []);
         assert_eq!(
-            Histogram::of(&[0, 5, 7, 8, 33]).0,
+            LatencyHistogram::of(&[0, 5, 7, 8, 33]).0,
             [(1, 1), (2, 0), (4, 0), (8, 2), (16, 1), (32, 0), (64, 1)]
         );
-        assert_eq!(Histogram::of(&[u32::MAX]).0, [(1 << 32, 1)]);
+        assert_eq!(LatencyHistogram::of(&[u32::MAX]).0, [(1 << 32, 1)]);
     }
 
     #[test]
     fn histogram_bars_are_scaled_to_the_fullest_bucket() {
-        let message = Histogram::of(&[100, 100, 200]).to_text();
+        let message = LatencyHistogram::of(&[100, 100, 200]).to_text();
         assert_eq!(
             message,
             format!(

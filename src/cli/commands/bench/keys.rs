@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::zipfian;
-use crate::cli::random::Random;
+use crate::cli::random::SeededRandom;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum KeyOrder {
+pub(super) enum BenchKeyOrder {
     /// Every key is as likely as any other
     Uniform,
     /// A few keys, spread over the whole range, take most operations: YCSB's distribution with 0.99
@@ -18,23 +18,23 @@ pub(super) enum KeyOrder {
 
 /// The numbers of the keys. Clones share one sequence.
 #[derive(Clone)]
-pub(super) enum KeyChooser {
+pub(super) enum BenchKeyChooser {
     Uniform { count: u64 },
     Zipfian(Arc<dyn Fn(u64) -> u64 + Send + Sync>),
     Sequential { count: u64, next: Arc<AtomicU64> },
 }
 
-impl KeyChooser {
-    pub(super) fn new(order: KeyOrder, count: u64) -> Self {
+impl BenchKeyChooser {
+    pub(super) fn new(order: BenchKeyOrder, count: u64) -> Self {
         match order {
-            KeyOrder::Uniform => Self::Uniform { count },
-            KeyOrder::Zipfian => Self::Zipfian(Arc::new(zipfian::scrambled(count))),
-            KeyOrder::Sequential => Self::Sequential { count, next: Arc::default() },
+            BenchKeyOrder::Uniform => Self::Uniform { count },
+            BenchKeyOrder::Zipfian => Self::Zipfian(Arc::new(zipfian::scrambled_zipfian_sampler(count))),
+            BenchKeyOrder::Sequential => Self::Sequential { count, next: Arc::default() },
         }
     }
 
     /// `None` at the end of a sequence.
-    pub(super) fn next(&self, random: &mut Random) -> Option<u64> {
+    pub(super) fn next(&self, random: &mut SeededRandom) -> Option<u64> {
         match self {
             Self::Uniform { count } => Some(random.below(*count)),
             Self::Zipfian(number) => Some(number(random.next())),
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn sequential_key_choosers_share_one_counter_and_stop_after_the_last_key() {
-        let (one, mut random) = (KeyChooser::new(KeyOrder::Sequential, 3), Random::new(1));
+        let (one, mut random) = (BenchKeyChooser::new(BenchKeyOrder::Sequential, 3), SeededRandom::new(1));
         let other = one.clone();
         let drawn = [&one, &other, &one, &other, &one].map(|numbers| numbers.next(&mut random));
         assert_eq!(drawn, [Some(0), Some(1), Some(2), None, None]);
@@ -64,13 +64,14 @@ mod tests {
 
     #[test]
     fn the_most_popular_zipfian_key_gets_its_theoretical_share_of_draws() {
-        let (numbers, mut random) = (KeyChooser::new(KeyOrder::Zipfian, 1_000), Random::new(1));
+        let (numbers, mut random) =
+            (BenchKeyChooser::new(BenchKeyOrder::Zipfian, 1_000), SeededRandom::new(1));
         let mut hits = [0; 1_000];
         (0..20_000).for_each(|_| hits[numbers.next(&mut random).unwrap() as usize] += 1);
         // One in zeta(1,000) = 7.7.
         assert!((2_400..2_900).contains(hits.iter().max().unwrap()), "{:?}", hits.iter().max());
         for count in [1, 2, 3] {
-            let numbers = KeyChooser::new(KeyOrder::Zipfian, count);
+            let numbers = BenchKeyChooser::new(BenchKeyOrder::Zipfian, count);
             assert!((0..100).all(|_| numbers.next(&mut random).unwrap() < count));
         }
     }

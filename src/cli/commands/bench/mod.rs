@@ -15,31 +15,31 @@ use std::time::{Duration, Instant};
 use raftmap::{Clerk, Error};
 use serde_json::{Value, json};
 
-use self::histogram::Histogram;
-use self::keys::{KeyChooser, KeyOrder};
-use self::recipes::ClientWorkload;
+use self::histogram::LatencyHistogram;
+use self::keys::{BenchKeyChooser, BenchKeyOrder};
+use self::recipes::BenchClientWorkload;
 use self::stages::StageLatencies;
-use self::target::Target;
+use self::target::BenchCluster;
 
-use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::random::Random;
-use crate::cli::terminal::output::{self, Style};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::random::SeededRandom;
+use crate::cli::terminal::output::{self, OutputStyle};
 
-const CLIENTS_PER_CLERK: u32 = 8;
+const BENCH_CLIENTS_PER_CLERK: u32 = 8;
 /// How long to wait for a leader before the load begins.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unmeasured time at the start, in which connections and sessions are opened.
-const WARM_UP: Duration = Duration::from_secs(1);
-const WARM_UP_MAX: Duration = Duration::from_secs(86_400);
+const BENCH_WARM_UP_DEFAULT: Duration = Duration::from_secs(1);
+const BENCH_WARM_UP_MAX: Duration = Duration::from_secs(86_400);
 /// Backoff after an error, so that a tight retry loop does not inflate the error count.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 /// The TTL of `put-for`: no key expires during a usual run.
-const TTL: Duration = Duration::from_secs(3_600);
+const BENCH_KEY_TTL: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Op {
+pub(crate) enum BenchOperation {
     /// Store a value
     Put,
     /// Append a value
@@ -58,7 +58,7 @@ pub(crate) enum Op {
     PutFor,
 }
 
-impl Op {
+impl BenchOperation {
     fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -73,7 +73,7 @@ impl Op {
     }
 }
 
-const HELP: &str = "\
+const BENCH_HELP: &str = "\
 Keys are `key-%012d`, chosen by --order; numbers, locks and watched keys have the prefix `bench/`. Measuring \
 starts after waiting up to 10 s for a leader, and the warm-up. An error rate above 1% gives exit code 4.
 
@@ -88,13 +88,13 @@ Examples:
   raftmap bench --embedded --dir data --clients 256";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = BENCH_HELP)]
+pub(crate) struct BenchArgs {
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
     /// The operation to measure
     #[arg(long, value_enum, default_value = "put")]
-    op: Op,
+    op: BenchOperation,
     /// Number of concurrent clients, each with one operation in flight
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
@@ -112,7 +112,7 @@ pub(crate) struct Args {
     keys: u64,
     /// How the keys are chosen
     #[arg(long, value_enum, default_value = "uniform")]
-    order: KeyOrder,
+    order: BenchKeyOrder,
     /// Seed for the choice of keys. Runs with one seed take the same keys, which may then be cached
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -137,18 +137,18 @@ pub(crate) struct Args {
 }
 
 fn parse_warm_up(text: &str) -> Result<Duration, String> {
-    let warm_up = duration::parse(text)?;
-    (warm_up <= WARM_UP_MAX).then_some(warm_up).ok_or_else(|| format!("`{text}` is longer than a day"))
+    let warm_up = duration::parse_duration(text)?;
+    (warm_up <= BENCH_WARM_UP_MAX).then_some(warm_up).ok_or_else(|| format!("`{text}` is longer than a day"))
 }
 
-pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> Outcome {
     let target = match args.embedded {
-        true => Target::embedded(args.nodes, args.dir.as_deref()).await?,
-        false => Target::External(args.cluster.clone()),
+        true => BenchCluster::embedded(args.nodes, args.dir.as_deref()).await?,
+        false => BenchCluster::External(args.cluster.clone()),
     };
     let clerks = connect(&args, &target)?;
     wait_for_leader(&clerks).await?;
-    let works = ClientWorkload::for_each_client(
+    let works = BenchClientWorkload::for_each_client(
         args.op,
         args.clients,
         &clerks,
@@ -156,44 +156,44 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     )
     .await?;
     let before = target.counter_sums().await;
-    let numbers = KeyChooser::new(args.order, args.keys);
-    let usual = if args.order == KeyOrder::Sequential { Duration::ZERO } else { WARM_UP };
+    let numbers = BenchKeyChooser::new(args.order, args.keys);
+    let usual = if args.order == BenchKeyOrder::Sequential { Duration::ZERO } else { BENCH_WARM_UP_DEFAULT };
     let begin = Instant::now() + args.warm_up.unwrap_or(usual);
     let end = begin + Duration::from_secs(args.seconds);
     let value = vec![b'x'; args.value_bytes as usize];
     let mut tasks = Vec::new();
     for ((number, clerk), work) in (0..).zip(clerks.iter().cycle()).zip(works) {
-        let (clerk, value, random) = (clerk.clone(), value.clone(), Random::branch(args.seed, number));
+        let (clerk, value, random) = (clerk.clone(), value.clone(), SeededRandom::branch(args.seed, number));
         let (keys, numbers, read_ratio) = (args.keys, numbers.clone(), args.read_ratio);
-        let client = Client { clerk, work, keys, numbers, read_ratio, value, random };
+        let client = BenchClient { clerk, work, keys, numbers, read_ratio, value, random };
         tasks.push(tokio::spawn(client.run(begin, end)));
     }
-    let mut measurements = Measurements::default();
+    let mut measurements = BenchMeasurements::default();
     for task in tasks {
         measurements
-            .add(task.await.map_err(|error| Failure::not_done(format!("a client ended early: {error}")))?);
+            .add(task.await.map_err(|error| CliFailure::not_done(format!("a client ended early: {error}")))?);
     }
     let measured = Instant::now().min(end).saturating_duration_since(begin);
     let stages = StageLatencies::between(&before, &target.counter_sums().await);
     close_sessions(clerks).await;
     target.shut_down().await?;
-    let summary = Summary::new(&args, measured, measurements, stages);
+    let summary = BenchSummary::new(&args, measured, measurements, stages);
     style.print(|| summary.to_text(), || summary.json())?;
     for error in &summary.first_errors {
         output::print_note(&format!("raftmap: {error}"));
     }
-    Ok(if summary.too_many_errors() { Exit::NotDone } else { Exit::Done })
+    Ok(if summary.too_many_errors() { CliExitCode::NotDone } else { CliExitCode::Done })
 }
 
-fn connect(args: &Args, target: &Target) -> Result<Vec<Clerk>, Failure> {
-    let clerks = args.clerks.unwrap_or(args.clients.div_ceil(CLIENTS_PER_CLERK));
+fn connect(args: &BenchArgs, target: &BenchCluster) -> Result<Vec<Clerk>, CliFailure> {
+    let clerks = args.clerks.unwrap_or(args.clients.div_ceil(BENCH_CLIENTS_PER_CLERK));
     (0..clerks.min(args.clients)).map(|_| Ok(target.clerk()?.within(&args.prefix))).collect()
 }
 
 /// A linearizable read succeeds only if there is a leader.
-async fn wait_for_leader(clerks: &[Clerk]) -> Result<(), Failure> {
+async fn wait_for_leader(clerks: &[Clerk]) -> Result<(), CliFailure> {
     let Some(clerk) = clerks.first() else { return Ok(()) };
-    let end = Instant::now() + LEADER_TIMEOUT;
+    let end = Instant::now() + LEADER_WAIT_TIMEOUT;
     loop {
         let left = end.saturating_duration_since(Instant::now());
         match clerk.with_deadline(left).read_index().await {
@@ -217,27 +217,27 @@ async fn close_sessions(clerks: Vec<Clerk>) {
     }
 }
 
-struct Client {
+struct BenchClient {
     clerk: Clerk,
-    work: ClientWorkload,
+    work: BenchClientWorkload,
     keys: u64,
-    numbers: KeyChooser,
+    numbers: BenchKeyChooser,
     read_ratio: u8,
     value: Vec<u8>,
-    random: Random,
+    random: SeededRandom,
 }
 
 /// The latencies and errors of one or more clients during the measurement.
 #[derive(Debug, Default)]
-struct Measurements {
+struct BenchMeasurements {
     microseconds: Vec<u32>,
     errors: u64,
     first_errors: Vec<String>,
 }
 
-impl Client {
-    async fn run(mut self, begin: Instant, end: Instant) -> Measurements {
-        let mut measurements = Measurements::default();
+impl BenchClient {
+    async fn run(mut self, begin: Instant, end: Instant) -> BenchMeasurements {
+        let mut measurements = BenchMeasurements::default();
         let mut key = Vec::with_capacity(16);
         let mut repeated = None;
         while let Some(number) = repeated.take().or_else(|| self.numbers.next(&mut self.random)) {
@@ -268,20 +268,24 @@ impl Client {
         let reads = self.read_ratio > 0 && self.random.below(100) < u64::from(self.read_ratio);
         match &mut self.work {
             _ if reads => self.clerk.get(key).await.map(drop),
-            ClientWorkload::Put => self.clerk.put(key, &self.value).await.map(drop),
-            ClientWorkload::PutFor => self.clerk.put_for(key, &self.value, TTL).await.map(drop),
-            ClientWorkload::Append => self.clerk.append(key, &self.value).await.map(drop),
-            ClientWorkload::Get => self.clerk.get(key).await.map(drop),
-            ClientWorkload::Add(numbers) => numbers.add(key, 1).await.map(drop),
-            ClientWorkload::Transfer(numbers) => {
+            BenchClientWorkload::Put => self.clerk.put(key, &self.value).await.map(drop),
+            BenchClientWorkload::PutFor => {
+                self.clerk.put_for(key, &self.value, BENCH_KEY_TTL).await.map(drop)
+            }
+            BenchClientWorkload::Append => self.clerk.append(key, &self.value).await.map(drop),
+            BenchClientWorkload::Get => self.clerk.get(key).await.map(drop),
+            BenchClientWorkload::Add(numbers) => numbers.add(key, 1).await.map(drop),
+            BenchClientWorkload::Transfer(numbers) => {
                 let mut other = Vec::new();
                 format_key(&mut other, self.random.below(self.keys));
-                Box::pin(recipes::transfer(numbers, [key, &other])).await
+                Box::pin(recipes::transfer_between_accounts(numbers, [key, &other])).await
             }
-            ClientWorkload::Follow(own, watch) => {
+            BenchClientWorkload::Follow(own, watch) => {
                 Box::pin(recipes::put_and_await_event(own, watch, key, &self.value)).await
             }
-            ClientWorkload::Lock(lease) => Box::pin(async { lease.lock(key).await?.release().await }).await,
+            BenchClientWorkload::Lock(lease) => {
+                Box::pin(async { lease.lock(key).await?.release().await }).await
+            }
         }
     }
 }
@@ -300,7 +304,7 @@ fn microseconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_micros()).unwrap_or(u32::MAX)
 }
 
-impl Measurements {
+impl BenchMeasurements {
     fn record_error(&mut self, error: Error) {
         self.errors += 1;
         if self.first_errors.is_empty() {
@@ -318,8 +322,8 @@ impl Measurements {
 }
 
 #[derive(Debug, PartialEq)]
-struct Summary {
-    op: Op,
+struct BenchSummary {
+    op: BenchOperation,
     clients: u32,
     value_bytes: u32,
     operations: u64,
@@ -331,15 +335,15 @@ struct Summary {
     max: u32,
     errors: u64,
     first_errors: Vec<String>,
-    histogram: Histogram,
+    histogram: LatencyHistogram,
     stages: Option<StageLatencies>,
 }
 
-impl Summary {
+impl BenchSummary {
     fn new(
-        args: &Args,
+        args: &BenchArgs,
         measured: Duration,
-        mut measurements: Measurements,
+        mut measurements: BenchMeasurements,
         stages: Option<StageLatencies>,
     ) -> Self {
         measurements.microseconds.sort_unstable();
@@ -356,7 +360,7 @@ impl Summary {
             max: quantile(times, 1_000),
             errors: measurements.errors,
             first_errors: measurements.first_errors,
-            histogram: Histogram::of(times),
+            histogram: LatencyHistogram::of(times),
             stages,
         }
     }
@@ -366,7 +370,7 @@ impl Summary {
         self.operations == 0 || self.errors * 100 > self.operations + self.errors
     }
 
-    fn rate(&self) -> u64 {
+    fn operations_per_second(&self) -> u64 {
         (self.operations as f64 / self.measured.as_secs_f64().max(1e-6)) as u64
     }
 
@@ -376,7 +380,7 @@ impl Summary {
             self.op.name(),
             self.clients,
             self.value_bytes,
-            self.rate(),
+            self.operations_per_second(),
             self.p50,
             self.p99,
             self.max,
@@ -393,7 +397,7 @@ impl Summary {
             "value_bytes": self.value_bytes,
             "seconds": self.seconds,
             "operations": self.operations,
-            "ops_per_s": self.rate(),
+            "ops_per_s": self.operations_per_second(),
             "p50_us": self.p50,
             "p99_us": self.p99,
             "max_us": self.max,
@@ -414,11 +418,11 @@ fn quantile(sorted: &[u32], per_mille: usize) -> u32 {
 mod tests {
     use super::*;
 
-    fn summary(operations: u64, errors: u64) -> Summary {
-        let (op, clients, value_bytes, seconds) = (Op::Put, 4, 256, 2);
+    fn summary(operations: u64, errors: u64) -> BenchSummary {
+        let (op, clients, value_bytes, seconds) = (BenchOperation::Put, 4, 256, 2);
         let (p50, p99, max, first_errors) = (1, 2, 3, Vec::new());
-        let (histogram, stages) = (Histogram::of(&[]), None);
-        Summary {
+        let (histogram, stages) = (LatencyHistogram::of(&[]), None);
+        BenchSummary {
             op,
             clients,
             value_bytes,
@@ -470,9 +474,9 @@ mod tests {
 
     #[test]
     fn merging_measurements_adds_latencies_and_errors_and_drops_duplicate_messages() {
-        let mut measurements = Measurements::default();
+        let mut measurements = BenchMeasurements::default();
         measurements.record_error(Error::NoLeader);
-        let mut other = Measurements { microseconds: vec![5, 6], ..Measurements::default() };
+        let mut other = BenchMeasurements { microseconds: vec![5, 6], ..BenchMeasurements::default() };
         other.record_error(Error::NoLeader);
         measurements.add(other);
         assert_eq!(

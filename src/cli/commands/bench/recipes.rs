@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use raftmap::{Clerk, Error, Event, Keys, Lease, Versioned, Watch};
 
-use super::Op;
-use crate::cli::exit::Failure;
+use super::BenchOperation;
+use crate::cli::exit::CliFailure;
 
 /// The TTL of leases, and the timeout for a watch to report a change.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const LEASE_TTL_AND_WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What one client does.
-pub(super) enum ClientWorkload {
+pub(super) enum BenchClientWorkload {
     Put,
     PutFor,
     Append,
@@ -22,24 +22,26 @@ pub(super) enum ClientWorkload {
     Lock(Lease),
 }
 
-impl ClientWorkload {
+impl BenchClientWorkload {
     pub(super) async fn for_each_client(
-        op: Op,
+        op: BenchOperation,
         clients: u32,
         clerks: &[Clerk],
         watcher: &Clerk,
-    ) -> Result<Vec<Self>, Failure> {
+    ) -> Result<Vec<Self>, CliFailure> {
         let mut works = Vec::new();
         for (number, clerk) in (0..clients).zip(clerks.iter().cycle()) {
             works.push(match op {
-                Op::Put => Self::Put,
-                Op::PutFor => Self::PutFor,
-                Op::Append => Self::Append,
-                Op::Get => Self::Get,
-                Op::Add => Self::Add(clerk.within("bench/numbers/")),
-                Op::Transfer => Self::Transfer(clerk.within("bench/numbers/")),
-                Op::Lock => Self::Lock(clerk.within("bench/locks/").lease(TIMEOUT).await?),
-                Op::Follow => {
+                BenchOperation::Put => Self::Put,
+                BenchOperation::PutFor => Self::PutFor,
+                BenchOperation::Append => Self::Append,
+                BenchOperation::Get => Self::Get,
+                BenchOperation::Add => Self::Add(clerk.within("bench/numbers/")),
+                BenchOperation::Transfer => Self::Transfer(clerk.within("bench/numbers/")),
+                BenchOperation::Lock => {
+                    Self::Lock(clerk.within("bench/locks/").lease(LEASE_TTL_AND_WATCH_TIMEOUT).await?)
+                }
+                BenchOperation::Follow => {
                     let own = format!("bench/watched/{number:06}/");
                     Self::Follow(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?.into())
                 }
@@ -49,7 +51,7 @@ impl ClientWorkload {
     }
 }
 
-pub(super) async fn transfer(numbers: &Clerk, keys: [&[u8]; 2]) -> Result<(), Error> {
+pub(super) async fn transfer_between_accounts(numbers: &Clerk, keys: [&[u8]; 2]) -> Result<(), Error> {
     let number = |found: Versioned| str::from_utf8(&found.value).ok()?.parse::<i64>().ok();
     let moved = numbers.transact(|t| async move {
         let amount = i64::from(keys[0] != keys[1]);
@@ -69,8 +71,8 @@ pub(super) async fn put_and_await_event(
 ) -> Result<(), Error> {
     let version = own.put(key, value).await?;
     loop {
-        let next = tokio::time::timeout(TIMEOUT, watch.next()).await;
-        match next.map_err(|_| Error::NoAnswer { deadline: TIMEOUT })?? {
+        let next = tokio::time::timeout(LEASE_TTL_AND_WATCH_TIMEOUT, watch.next()).await;
+        match next.map_err(|_| Error::NoAnswer { deadline: LEASE_TTL_AND_WATCH_TIMEOUT })?? {
             Event::Changes { index, .. } if index < version => {}
             Event::Changes { .. } => return Ok(()),
             Event::Gap { .. } => return Err(Error::Busy("a watch has missed changes")),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 /// Each stage's name, the counter of its total time, and the counter of requests that passed through it.
-const STAGES: [(&str, &str, &str); 6] = [
+const LATENCY_STAGE_COUNTERS: [(&str, &str, &str); 6] = [
     ("queue", "node_requests_us_queue", "node_requests"),
     ("propose", "node_writes_us_propose", "node_writes"),
     ("sync", "node_writes_us_sync", "node_writes"),
@@ -42,7 +42,7 @@ impl StageLatencies {
             let calls = after.increase_since(before, count);
             Some((*stage, after.increase_since(before, time).checked_div(calls)?))
         };
-        STAGES.iter().map(mean).collect::<Option<_>>().map(Self)
+        LATENCY_STAGE_COUNTERS.iter().map(mean).collect::<Option<_>>().map(Self)
     }
 
     /// One line, starting with a newline.
@@ -65,7 +65,7 @@ mod tests {
         let counter_sums = |factor: u64| {
             let mut counter_sums = CounterSums::default();
             let named = |name: &str, count| BTreeMap::from([(name.to_owned(), count)]);
-            for (at, (_, time, count)) in (1..).zip(STAGES) {
+            for (at, (_, time, count)) in (1..).zip(LATENCY_STAGE_COUNTERS) {
                 counter_sums.add(&named(time, 100 * at * factor));
                 // Two nodes, and a counter that comes more than once.
                 counter_sums.0.insert(count.into(), 10 * factor);

@@ -6,31 +6,31 @@ use std::time::Duration;
 use raftmap::{Clerk, Node, admin, local_cluster};
 
 use super::stages::CounterSums;
-use crate::cli::args::cluster::ClusterArgs;
-use crate::cli::exit::{Failure, chain};
+use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::exit::{CliFailure, chain};
 use crate::cli::torture::cluster::directory::RunDirectory;
 
 /// Timeout of a metrics request. Short, so that a node that is down does not delay the benchmark.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) enum Target {
-    External(ClusterArgs),
+pub(super) enum BenchCluster {
+    External(ClusterConnectionArgs),
     /// The leader first.
     Embedded(Vec<Node>, RunDirectory),
 }
 
-impl Target {
+impl BenchCluster {
     /// Starts a cluster, with its data below `dir` or in a temporary directory. A single node is opened as an application would.
-    pub(super) async fn embedded(members: u8, dir: Option<&Path>) -> Result<Self, Failure> {
+    pub(super) async fn embedded(members: u8, dir: Option<&Path>) -> Result<Self, CliFailure> {
         let directory = RunDirectory::new(dir, "raftmap-bench-")?;
         if members == 1 {
             let node = Node::open(directory.path().join("1"))
                 .await
-                .map_err(|error| Failure::not_done(chain(&error)))?;
+                .map_err(|error| CliFailure::not_done(chain(&error)))?;
             return Ok(Self::Embedded(vec![node], directory));
         }
         let nodes = local_cluster(members.into(), directory.path()).await;
-        let mut nodes = nodes.map_err(|error| Failure::not_done(chain(&error)))?;
+        let mut nodes = nodes.map_err(|error| CliFailure::not_done(chain(&error)))?;
         let leader = nodes.first().and_then(Node::leader);
         // Ids begin at 1, in this order.
         let at = leader.and_then(|id| usize::try_from(id).ok()).unwrap_or(1).saturating_sub(1);
@@ -39,11 +39,11 @@ impl Target {
     }
 
     /// A new client, or for an embedded cluster the leader's own client, which all callers share.
-    pub(super) fn clerk(&self) -> Result<Clerk, Failure> {
+    pub(super) fn clerk(&self) -> Result<Clerk, CliFailure> {
         match self {
             Self::External(cluster) => cluster.connect(),
             Self::Embedded(nodes, _) => {
-                let leader = nodes.first().ok_or_else(|| Failure::not_done("no node runs"))?;
+                let leader = nodes.first().ok_or_else(|| CliFailure::not_done("no node runs"))?;
                 Ok(leader.clerk())
             }
         }
@@ -69,11 +69,11 @@ impl Target {
     }
 
     /// Shuts down the embedded cluster, if there is one.
-    pub(super) async fn shut_down(self) -> Result<(), Failure> {
+    pub(super) async fn shut_down(self) -> Result<(), CliFailure> {
         let Self::Embedded(nodes, directory) = self else { return Ok(()) };
         // Followers first: the leader then has no target for a leadership transfer, and does not wait for one.
         for node in nodes.into_iter().rev() {
-            node.shutdown().await.map_err(|fault| Failure::not_done(chain(&fault)))?;
+            node.shutdown().await.map_err(|fault| CliFailure::not_done(chain(&fault)))?;
         }
         directory.keep_or_delete(true);
         Ok(())

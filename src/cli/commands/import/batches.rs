@@ -19,7 +19,7 @@ pub(super) async fn put_batch(
     let mut puts = JoinSet::new();
     for pair in others {
         let clerk = clerk.clone();
-        puts.spawn(async move { (pair.line, put(&clerk, &pair, if_absent).await) });
+        puts.spawn(async move { (pair.line, put_imported_pair(&clerk, &pair, if_absent).await) });
     }
     let mut failed: Option<(usize, raftmap::Error)> = None;
     match clerk.put_many(plain.iter().map(|pair| (&pair.key, &pair.value))).await {
@@ -50,7 +50,11 @@ pub(super) async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -
 }
 
 /// Puts a pair that has a TTL, or must be absent. Returns `false` if `if_absent` is set and the key exists.
-async fn put(clerk: &Clerk, Pair { key, value, ttl, .. }: &Pair, if_absent: bool) -> raftmap::Result<bool> {
+async fn put_imported_pair(
+    clerk: &Clerk,
+    Pair { key, value, ttl, .. }: &Pair,
+    if_absent: bool,
+) -> raftmap::Result<bool> {
     if let Some(ttl) = ttl {
         let condition = if_absent.then(|| Condition::absent(key));
         let put = condition.into_iter().fold(Transaction::new().put_for(key, value, *ttl), Transaction::when);

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::{FileSummary, HEAD_BYTES, PairSink};
-use super::rows::{Cell, Row, Rows};
+use super::formats::{FORMAT_DETECTION_BYTES, ImportFileSummary, PairSink};
+use super::rows::{CsvCell, CsvRow, CsvRowReader};
 
-const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const CSV_DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Maximum number of lines with text above the header, such as a title or Excel's `sep=;`.
-const ABOVE_HEADER_MAX: usize = 10;
+const LINES_ABOVE_CSV_HEADER_MAX: usize = 10;
 /// A column with a word that starts so changes what a pair means.
 const ESSENTIAL_COLUMN_PREFIXES: [&str; 5] = ["ttl", "expir", "lease", "timeout", "base64"];
 
 /// What the user says about a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 #[group(skip)]
-pub(super) struct TableLayout {
+pub(super) struct CsvLayoutArgs {
     /// In a table, the column of the keys: its name, or with --no-header its number. Default: key, or 1
     #[arg(long, value_name = "COLUMN")]
     pub(super) key_column: Option<String>,
@@ -47,30 +47,30 @@ fn normalize_column_name(text: &str) -> String {
 }
 
 /// The delimiter that Excel's first line `sep=;` announces.
-fn announced_delimiter(head: &str) -> Option<u8> {
+fn delimiter_from_csv_sep_line(head: &str) -> Option<u8> {
     let first = head.split(['\r', '\n']).next()?.trim_matches('"');
     let (word, rest) = first.split_once('=')?;
     let (delimiter, padding) = rest.as_bytes().split_first()?;
     let is_announcement = word.eq_ignore_ascii_case("sep") && padding.iter().all(|byte| byte == delimiter);
-    (is_announcement && DELIMITERS.contains(delimiter)).then_some(*delimiter)
+    (is_announcement && CSV_DELIMITERS.contains(delimiter)).then_some(*delimiter)
 }
 
 /// Whether a file that starts with `head` is a table, even if its first line looks like an assignment.
-pub(super) fn has_sep_line_and_header(head: &str) -> bool {
-    announced_delimiter(head).is_some() && has_header(head)
+pub(super) fn has_csv_sep_line_and_header(head: &str) -> bool {
+    delimiter_from_csv_sep_line(head).is_some() && has_csv_header(head)
 }
 
 /// Whether `line` may be a row.
-pub(super) fn may_be_row(line: &str) -> bool {
-    line.bytes().any(|byte| DELIMITERS.contains(&byte))
+pub(super) fn may_be_csv_row(line: &str) -> bool {
+    line.bytes().any(|byte| CSV_DELIMITERS.contains(&byte))
 }
 
-pub(super) fn has_header(head: &str) -> bool {
-    TableLayout::default().dialect(head).is_ok()
+pub(super) fn has_csv_header(head: &str) -> bool {
+    CsvLayoutArgs::default().dialect(head).is_ok()
 }
 
 /// How the cells are separated.
-struct Dialect {
+struct CsvDialect {
     delimiter: u8,
     /// The header has spaces after its delimiters, so those of the other rows are padding too.
     is_padded: bool,
@@ -78,7 +78,7 @@ struct Dialect {
     is_aligned: bool,
 }
 
-impl TableLayout {
+impl CsvLayoutArgs {
     pub(super) fn is_given(&self) -> bool {
         *self != Self::default()
     }
@@ -88,16 +88,16 @@ impl TableLayout {
     }
 
     /// The names of the key's and the value's column.
-    fn names(&self) -> [String; 2] {
+    fn key_and_value_column_names(&self) -> [String; 2] {
         [(&self.key_column, "key"), (&self.value_column, "value")].map(|(given, usual)| {
             normalize_column_name(given.as_deref().filter(|_| !self.no_header).unwrap_or(usual))
         })
     }
 
-    fn dialect(&self, head: &str) -> Result<Dialect, String> {
-        let known = self.delimiter.or(announced_delimiter(head));
-        let delimiters = known.as_ref().map_or(&DELIMITERS[..], std::slice::from_ref);
-        let lines = head.split(['\r', '\n']).skip(usize::from(announced_delimiter(head).is_some()));
+    fn dialect(&self, head: &str) -> Result<CsvDialect, String> {
+        let known = self.delimiter.or(delimiter_from_csv_sep_line(head));
+        let delimiters = known.as_ref().map_or(&CSV_DELIMITERS[..], std::slice::from_ref);
+        let lines = head.split(['\r', '\n']).skip(usize::from(delimiter_from_csv_sep_line(head).is_some()));
         let mut lines = lines.filter(|line| !line.trim().is_empty());
         if self.no_header {
             let first = lines.next().unwrap_or_default();
@@ -107,11 +107,11 @@ impl TableLayout {
             let delimiter = known.or(only.copied()).or(first.is_empty().then_some(b','));
             let delimiter =
                 delimiter.ok_or("its first row does not show the delimiter: name it with --delimiter")?;
-            return Ok(Dialect { delimiter, is_padded: false, is_aligned: false });
+            return Ok(CsvDialect { delimiter, is_padded: false, is_aligned: false });
         }
-        let names = self.names();
-        let header = lines.take(ABOVE_HEADER_MAX + 1).find_map(|line| {
-            delimiters.iter().find_map(|delimiter| Dialect::of_header(line, *delimiter, &names))
+        let names = self.key_and_value_column_names();
+        let header = lines.take(LINES_ABOVE_CSV_HEADER_MAX + 1).find_map(|line| {
+            delimiters.iter().find_map(|delimiter| CsvDialect::of_header(line, *delimiter, &names))
         });
         header.ok_or_else(|| {
             let [key, value] = names;
@@ -123,20 +123,21 @@ impl TableLayout {
     }
 }
 
-impl Dialect {
+impl CsvDialect {
     /// `None` unless `line` has both `names`.
     fn of_header(line: &str, delimiter: u8, names: &[String; 2]) -> Option<Self> {
-        let cells =
-            |is_padded| Some(Rows::new(line.as_bytes(), delimiter, is_padded).next_row().ok()??.cells);
+        let cells = |is_padded| {
+            Some(CsvRowReader::new(line.as_bytes(), delimiter, is_padded).next_row().ok()??.cells)
+        };
         let unpadded = cells(delimiter != b' ').filter(|cells| is_header(cells, names))?;
         let starts_with_space =
-            |cell: &Cell| !cell.is_quoted && !cell.is_blank() && cell.text.starts_with(' ');
+            |cell: &CsvCell| !cell.is_quoted && !cell.is_blank() && cell.text.starts_with(' ');
         let is_padded = cells(false).is_none_or(|cells| cells.iter().any(starts_with_space));
         Some(Self { delimiter, is_padded, is_aligned: is_padded || unpadded.iter().any(ends_with_blank) })
     }
 }
 
-fn is_header(cells: &[Cell], names: &[String; 2]) -> bool {
+fn is_header(cells: &[CsvCell], names: &[String; 2]) -> bool {
     // The length spares large values a copy.
     let has = |wanted: &String| {
         cells.iter().any(|cell| {
@@ -146,16 +147,16 @@ fn is_header(cells: &[Cell], names: &[String; 2]) -> bool {
     names.iter().all(has)
 }
 
-fn is_markdown_rule(cell: &Cell) -> bool {
+fn is_markdown_rule(cell: &CsvCell) -> bool {
     !cell.is_quoted && cell.text.chars().all(|char| " :-".contains(char))
 }
 
-fn ends_with_blank(cell: &Cell) -> bool {
+fn ends_with_blank(cell: &CsvCell) -> bool {
     !cell.is_quoted && cell.text.ends_with([' ', '\t'])
 }
 
 /// Where the parts of a pair are in a row, counted from 0.
-struct Columns {
+struct CsvColumns {
     key: usize,
     value: usize,
     ttl: Option<usize>,
@@ -163,15 +164,15 @@ struct Columns {
     count: usize,
     /// The fewest cells that a row may have.
     count_min: usize,
-    /// See [`Dialect::is_aligned`].
+    /// See [`CsvDialect::is_aligned`].
     is_aligned: bool,
 }
 
-impl Columns {
+impl CsvColumns {
     /// Adds a note about the columns that are not imported.
     fn of_header(
-        header: &Row,
-        layout: &TableLayout,
+        header: &CsvRow,
+        layout: &CsvLayoutArgs,
         is_aligned: bool,
         notes: &mut Vec<String>,
     ) -> Result<Self, String> {
@@ -180,7 +181,7 @@ impl Columns {
             0 | 1 => Ok(names.iter().position(|name| name == wanted)),
             _ => Err(format!("two columns are named `{wanted}`")),
         };
-        let [key, value] = layout.names();
+        let [key, value] = layout.key_and_value_column_names();
         let (Some(key), Some(value)) = (find(&key)?, find(&value)?) else {
             return Err("has several cells, and stands above the header: move the header to the top".into());
         };
@@ -218,7 +219,7 @@ impl Columns {
         Ok(Self { key, value, ttl, count, count_min, is_aligned })
     }
 
-    fn of_first_pair(row: &Row, layout: &TableLayout) -> Result<Self, String> {
+    fn of_first_pair(row: &CsvRow, layout: &CsvLayoutArgs) -> Result<Self, String> {
         let position = |given: &Option<String>, usual| match given {
             None => Ok(usual),
             Some(text) => text.parse().map(|number: NonZeroUsize| number.get() - 1).map_err(|_| {
@@ -231,13 +232,13 @@ impl Columns {
     }
 
     /// Whether the key or value has a blank at either end that no quotes show to be meant.
-    fn has_unquoted_edge_blank(&self, row: &Row) -> bool {
+    fn has_unquoted_edge_blank(&self, row: &CsvRow) -> bool {
         let mut cells = [self.key, self.value].into_iter().filter_map(|at| row.cells.get(at));
         cells.any(|cell| !cell.is_quoted && cell.text.trim_ascii().len() < cell.text.len())
     }
 
-    fn pair(&self, Row { line, cells }: Row) -> Result<Pair, String> {
-        if !cells.iter().skip(self.count).all(Cell::is_blank) {
+    fn pair(&self, CsvRow { line, cells }: CsvRow) -> Result<Pair, String> {
+        if !cells.iter().skip(self.count).all(CsvCell::is_blank) {
             return Err(format!(
                 "has a cell outside the table's {} columns: put a value that holds the delimiter in double quotes",
                 self.count
@@ -273,30 +274,31 @@ impl Columns {
     }
 }
 
-pub(super) fn read(
+pub(super) fn read_csv_pairs(
     mut input: impl BufRead,
-    layout: &TableLayout,
+    layout: &CsvLayoutArgs,
     sink: PairSink<'_>,
-) -> Result<FileSummary, String> {
+) -> Result<ImportFileSummary, String> {
     let mut head = Vec::new();
-    let read = input.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
+    let read = input.by_ref().take(FORMAT_DETECTION_BYTES).read_to_end(&mut head);
     read.map_err(|error| format!("cannot be read: {error}"))?;
     let head = head.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&head);
     let text = String::from_utf8_lossy(head);
-    let Dialect { delimiter, is_padded, is_aligned } = layout.dialect(&text)?;
-    let mut rows = Rows::new(io::BufReader::new(head.chain(input)), delimiter, is_padded);
-    if announced_delimiter(&text).is_some() {
+    let CsvDialect { delimiter, is_padded, is_aligned } = layout.dialect(&text)?;
+    let mut rows = CsvRowReader::new(io::BufReader::new(head.chain(input)), delimiter, is_padded);
+    if delimiter_from_csv_sep_line(&text).is_some() {
         rows.next_row()?;
     }
 
-    let (names, mut notes, mut columns) = (layout.names(), Vec::new(), None::<Columns>);
+    let (names, mut notes, mut columns) =
+        (layout.key_and_value_column_names(), Vec::new(), None::<CsvColumns>);
     let (mut first_blank, mut first_with_rows) = (None, None);
     while let Some(row) = rows.next_row()? {
         let (line, filled) = (row.line, row.cells.iter().filter(|cell| !cell.is_blank()).count());
         let at_line = |why: String| format!("line {line}: {why}");
         let is_header = is_header(&row.cells, &names);
         if columns.is_none() && filled > 0 && layout.no_header {
-            columns = Some(Columns::of_first_pair(&row, layout).map_err(at_line)?);
+            columns = Some(CsvColumns::of_first_pair(&row, layout).map_err(at_line)?);
         }
         match &columns {
             _ if filled == 0 => {}
@@ -304,7 +306,7 @@ pub(super) fn read(
                 notes.push(format!("line {line} stands above the header, and is not imported"));
             }
             None => {
-                columns = Some(Columns::of_header(&row, layout, is_aligned, &mut notes).map_err(at_line)?)
+                columns = Some(CsvColumns::of_header(&row, layout, is_aligned, &mut notes).map_err(at_line)?)
             }
             Some(_) if is_header => {
                 return Err(at_line(
@@ -315,14 +317,15 @@ pub(super) fn read(
                 return Err(at_line("is the rule of a Markdown table: save the table as CSV".into()));
             }
             Some(columns) => {
-                let has_rows =
-                    |cell: &Cell| cell.text.lines().skip(1).any(|line| line.as_bytes().contains(&delimiter));
+                let has_rows = |cell: &CsvCell| {
+                    cell.text.lines().skip(1).any(|line| line.as_bytes().contains(&delimiter))
+                };
                 first_with_rows = first_with_rows.or(row.cells.iter().any(has_rows).then_some(line));
                 first_blank = first_blank.or(columns.has_unquoted_edge_blank(&row).then_some(line));
                 sink(columns.pair(row).map_err(at_line)?)?;
             }
         }
-        if columns.is_none() && notes.len() > ABOVE_HEADER_MAX {
+        if columns.is_none() && notes.len() > LINES_ABOVE_CSV_HEADER_MAX {
             break;
         }
     }
@@ -337,5 +340,5 @@ pub(super) fn read(
     notes.extend(first_with_rows.map(|line| {
         format!("the quoted cell in line {line} holds further lines with the delimiter: if they are rows, its quotes are stray")
     }));
-    Ok(FileSummary { lines: rows.lines(), index: 0, notes })
+    Ok(ImportFileSummary { lines: rows.line_count(), index: 0, notes })
 }

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::Format;
+use super::formats::ImportFormat;
 use crate::cli::terminal::output;
 
 /// Bounds the memory used. Later keys are not checked against each other: the last pair wins.
-const KEYS_MAX: usize = 250_000;
+const DUPLICATE_CHECK_KEYS_MAX: usize = 250_000;
 
 type Hash = [u8; 16];
 
 #[derive(Default)]
-pub(super) struct DuplicateKeys {
+pub(super) struct DuplicateKeyDetector {
     /// For each key, its latest value and line.
     seen: BTreeMap<Hash, (Hash, usize)>,
     /// The lines that a later one replaces. They are not put, so `--if-absent` too stores a key's last value.
@@ -22,23 +22,23 @@ pub(super) struct DuplicateKeys {
     first: Option<String>,
 }
 
-impl DuplicateKeys {
+impl DuplicateKeyDetector {
     /// Fails if `pair` gives a key a second value, and `format` does not say which of them counts.
-    pub(super) fn check(&mut self, format: Format, pair: &Pair) -> Result<(), String> {
+    pub(super) fn check(&mut self, format: ImportFormat, pair: &Pair) -> Result<(), String> {
         let last_wins = match format {
             // JSON lines are a sequence of puts: files of them may be joined.
-            Format::Jsonl => return Ok(()),
-            Format::Env | Format::Properties => true,
-            Format::Csv | Format::Json | Format::Etcd | Format::Consul => false,
+            ImportFormat::Jsonl => return Ok(()),
+            ImportFormat::Env | ImportFormat::Properties => true,
+            ImportFormat::Csv | ImportFormat::Json | ImportFormat::Etcd | ImportFormat::Consul => false,
         };
         let ttl = pair.ttl.unwrap_or_default().as_millis().to_le_bytes();
         let (key, latest) = (hash(&[&pair.key]), (hash(&[&ttl, &pair.value]), pair.line));
-        if self.seen.len() >= KEYS_MAX && !self.seen.contains_key(&key) {
+        if self.seen.len() >= DUPLICATE_CHECK_KEYS_MAX && !self.seen.contains_key(&key) {
             return Ok(());
         }
         let Some((value, earlier)) = self.seen.insert(key, latest) else { return Ok(()) };
-        let (unit, line, key) = (format.position_unit(), pair.line, output::escape(&pair.key));
-        if last_wins && self.replaced.len() < KEYS_MAX {
+        let (unit, line, key) = (format.position_unit(), pair.line, output::escape_for_terminal(&pair.key));
+        if last_wins && self.replaced.len() < DUPLICATE_CHECK_KEYS_MAX {
             self.replaced.insert(earlier);
             self.first.get_or_insert_with(|| {
                 format!("line {line} sets `{key}` again, and replaces line {earlier}")

@@ -18,34 +18,34 @@ use std::io::BufRead;
 use raftmap::lines::pairs::Pair;
 
 use super::formats::PairSink;
-use super::text::Lines;
+use super::text::RecordLineReader;
 
 /// The white space that all three skip after `export` and around `=`.
-const BLANKS: [char; 5] = [' ', '\t', '\u{b}', '\u{c}', '\u{a0}'];
+const DOTENV_BLANKS: [char; 5] = [' ', '\t', '\u{b}', '\u{c}', '\u{a0}'];
 /// Each of these ends a line for some of the three.
-const LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
-const QUOTES: [char; 2] = ['\'', '"'];
+const DOTENV_LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
+const DOTENV_QUOTES: [char; 2] = ['\'', '"'];
 /// The advice for a pair that no line of a `.env` file expresses.
-const USE_OTHER_FORMAT: &str = "import this pair from CSV or JSON";
+const OTHER_FORMAT_ADVICE: &str = "import this pair from CSV or JSON";
 
 /// Whether `line`, the first that is neither empty nor a comment, is meant as an assignment.
-pub(super) fn looks_like_assignment(line: &str) -> bool {
+pub(super) fn looks_like_dotenv_assignment(line: &str) -> bool {
     line.split_once('=').is_some_and(|(name, _)| !name.contains([',', ';', '|', '"', ':', '<']))
 }
 
 /// Whether all three readers take `line` for one assignment.
-pub(super) fn is_assignment(line: &str) -> bool {
+pub(super) fn is_dotenv_assignment(line: &str) -> bool {
     split_assignment(line).is_ok_and(|parts| parts.is_some_and(|(_, rest)| parse_value(rest).is_ok()))
 }
 
 /// Returns the number of lines.
-pub(super) fn read(input: impl BufRead, sink: PairSink<'_>) -> Result<usize, String> {
-    let (mut lines, mut text) = (Lines::new(input), String::new());
+pub(super) fn read_dotenv_pairs(input: impl BufRead, sink: PairSink<'_>) -> Result<usize, String> {
+    let (mut lines, mut text) = (RecordLineReader::new(input), String::new());
     while let Some(line) = lines.start_record(&mut text)? {
-        let refused = |doubt: Disagreement| format!("line {line}: {}", doubt.to_text());
+        let refused = |doubt: DotenvAmbiguity| format!("line {line}: {}", doubt.to_text());
         let Some((key, rest)) = split_assignment(&text).map_err(refused)? else { continue };
         let (key, start) = (key.into(), text.len() - rest.len());
-        if let Some(quote) = rest.chars().next().filter(|first| QUOTES.contains(first)) {
+        if let Some(quote) = rest.chars().next().filter(|first| DOTENV_QUOTES.contains(first)) {
             let mut searched = start + 1;
             while !text[searched..].contains(quote) {
                 searched = text.len();
@@ -61,7 +61,7 @@ pub(super) fn read(input: impl BufRead, sink: PairSink<'_>) -> Result<usize, Str
 }
 
 /// What the three readers disagree on. A `String` is the value that the author is likely to have meant.
-enum Disagreement {
+enum DotenvAmbiguity {
     NoEqualsSign,
     Colon,
     Name,
@@ -76,7 +76,7 @@ enum Disagreement {
     AfterQuote(String),
 }
 
-impl Disagreement {
+impl DotenvAmbiguity {
     /// Quotes no value: these files hold passwords, and messages end up in logs.
     fn to_text(&self) -> String {
         let (what, advice) = match self {
@@ -86,7 +86,7 @@ impl Disagreement {
             Self::Colon => ("`KEY: VALUE`", "write KEY=VALUE".into()),
             Self::Name => (
                 "this key",
-                format!("use only ASCII letters, digits, `_`, `.` and `-`, or {USE_OTHER_FORMAT}"),
+                format!("use only ASCII letters, digits, `_`, `.` and `-`, or {OTHER_FORMAT_ADVICE}"),
             ),
             Self::ByteOrderMark => ("a byte order mark after the first line", "remove it".into()),
             Self::LineEnd => (
@@ -141,105 +141,105 @@ fn quoting_advice(meant: &str) -> &'static str {
     ];
     let mut working =
         ways.into_iter().filter(|(written, _)| parse_value(written).is_ok_and(|read| read == meant));
-    working.next().map_or(USE_OTHER_FORMAT, |(_, advice)| advice)
+    working.next().map_or(OTHER_FORMAT_ADVICE, |(_, advice)| advice)
 }
 
 /// Splits a line into its key, and the text from the value's first character on. `None`: an empty line, or a comment.
-fn split_assignment(line: &str) -> Result<Option<(&str, &str)>, Disagreement> {
+fn split_assignment(line: &str) -> Result<Option<(&str, &str)>, DotenvAmbiguity> {
     let line = line.trim_start_matches(is_space);
     if is_comment_or_empty(line)? {
         return Ok(None);
     }
     if line.starts_with('\u{feff}') {
-        return Err(Disagreement::ByteOrderMark);
+        return Err(DotenvAmbiguity::ByteOrderMark);
     }
     let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
-    let line = exported.map_or(line, |rest| rest.trim_start_matches(BLANKS));
+    let line = exported.map_or(line, |rest| rest.trim_start_matches(DOTENV_BLANKS));
     let is_in_key = |char: char| char.is_ascii_alphanumeric() || "_.-".contains(char);
     let (key, rest) = line.split_at(line.find(|char| !is_in_key(char)).unwrap_or(line.len()));
-    let rest = rest.trim_start_matches(BLANKS);
+    let rest = rest.trim_start_matches(DOTENV_BLANKS);
     match rest.strip_prefix('=') {
         // JavaScript drops the key `__proto__`.
-        Some(_) if key.is_empty() || key == "__proto__" => Err(Disagreement::Name),
-        Some(value) => Ok(Some((key, value.trim_start_matches(BLANKS)))),
-        None if rest.starts_with(": ") => Err(Disagreement::Colon),
-        None if rest.contains('=') => Err(Disagreement::Name),
-        None => Err(Disagreement::NoEqualsSign),
+        Some(_) if key.is_empty() || key == "__proto__" => Err(DotenvAmbiguity::Name),
+        Some(value) => Ok(Some((key, value.trim_start_matches(DOTENV_BLANKS)))),
+        None if rest.starts_with(": ") => Err(DotenvAmbiguity::Colon),
+        None if rest.contains('=') => Err(DotenvAmbiguity::Name),
+        None => Err(DotenvAmbiguity::NoEqualsSign),
     }
 }
 
 /// The white space that all three skip at the start of a line, and after a value.
 fn is_space(char: char) -> bool {
-    char.is_whitespace() && char != '\u{85}' && !LINE_ENDS.contains(&char)
+    char.is_whitespace() && char != '\u{85}' && !DOTENV_LINE_ENDS.contains(&char)
 }
 
-fn is_comment_or_empty(text: &str) -> Result<bool, Disagreement> {
+fn is_comment_or_empty(text: &str) -> Result<bool, DotenvAmbiguity> {
     let text = text.trim_end_matches(['\r', '\n']);
     if text.starts_with('#') { strip_line_end(text).map(|_| true) } else { Ok(text.is_empty()) }
 }
 
 /// `text` without its line end.
-fn strip_line_end(text: &str) -> Result<&str, Disagreement> {
+fn strip_line_end(text: &str) -> Result<&str, DotenvAmbiguity> {
     let text = text.trim_end_matches(['\r', '\n']);
-    if text.contains(LINE_ENDS) { Err(Disagreement::LineEnd) } else { Ok(text) }
+    if text.contains(DOTENV_LINE_ENDS) { Err(DotenvAmbiguity::LineEnd) } else { Ok(text) }
 }
 
 /// `text` reaches from the value's first character to the end of its last line.
-fn parse_value(text: &str) -> Result<String, Disagreement> {
-    let Some(quote) = text.chars().next().filter(|first| QUOTES.contains(first)) else {
+fn parse_value(text: &str) -> Result<String, DotenvAmbiguity> {
+    let Some(quote) = text.chars().next().filter(|first| DOTENV_QUOTES.contains(first)) else {
         return parse_unquoted(strip_line_end(text)?);
     };
-    let whole = || Disagreement::AfterQuote(text.trim_end().to_owned());
+    let whole = || DotenvAmbiguity::AfterQuote(text.trim_end().to_owned());
     let (inside, after) = text[1..].split_once(quote).ok_or_else(whole)?;
     if inside.ends_with('\\') {
         let (inside, _) = text[1..].rsplit_once(quote).ok_or_else(whole)?;
-        return Err(Disagreement::Backslash(without_escapes(inside, quote)));
+        return Err(DotenvAmbiguity::Backslash(without_escapes(inside, quote)));
     }
     if !is_comment_or_empty(after.trim_start_matches(is_space))? {
         return Err(whole());
     }
     if inside.contains('\r') {
-        return Err(Disagreement::CarriageReturnInQuotes);
+        return Err(DotenvAmbiguity::CarriageReturnInQuotes);
     }
     if quote == '"' { parse_double_quoted(inside) } else { parse_single_quoted(inside) }
 }
 
-fn parse_unquoted(text: &str) -> Result<String, Disagreement> {
+fn parse_unquoted(text: &str) -> Result<String, DotenvAmbiguity> {
     let uncommented = text.split_once(" #").map_or(text, |(value, _)| value);
     let value = uncommented.trim_end_matches(is_space);
     let is_space_to_some =
         |char: char| char.is_whitespace() || matches!(char, '\u{1c}'..='\u{1f}' | '\u{feff}');
     if value.starts_with('`') {
-        Err(Disagreement::Backtick(value.into()))
+        Err(DotenvAmbiguity::Backtick(value.into()))
     } else if value.contains('#') {
-        Err(Disagreement::Hash(value.into()))
+        Err(DotenvAmbiguity::Hash(value.into()))
     } else if has_variable(value) {
-        Err(Disagreement::Dollar(value.into()))
+        Err(DotenvAmbiguity::Dollar(value.into()))
     } else if value.starts_with(is_space_to_some) || value.ends_with(is_space_to_some) {
-        Err(Disagreement::Space(value.into()))
+        Err(DotenvAmbiguity::Space(value.into()))
     } else {
         Ok(value.into())
     }
 }
 
-fn parse_single_quoted(inside: &str) -> Result<String, Disagreement> {
+fn parse_single_quoted(inside: &str) -> Result<String, DotenvAmbiguity> {
     if inside.contains("\\\\") {
-        Err(Disagreement::Backslash(inside.into()))
+        Err(DotenvAmbiguity::Backslash(inside.into()))
     } else if inside.split_once("${").is_some_and(|(_, rest)| rest.contains('}')) {
-        Err(Disagreement::Dollar(inside.into()))
+        Err(DotenvAmbiguity::Dollar(inside.into()))
     } else {
         Ok(inside.into())
     }
 }
 
 /// `\n` and `\r` are the escapes that all three know. A backslash that none of them takes for an escape is kept.
-fn parse_double_quoted(inside: &str) -> Result<String, Disagreement> {
+fn parse_double_quoted(inside: &str) -> Result<String, DotenvAmbiguity> {
     let mut escaped = inside.match_indices('\\').map(|(at, _)| &inside[at + 1..]);
     if escaped.any(|rest| rest.starts_with(['\\', '\'', '$', '0', 'a', 'b', 'f', 't', 'v'])) {
-        return Err(Disagreement::Backslash(without_escapes(inside, '"')));
+        return Err(DotenvAmbiguity::Backslash(without_escapes(inside, '"')));
     }
     let value = inside.replace("\\n", "\n").replace("\\r", "\r");
-    if has_variable(&value) { Err(Disagreement::Dollar(value)) } else { Ok(value) }
+    if has_variable(&value) { Err(DotenvAmbiguity::Dollar(value)) } else { Ok(value) }
 }
 
 /// Whether Compose expands something in `text`. Its names ignore case, so the long s and the Kelvin sign are letters too.

@@ -8,12 +8,12 @@ use raftmap::lines::pairs::{Foreign, ForeignExport, Pair};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::formats::{BoundedReader, Format, Options, PairSink};
+use super::formats::{BoundedReader, ImportFormat, ImportOptions, PairSink};
 
 /// Reads the document, or a list of pairs in it.
-struct Reader<'a, 'b> {
-    format: Format,
-    options: &'a Options,
+struct JsonPairReader<'a, 'b> {
+    format: ImportFormat,
+    options: &'a ImportOptions,
     export: ForeignExport,
     sink: PairSink<'b>,
     /// See [`BoundedReader`].
@@ -24,10 +24,10 @@ struct Reader<'a, 'b> {
 }
 
 /// Returns the number of pairs.
-pub(super) fn read(
-    format: Format,
+pub(super) fn read_json_pairs(
+    format: ImportFormat,
     mut input: impl BufRead,
-    options: &Options,
+    options: &ImportOptions,
     sink: PairSink<'_>,
 ) -> Result<usize, String> {
     let mut head = Vec::new();
@@ -41,7 +41,7 @@ pub(super) fn read(
     let read = Cell::new(0);
     let mut document =
         serde_json::Deserializer::from_reader(BufReader::new(BoundedReader { input, read: &read }));
-    let mut reader = Reader {
+    let mut reader = JsonPairReader {
         format,
         options,
         export: ForeignExport::default(),
@@ -51,11 +51,13 @@ pub(super) fn read(
         stopped: None,
     };
     let (name, ended) = match format {
-        Format::Consul => ("Consul's export", document.deserialize_seq(&mut reader)),
-        Format::Etcd => ("etcd's export", document.deserialize_map(&mut reader)),
-        Format::Json | Format::Jsonl | Format::Csv | Format::Env | Format::Properties => {
-            ("a JSON object", document.deserialize_map(&mut reader))
-        }
+        ImportFormat::Consul => ("Consul's export", document.deserialize_seq(&mut reader)),
+        ImportFormat::Etcd => ("etcd's export", document.deserialize_map(&mut reader)),
+        ImportFormat::Json
+        | ImportFormat::Jsonl
+        | ImportFormat::Csv
+        | ImportFormat::Env
+        | ImportFormat::Properties => ("a JSON object", document.deserialize_map(&mut reader)),
     };
     match ended.and_then(|()| document.end()) {
         Ok(()) => options.check_values(reader.export.has_only_keys()).map(|()| reader.pairs),
@@ -63,7 +65,7 @@ pub(super) fn read(
     }
 }
 
-impl Reader<'_, '_> {
+impl JsonPairReader<'_, '_> {
     fn put<E: de::Error>(&mut self, pair: Result<(Vec<u8>, Vec<u8>), String>) -> Result<(), E> {
         self.read.set(0);
         self.pairs += 1;
@@ -119,15 +121,15 @@ fn json_value_bytes(key: &str, value: &RawValue) -> Result<Vec<u8>, String> {
     ))
 }
 
-impl<'de> Visitor<'de> for &mut Reader<'_, '_> {
+impl<'de> Visitor<'de> for &mut JsonPairReader<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.format == Format::Consul { "a list" } else { "an object" })
+        f.write_str(if self.format == ImportFormat::Consul { "a list" } else { "an object" })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
-        if self.format == Format::Etcd {
+        if self.format == ImportFormat::Etcd {
             return self.read_etcd_members(members);
         }
         while let Some((key, value)) = members.next_entry::<String, Box<RawValue>>()? {
@@ -145,7 +147,7 @@ impl<'de> Visitor<'de> for &mut Reader<'_, '_> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for &mut Reader<'_, '_> {
+impl<'de> DeserializeSeed<'de> for &mut JsonPairReader<'_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, list: D) -> Result<(), D::Error> {

@@ -21,20 +21,20 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
 use self::batches::{has_changed_cluster, put_batch};
-use self::formats::{FileSummary, Format, Options};
-use self::versions::{LogAdvancer, insert_version};
-use crate::cli::args::cluster::ClusterArgs;
+use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
+use self::versions::{LogIndexAdvancer, version_at_insertion};
+use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::files::TextReader;
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::progress::{Progress, StatusLine};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::terminal::output::{self, OutputStyle};
+use crate::cli::terminal::progress::{ProgressReporter, StatusLine};
 
 /// Maximum pairs per batch.
-const BATCH_MAX: usize = 256;
+const IMPORT_BATCH_PAIRS_MAX: usize = 256;
 /// Bytes of keys and values at which a batch is sent.
-const BATCH_BYTES: usize = 4 << 20;
+const IMPORT_BATCH_BYTES: usize = 4 << 20;
 
-const HELP: &str = "\
+const IMPORT_HELP: &str = "\
 FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. Existing \
 keys are overwritten, and get new versions. The whole file is validated before the first put, so a file with an error, or with a \
 pair above the cluster's limits, changes nothing. Piped JSON lines are instead imported as they arrive; any other pipe \
@@ -56,15 +56,15 @@ Examples:
   raftmap scan user/ --json-lines | raftmap import - --partial --servers 10.0.0.8:7001";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = IMPORT_HELP)]
+pub(crate) struct ImportArgs {
     /// The file; `-` is standard input
     file: PathBuf,
     /// The file's format. Default: detected from its name and first bytes
     #[arg(long, value_enum)]
-    format: Option<Format>,
+    format: Option<ImportFormat>,
     #[command(flatten)]
-    layout: csv::TableLayout,
+    layout: csv::CsvLayoutArgs,
     /// Accept keys with an etcd lease, with Consul flags or from several Consul namespaces, dropping those
     #[arg(long)]
     lossy: bool,
@@ -84,16 +84,16 @@ pub(crate) struct Args {
     #[arg(long, value_name = "ENTRIES", default_value_t = 1_000_000)]
     max_advance: u64,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
 type Batch = BTreeMap<Vec<u8>, Pair>;
 
 /// The input, ready to be put.
-struct Source {
-    format: Format,
+struct ImportInput {
+    format: ImportFormat,
     input: TextReader,
-    /// See [`duplicates::DuplicateKeys::replaced`].
+    /// See [`duplicates::DuplicateKeyDetector::replaced`].
     replaced: BTreeSet<usize>,
 }
 
@@ -105,18 +105,19 @@ struct ImportCounts {
 }
 
 /// Checks the file, then puts it batch by batch.
-pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> Outcome {
     let clerk = args.cluster.connect()?;
-    let mut versions = LogAdvancer::new(&clerk, args.cluster.writable_key(), args.max_advance);
+    let mut versions =
+        LogIndexAdvancer::new(&clerk, args.cluster.key_within_write_rights(), args.max_advance);
     let source = args.validate_and_reopen(&clerk, &mut versions).await?;
     let format = source.format;
     let (mut batches, end) = args.read_in_batches(source);
     let mut done = ImportCounts::default();
-    let mut progress = Progress::new(StatusLine::new());
+    let mut progress = ProgressReporter::new(StatusLine::new());
     let mut first = 1;
     while let Some(batch) = batches.recv().await {
         // Before the pairs are put, so that no concurrent `insert` can replace one of them.
-        let inserted: Vec<u64> = batch.values().filter_map(insert_version).collect();
+        let inserted: Vec<u64> = batch.values().filter_map(version_at_insertion).collect();
         let passed = async {
             versions.check_can_advance_to(inserted.iter().copied().max()).await?;
             versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
@@ -126,10 +127,13 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         if let Err((line, error)) = put_batch(&clerk, batch, args.if_absent, &mut done).await {
             if has_changed_cluster(&clerk, &error).await {
                 // No `--from-line`: the earlier lines went into the old cluster.
-                let failure = Failure::from(raftmap::Error::ClusterChanged);
-                return Err(failure.and("import the whole file again").with_exit(Exit::Unknown));
+                let failure = CliFailure::from(raftmap::Error::ClusterChanged);
+                return Err(failure
+                    .append_message("import the whole file again")
+                    .with_exit(CliExitCode::Unknown));
             }
-            let failure = Failure::from(error).and(&format!("that is {} {line}", format.position_unit()));
+            let failure =
+                CliFailure::from(error).append_message(&format!("that is {} {line}", format.position_unit()));
             return Err(with_resume_hint(failure, &done, Some(line)));
         }
         first = last + 1;
@@ -149,7 +153,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         };
         output::print_note(&format!(
             "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {}",
-            versions::advice_for_gap(entries)
+            versions::advice_for_log_index_gap(entries)
         ));
     }
     // If closing fails, the session expires.
@@ -164,28 +168,32 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         None => json!({ "put": put, "kept": kept }),
     };
     style.print(message, object)?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }
 
 /// The entries that advance the log change no key, so even an unknown outcome counts as not done.
-fn log_advance_failure(error: raftmap::Error) -> Failure {
+fn log_advance_failure(error: raftmap::Error) -> CliFailure {
     match error {
-        raftmap::Error::Unknown(_) => Failure::not_done("the log was not advanced: no answer came in time"),
-        error => Failure::from(error).and("the log was not advanced").with_exit(Exit::NotDone),
+        raftmap::Error::Unknown(_) => {
+            CliFailure::not_done("the log was not advanced: no answer came in time")
+        }
+        error => {
+            CliFailure::from(error).append_message("the log was not advanced").with_exit(CliExitCode::NotDone)
+        }
     }
 }
 
-impl Args {
-    fn options(&self) -> Options {
+impl ImportArgs {
+    fn options(&self) -> ImportOptions {
         let Self { partial, lossy, empty_values, .. } = *self;
-        Options { partial, lossy, empty_values, layout: self.layout.clone() }
+        ImportOptions { partial, lossy, empty_values, layout: self.layout.clone() }
     }
 
-    fn given_format(&self) -> Result<Option<Format>, Failure> {
+    fn given_format(&self) -> Result<Option<ImportFormat>, CliFailure> {
         match self.format {
             format if !self.layout.is_given() => Ok(format),
-            None | Some(Format::Csv) => Ok(Some(Format::Csv)),
-            Some(_) => Err(Failure::usage(
+            None | Some(ImportFormat::Csv) => Ok(Some(ImportFormat::Csv)),
+            Some(_) => Err(CliFailure::usage(
                 "--key-column, --value-column, --no-header and --delimiter need --format csv",
             )),
         }
@@ -195,8 +203,8 @@ impl Args {
         if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
     }
 
-    fn invalid_input(&self, what: impl std::fmt::Display) -> Failure {
-        Failure::usage(format!("{}: {what}", self.name()))
+    fn invalid_input(&self, what: impl std::fmt::Display) -> CliFailure {
+        CliFailure::usage(format!("{}: {what}", self.name()))
     }
 
     fn note(&self, what: &str) {
@@ -207,8 +215,8 @@ impl Args {
     /// key twice, it keeps only the pair that sequential puts would leave in the map.
     fn read_in_batches(
         &self,
-        Source { format, input, replaced }: Source,
-    ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<FileSummary, String>>) {
+        ImportInput { format, input, replaced }: ImportInput,
+    ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<ImportFileSummary, String>>) {
         let ((sender, batches), (ended, end)) = (mpsc::channel(1), oneshot::channel());
         let (options, from_line, if_absent) = (self.options(), self.from_line, self.if_absent);
         // Detached: the thread may still be blocked on a pipe when the command ends.
@@ -221,7 +229,7 @@ impl Args {
                     bytes += pair.key.len() + pair.value.len();
                     batch.insert(pair.key.clone(), pair);
                 }
-                if batch.len() < BATCH_MAX && bytes < BATCH_BYTES {
+                if batch.len() < IMPORT_BATCH_PAIRS_MAX && bytes < IMPORT_BATCH_BYTES {
                     return Ok(());
                 }
                 bytes = 0;
@@ -234,11 +242,11 @@ impl Args {
 }
 
 /// Adds the progress so far to the failure of a partial import. `line` is where to resume.
-fn with_resume_hint(failure: Failure, done: &ImportCounts, line: Option<usize>) -> Failure {
+fn with_resume_hint(failure: CliFailure, done: &ImportCounts, line: Option<usize>) -> CliFailure {
     let there = done.put + done.kept;
     if there == 0 {
         return failure;
     }
     let go_on = line.map(|line| format!(", go on with --from-line {line}")).unwrap_or_default();
-    failure.and(&format!("{there} pairs are in{go_on}")).with_exit(Exit::Unknown)
+    failure.append_message(&format!("{there} pairs are in{go_on}")).with_exit(CliExitCode::Unknown)
 }

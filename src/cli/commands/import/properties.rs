@@ -4,16 +4,19 @@ use std::io::BufRead;
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::{FileSummary, PairSink};
-use super::text::Lines;
+use super::formats::{ImportFileSummary, PairSink};
+use super::text::RecordLineReader;
 
-const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
-const SEPARATORS: [char; 2] = ['=', ':'];
+const PROPERTIES_BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
+const PROPERTIES_KEY_SEPARATORS: [char; 2] = ['=', ':'];
 
-pub(super) fn read(input: impl BufRead, sink: PairSink<'_>) -> Result<FileSummary, String> {
-    let (mut lines, mut text, mut first_unlike_env) = (Lines::new(input), String::new(), None);
+pub(super) fn read_java_properties(
+    input: impl BufRead,
+    sink: PairSink<'_>,
+) -> Result<ImportFileSummary, String> {
+    let (mut lines, mut text, mut first_unlike_env) = (RecordLineReader::new(input), String::new(), None);
     while let Some(line) = lines.start_record(&mut text)? {
-        let text = text.trim_start_matches(BLANKS).trim_end_matches(['\r', '\n']);
+        let text = text.trim_start_matches(PROPERTIES_BLANKS).trim_end_matches(['\r', '\n']);
         if text.contains(['\r', '\0', '\u{feff}']) {
             return Err(format!(
                 "line {line}: has a carriage return, NUL or byte order mark inside: save the file as UTF-8 with LF or CRLF line ends"
@@ -24,18 +27,19 @@ pub(super) fn read(input: impl BufRead, sink: PairSink<'_>) -> Result<FileSummar
         }
         let mut is_escaped = false;
         let end = text.find(|char| {
-            let ends_key = !is_escaped && (BLANKS.contains(&char) || SEPARATORS.contains(&char));
+            let ends_key = !is_escaped
+                && (PROPERTIES_BLANKS.contains(&char) || PROPERTIES_KEY_SEPARATORS.contains(&char));
             is_escaped = !is_escaped && char == '\\';
             ends_key
         });
         let (key, rest) = text.split_at(end.unwrap_or(text.len()));
-        let value = rest.trim_start_matches(BLANKS).strip_prefix(SEPARATORS);
+        let value = rest.trim_start_matches(PROPERTIES_BLANKS).strip_prefix(PROPERTIES_KEY_SEPARATORS);
         let value = value.ok_or_else(|| format!("line {line}: has no `=` or `:` after its first word"))?;
-        let value = value.trim_start_matches(BLANKS);
-        if value.starts_with(['"', '\'']) || value.contains(" #") || value.ends_with(BLANKS) {
+        let value = value.trim_start_matches(PROPERTIES_BLANKS);
+        if value.starts_with(['"', '\'']) || value.contains(" #") || value.ends_with(PROPERTIES_BLANKS) {
             first_unlike_env.get_or_insert(line);
         }
-        let (key, value) = unescaped(key).zip(unescaped(value)).ok_or_else(|| {
+        let (key, value) = unescape_java_property(key).zip(unescape_java_property(value)).ok_or_else(|| {
             format!(
                 "line {line}: has a backslash that escapes no backslash, space, `=`, `:`, `#` or `!`: double it, write what it stands \
                  for, or import this pair from CSV or JSON"
@@ -46,11 +50,11 @@ pub(super) fn read(input: impl BufRead, sink: PairSink<'_>) -> Result<FileSummar
     let note = first_unlike_env.map(|line| {
         format!("quotes, ` #` and blanks at the end stay in a value, as in Java, first in line {line}; --format env removes them")
     });
-    Ok(FileSummary { lines: lines.count(), index: 0, notes: note.into_iter().collect() })
+    Ok(ImportFileSummary { lines: lines.count(), index: 0, notes: note.into_iter().collect() })
 }
 
 /// `None` for any other escape: Java reads `C:\temp` with a tab, which its author hardly meant.
-fn unescaped(text: &str) -> Option<String> {
+fn unescape_java_property(text: &str) -> Option<String> {
     let (mut chars, mut plain) = (text.chars(), String::new());
     while let Some(char) = chars.next() {
         plain.push(if char == '\\' { chars.next().filter(|next| "\\ =:#!".contains(*next))? } else { char });

@@ -5,31 +5,31 @@
 
 use std::io::BufRead;
 
-use super::formats::RECORD_BYTES_MAX;
-use super::text::{not_utf8_message, too_long_message};
+use super::formats::IMPORT_RECORD_BYTES_MAX;
+use super::text::{line_too_long_message, not_utf8_message};
 
 /// Maximum cells in a row; a spreadsheet has no more columns.
-const CELLS_MAX: usize = 16_384;
-const QUOTING_ADVICE: &str = "put the whole cell in double quotes, and double each quote inside it";
+const CSV_ROW_CELLS_MAX: usize = 16_384;
+const CSV_QUOTING_ADVICE: &str = "put the whole cell in double quotes, and double each quote inside it";
 
-pub(super) struct Cell {
+pub(super) struct CsvCell {
     pub(super) text: String,
     pub(super) is_quoted: bool,
 }
 
-impl Cell {
+impl CsvCell {
     pub(super) fn is_blank(&self) -> bool {
         if self.is_quoted { self.text.is_empty() } else { self.text.trim_ascii().is_empty() }
     }
 }
 
-pub(super) struct Row {
+pub(super) struct CsvRow {
     /// The line on which it starts.
     pub(super) line: usize,
-    pub(super) cells: Vec<Cell>,
+    pub(super) cells: Vec<CsvCell>,
 }
 
-pub(super) struct Rows<R> {
+pub(super) struct CsvRowReader<R> {
     input: R,
     delimiter: u8,
     /// Spaces at the start of a cell are padding.
@@ -43,34 +43,34 @@ pub(super) struct Rows<R> {
     has_mac_line_ends: Option<bool>,
 }
 
-impl<R: BufRead> Rows<R> {
+impl<R: BufRead> CsvRowReader<R> {
     pub(super) fn new(input: R, delimiter: u8, is_padded: bool) -> Self {
         Self { input, delimiter, is_padded, line: 1, first: 1, bytes: 0, has_mac_line_ends: None }
     }
 
     /// The number of lines read.
-    pub(super) fn lines(&self) -> usize {
+    pub(super) fn line_count(&self) -> usize {
         self.line - 1
     }
 
     /// `None` at the end of the input.
-    pub(super) fn next_row(&mut self) -> Result<Option<Row>, String> {
+    pub(super) fn next_row(&mut self) -> Result<Option<CsvRow>, String> {
         (self.first, self.bytes) = (self.line, 0);
         if self.peek()?.is_none() {
             return Ok(None);
         }
-        let mut cells = vec![self.cell()?];
+        let mut cells = vec![self.read_cell()?];
         while self.consume_if(self.delimiter)? {
-            if cells.len() == CELLS_MAX {
-                return Err(format!("line {}: has more than {CELLS_MAX} cells", self.first));
+            if cells.len() == CSV_ROW_CELLS_MAX {
+                return Err(format!("line {}: has more than {CSV_ROW_CELLS_MAX} cells", self.first));
             }
-            cells.push(self.cell()?);
+            cells.push(self.read_cell()?);
         }
         self.end_row()?;
-        Ok(Some(Row { line: self.first, cells }))
+        Ok(Some(CsvRow { line: self.first, cells }))
     }
 
-    fn cell(&mut self) -> Result<Cell, String> {
+    fn read_cell(&mut self) -> Result<CsvCell, String> {
         while self.is_padded && self.consume_if(b' ')? {}
         let (mut bytes, delimiter, line) = (Vec::new(), self.delimiter, self.line);
         let ends_cell = |byte| byte == delimiter || byte == b'\r' || byte == b'\n';
@@ -80,10 +80,10 @@ impl<R: BufRead> Rows<R> {
             if !self.peek()?.is_none_or(ends_cell) {
                 return Err(match self.line {
                     last if last == line => {
-                        format!("line {line}: has text after a closing quote: {QUOTING_ADVICE}")
+                        format!("line {line}: has text after a closing quote: {CSV_QUOTING_ADVICE}")
                     }
                     last => format!(
-                        "line {line}: a double quote is not closed before the next one in line {last}: {QUOTING_ADVICE}"
+                        "line {line}: a double quote is not closed before the next one in line {last}: {CSV_QUOTING_ADVICE}"
                     ),
                 });
             }
@@ -100,7 +100,7 @@ impl<R: BufRead> Rows<R> {
                 "line {line}: has a NUL byte: was UTF-16 appended to the file? Save it as UTF-8"
             ));
         }
-        Ok(Cell { text: String::from_utf8(bytes).map_err(|_| not_utf8_message(line))?, is_quoted })
+        Ok(CsvCell { text: String::from_utf8(bytes).map_err(|_| not_utf8_message(line))?, is_quoted })
     }
 
     /// Reads from after the opening quote to after the closing one.
@@ -108,7 +108,10 @@ impl<R: BufRead> Rows<R> {
         loop {
             self.read_until(|byte| byte == b'"', bytes)?;
             if !self.consume_if(b'"')? {
-                return Err(format!("line {}: a double quote is not closed: {QUOTING_ADVICE}", self.line));
+                return Err(format!(
+                    "line {}: a double quote is not closed: {CSV_QUOTING_ADVICE}",
+                    self.line
+                ));
             }
             if !self.consume_if(b'"')? {
                 break;
@@ -129,7 +132,7 @@ impl<R: BufRead> Rows<R> {
         }
         let is_mac = !self.consume_if(b'\n')? && self.peek()?.is_some();
         if !*self.has_mac_line_ends.get_or_insert(is_mac) && is_mac {
-            return Err(format!("line {}: has a carriage return inside: {QUOTING_ADVICE}", self.line));
+            return Err(format!("line {}: has a carriage return inside: {CSV_QUOTING_ADVICE}", self.line));
         }
         self.line += if is_mac { returns } else { 1 };
         Ok(())
@@ -137,7 +140,7 @@ impl<R: BufRead> Rows<R> {
 
     /// Appends the bytes before the first that `ends`, or before the end of the input.
     fn read_until(&mut self, ends: impl Fn(u8) -> bool, bytes: &mut Vec<u8>) -> Result<(), String> {
-        while self.bytes <= RECORD_BYTES_MAX {
+        while self.bytes <= IMPORT_RECORD_BYTES_MAX {
             let buffer = self.buffer()?;
             let length = buffer.iter().position(|byte| ends(*byte)).unwrap_or(buffer.len());
             if length == 0 {
@@ -147,7 +150,7 @@ impl<R: BufRead> Rows<R> {
             self.input.consume(length);
             self.bytes += length;
         }
-        Err(too_long_message(self.first))
+        Err(line_too_long_message(self.first))
     }
 
     /// Consumes the next byte if it is `byte`.

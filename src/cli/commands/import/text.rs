@@ -2,17 +2,17 @@
 
 use std::io::{BufRead, Read};
 
-use super::formats::RECORD_BYTES_MAX;
+use super::formats::IMPORT_RECORD_BYTES_MAX;
 
 /// Reads records of one line or more.
-pub(super) struct Lines<R> {
+pub(super) struct RecordLineReader<R> {
     input: R,
     count: usize,
     /// The first line of the current record.
     first: usize,
 }
 
-impl<R: BufRead> Lines<R> {
+impl<R: BufRead> RecordLineReader<R> {
     pub(super) fn new(input: R) -> Self {
         Self { input, count: 0, first: 1 }
     }
@@ -31,11 +31,11 @@ impl<R: BufRead> Lines<R> {
 
     /// Appends the next line to `record`, with its line end. `false` at the end of the input.
     pub(super) fn append_line(&mut self, record: &mut String) -> Result<bool, String> {
-        let (number, room) = (self.count + 1, RECORD_BYTES_MAX.saturating_sub(record.len()));
+        let (number, room) = (self.count + 1, IMPORT_RECORD_BYTES_MAX.saturating_sub(record.len()));
         let mut line = Vec::new();
         let read = self.input.by_ref().take(room as u64).read_until(b'\n', &mut line);
         match read.map_err(|error| format!("line {number}: cannot be read: {error}"))? {
-            length if length == room => return Err(too_long_message(self.first)),
+            length if length == room => return Err(line_too_long_message(self.first)),
             0 => return Ok(false),
             _ => self.count = number,
         }
@@ -45,8 +45,8 @@ impl<R: BufRead> Lines<R> {
     }
 }
 
-pub(super) fn too_long_message(line: usize) -> String {
-    format!("line {line}: is longer than {RECORD_BYTES_MAX} bytes: is a quote not closed?")
+pub(super) fn line_too_long_message(line: usize) -> String {
+    format!("line {line}: is longer than {IMPORT_RECORD_BYTES_MAX} bytes: is a quote not closed?")
 }
 
 pub(super) fn not_utf8_message(line: usize) -> String {

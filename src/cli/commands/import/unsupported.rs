@@ -2,22 +2,22 @@
 
 use raftmap::storage::Kind;
 
-const SPREADSHEET_ADVICE: &str = "is a spreadsheet: save its sheet as CSV UTF-8";
-const BINARY_ADVICE: &str =
+const SPREADSHEET_IMPORT_ADVICE: &str = "is a spreadsheet: save its sheet as CSV UTF-8";
+const BINARY_IMPORT_ADVICE: &str =
     "is binary, or text in UTF-32 or in UTF-16 without a byte order mark: save text as UTF-8";
-const YAML_ADVICE: &str = "is YAML: convert it to a JSON object, as with `yq -o json`";
-const TOML_ADVICE: &str =
+const YAML_IMPORT_ADVICE: &str = "is YAML: convert it to a JSON object, as with `yq -o json`";
+const TOML_IMPORT_ADVICE: &str =
     "is TOML or INI: convert it to a JSON object; --format env reads KEY=VALUE lines without sections";
 
 /// The first bytes of files that only `import` is given, and the message.
-const SIGNATURES: &[(&[u8], &str)] = &[
+const UNSUPPORTED_FILE_SIGNATURES: &[(&[u8], &str)] = &[
     (b"\xd0\xcf\x11\xe0", "is an .xls spreadsheet or another Office file: save its sheet as CSV UTF-8"),
     (b"SQLite format 3\0", "is an SQLite database: export a table with `sqlite3 -csv -header`"),
     (b"REDIS00", "is a Redis dump: load it into Redis, and export its strings as CSV or JSON"),
     (b"\"ClusterID\" :", "is what `etcdctl -w fields` prints: use `-w json`"),
 ];
 
-fn advice_by_kind(kind: &Kind) -> Option<String> {
+fn import_advice_by_file_kind(kind: &Kind) -> Option<String> {
     let advice = match kind {
         Kind::Backup => "`raftmap export --from` converts it to JSON lines",
         Kind::PartOfDirectory => "`raftmap export --from` converts the data directory to JSON lines",
@@ -30,35 +30,37 @@ fn advice_by_kind(kind: &Kind) -> Option<String> {
 }
 
 /// Why no format can read a file that starts with `head`, whatever its name.
-pub(super) fn advice_by_content(head: &[u8]) -> Option<String> {
+pub(super) fn import_advice_by_content(head: &[u8]) -> Option<String> {
     let has = |part: &[u8]| head.windows(part.len()).any(|window| window == part);
     if head.starts_with(b"PK\x03\x04")
         && (has(b"xl/workbook") || has(b"xl/worksheets") || has(b"opendocument.spreadsheet"))
     {
-        return Some(SPREADSHEET_ADVICE.into());
+        return Some(SPREADSHEET_IMPORT_ADVICE.into());
     }
-    let known =
-        SIGNATURES.iter().find(|(bytes, _)| head.starts_with(bytes)).map(|(_, message)| (*message).into());
+    let known = UNSUPPORTED_FILE_SIGNATURES
+        .iter()
+        .find(|(bytes, _)| head.starts_with(bytes))
+        .map(|(_, message)| (*message).into());
     let has_codes = head.iter().take_while(|byte| **byte != b'\n').any(|byte| *byte < b'\t');
     // An error without a length is a character that `head` cuts off.
     let is_binary = has_codes && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
     let is_wide = head.iter().take(4).any(|byte| *byte == 0);
     known
-        .or_else(|| advice_by_kind(&Kind::of_head(head)))
-        .or_else(|| (is_binary || is_wide).then(|| BINARY_ADVICE.into()))
+        .or_else(|| import_advice_by_file_kind(&Kind::of_head(head)))
+        .or_else(|| (is_binary || is_wide).then(|| BINARY_IMPORT_ADVICE.into()))
 }
 
 /// The same for a file whose name, in lower case, promises a format with another grammar.
-pub(super) fn advice_by_file_name(name: &str) -> Option<&'static str> {
+pub(super) fn import_advice_by_file_name(name: &str) -> Option<&'static str> {
     match name.rsplit_once('.')?.1 {
-        "yaml" | "yml" => Some(YAML_ADVICE),
-        "toml" | "ini" => Some(TOML_ADVICE),
+        "yaml" | "yml" => Some(YAML_IMPORT_ADVICE),
+        "toml" | "ini" => Some(TOML_IMPORT_ADVICE),
         _ => None,
     }
 }
 
 /// The same by the first line that is neither empty nor a comment.
-pub(super) fn advice_by_first_line(line: &str) -> Option<&'static str> {
+pub(super) fn import_advice_by_first_line(line: &str) -> Option<&'static str> {
     let is_name = |text: &str| {
         text.starts_with(char::is_alphabetic)
             && text.chars().all(|char| char.is_alphanumeric() || "_.-/ ".contains(char))
@@ -66,9 +68,9 @@ pub(super) fn advice_by_first_line(line: &str) -> Option<&'static str> {
     let section = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let mapping = line.split_once(": ").map(|(key, _)| key).or(line.strip_suffix(':'));
     if section.is_some_and(|name| is_name(name.trim_matches(['[', ']']))) {
-        Some(TOML_ADVICE)
+        Some(TOML_IMPORT_ADVICE)
     } else if line == "---" || mapping.is_some_and(is_name) {
-        Some(YAML_ADVICE)
+        Some(YAML_IMPORT_ADVICE)
     } else {
         line.starts_with('<').then_some("is XML or HTML: convert it to CSV or to a JSON object")
     }

@@ -8,23 +8,25 @@ use std::path::Path;
 use raftmap::lines::pairs::Pair;
 use raftmap::{Clerk, Limits};
 
-use super::duplicates::DuplicateKeys;
-use super::formats::{self, FileSummary, Format};
-use super::versions::{LogAdvancer, insert_version};
-use super::{Args, Source};
+use super::duplicates::DuplicateKeyDetector;
+use super::formats::{self, ImportFileSummary, ImportFormat};
+use super::versions::{LogIndexAdvancer, version_at_insertion};
+use super::{ImportArgs, ImportInput};
 use crate::cli::args::files::{self, TextReader};
-use crate::cli::exit::{Exit, Failure};
-use crate::cli::terminal::progress::{Progress, StatusLine};
+use crate::cli::exit::{CliExitCode, CliFailure};
+use crate::cli::terminal::progress::{ProgressReporter, StatusLine};
 
-impl Args {
+impl ImportArgs {
     /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
     fn spool_pipe(
         &self,
-        format: Format,
+        format: ImportFormat,
         head: &[u8],
         rest: &mut TextReader,
-    ) -> Result<Option<File>, Failure> {
-        if format == Format::Jsonl && (self.empty_values || !formats::may_have_only_keys(head)) {
+    ) -> Result<Option<File>, CliFailure> {
+        if format == ImportFormat::Jsonl
+            && (self.empty_values || !formats::may_be_export_without_values(head))
+        {
             return Ok(None);
         }
         let copy = tempfile::tempfile()
@@ -41,51 +43,51 @@ impl Args {
     pub(super) async fn validate_and_reopen(
         &self,
         clerk: &Clerk,
-        versions: &mut LogAdvancer<'_>,
-    ) -> Result<Source, Failure> {
+        versions: &mut LogIndexAdvancer<'_>,
+    ) -> Result<ImportInput, CliFailure> {
         let given = self.given_format()?;
         let unreadable = |error: io::Error| self.invalid_input(format!("cannot be opened: {error}"));
-        let mut input = files::open_text(&self.file).map_err(unreadable)?;
-        let head = formats::read_head(&mut input).map_err(unreadable)?;
-        let format = Format::of(given, &self.file, &head).map_err(|why| self.invalid_input(why))?;
+        let mut input = files::open_text_file(&self.file).map_err(unreadable)?;
+        let head = formats::read_file_head(&mut input).map_err(unreadable)?;
+        let format = ImportFormat::of(given, &self.file, &head).map_err(|why| self.invalid_input(why))?;
         let is_pipe = !self.file.is_file() || self.file == Path::new("-");
         let copy = if is_pipe { self.spool_pipe(format, &head, &mut input)? } else { None };
         if is_pipe && copy.is_none() {
             let input = Box::new(io::Cursor::new(head).chain(input));
-            return Ok(Source { format, input, replaced: BTreeSet::new() });
+            return Ok(ImportInput { format, input, replaced: BTreeSet::new() });
         }
         let again = || match &copy {
             Some(file) => file
                 .try_clone()
                 .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as TextReader)),
-            None => files::open_text(&self.file),
+            None => files::open_text_file(&self.file),
         };
         let limits = match clerk.limits().await {
             // Version 0.1.0 does not report its limits: a violation shows only when the pair is put.
             Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
             limits => limits,
         };
-        let (input, mut duplicates) = (again().map_err(unreadable)?, DuplicateKeys::default());
+        let (input, mut duplicates) = (again().map_err(unreadable)?, DuplicateKeyDetector::default());
         let checked =
             self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
         let (end, inserted) = checked?;
         limits?;
         versions.check_can_advance_to(inserted).await?;
         end.notes.iter().chain(&duplicates.note()).for_each(|note| self.note(note));
-        Ok(Source { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
+        Ok(ImportInput { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
     }
 
     /// Reads the whole file. Also returns the highest version in a key that was made by `insert`.
     fn validate_pairs(
         &self,
-        format: Format,
+        format: ImportFormat,
         input: impl BufRead,
         limits: &Limits,
-        duplicates: &mut DuplicateKeys,
-    ) -> Result<(FileSummary, Option<u64>), Failure> {
+        duplicates: &mut DuplicateKeyDetector,
+    ) -> Result<(ImportFileSummary, Option<u64>), CliFailure> {
         let (unit, mut progress, mut inserted) =
-            (format.position_unit(), Progress::new(StatusLine::new()), None);
-        let (rights, mut exit) = (self.cluster.rights(), Exit::Usage);
+            (format.position_unit(), ProgressReporter::new(StatusLine::new()), None);
+        let (rights, mut exit) = (self.cluster.rights(), CliExitCode::Usage);
         let end = format.read(input, &self.options(), &mut |pair| {
             let Pair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));
@@ -94,11 +96,11 @@ impl Args {
             }
             duplicates.check(format, &pair)?;
             if rights.as_ref().is_some_and(|rights| !rights.writable().any(|prefix| key.starts_with(prefix))) {
-                exit = Exit::NotDone;
+                exit = CliExitCode::NotDone;
                 let key = String::from_utf8_lossy(key);
                 return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
             }
-            inserted = inserted.max(insert_version(&pair));
+            inserted = inserted.max(version_at_insertion(&pair));
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
         });

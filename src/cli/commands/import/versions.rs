@@ -8,26 +8,30 @@ use raftmap::Clerk;
 use raftmap::lines::pairs::Pair;
 use tokio::task::JoinSet;
 
-use crate::cli::exit::Failure;
-use crate::cli::terminal::progress::Progress;
+use crate::cli::exit::CliFailure;
+use crate::cli::terminal::progress::ProgressReporter;
 
 /// Maximum number of entries in flight.
-const BATCH_MAX: u64 = 256;
+const NO_OP_ENTRIES_IN_FLIGHT_MAX: u64 = 256;
 
 /// The most entries that an operator is advised to write. A restore skips 2^32 indexes, which would take days.
-const ADVISED_MAX: u64 = 100_000_000;
+const ADVISED_NO_OP_ENTRIES_MAX: u64 = 100_000_000;
 
 /// What to do about a log that is `entries` behind the versions of an import.
-pub(super) fn advice_for_gap(entries: u64) -> String {
-    const RESTORE: &str = "use `raftmap backup` and `raftmap restore`, which keep versions";
+pub(super) fn advice_for_log_index_gap(entries: u64) -> String {
+    const USE_RESTORE_ADVICE: &str = "use `raftmap backup` and `raftmap restore`, which keep versions";
     match entries {
-        ..=ADVISED_MAX => format!("import again with --max-advance {entries}, or {RESTORE}"),
-        _ => format!("that is too many entries to write, as it is after every restore, so {RESTORE}"),
+        ..=ADVISED_NO_OP_ENTRIES_MAX => {
+            format!("import again with --max-advance {entries}, or {USE_RESTORE_ADVICE}")
+        }
+        _ => format!(
+            "that is too many entries to write, as it is after every restore, so {USE_RESTORE_ADVICE}"
+        ),
     }
 }
 
 /// Tracks the versions seen in an import, and the index that the log has reached.
-pub(super) struct LogAdvancer<'a> {
+pub(super) struct LogIndexAdvancer<'a> {
     clerk: &'a Clerk,
     /// The key that the entries name. The client must have the right to write it.
     key: Vec<u8>,
@@ -41,23 +45,23 @@ pub(super) struct LogAdvancer<'a> {
     wanted: u64,
 }
 
-impl<'a> LogAdvancer<'a> {
+impl<'a> LogIndexAdvancer<'a> {
     pub(super) fn new(clerk: &'a Clerk, key: Vec<u8>, allowance: u64) -> Self {
         Self { clerk, key, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
     }
 
     /// Refuses a key that `insert` created at a version the log cannot be advanced to: a later `insert` could overwrite it.
-    pub(super) async fn check_can_advance_to(&mut self, inserted: Option<u64>) -> Result<(), Failure> {
+    pub(super) async fn check_can_advance_to(&mut self, inserted: Option<u64>) -> Result<(), CliFailure> {
         let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
             return Ok(());
         };
         self.reached = self.clerk.read_index().await?;
         match version.saturating_sub(self.reached) {
             entries if entries <= self.allowance => Ok(()),
-            entries => Err(Failure::not_done(format!(
+            entries => Err(CliFailure::not_done(format!(
                 "keys were made by `insert` {entries} log entries ahead of this cluster, where `insert` would sort before them and \
                  could replace them: {}; --max-advance 0 takes them as they are",
-                advice_for_gap(entries)
+                advice_for_log_index_gap(entries)
             ))),
         }
     }
@@ -66,7 +70,7 @@ impl<'a> LogAdvancer<'a> {
     pub(super) async fn advance_past(
         &mut self,
         versions: Vec<u64>,
-        progress: &mut Progress,
+        progress: &mut ProgressReporter,
     ) -> raftmap::Result<()> {
         self.wanted = versions.iter().copied().fold(self.wanted, u64::max);
         if !self.is_behind() || versions.is_empty() {
@@ -77,7 +81,7 @@ impl<'a> LogAdvancer<'a> {
         let target = versions.into_iter().filter(|version| *version <= limit).max().unwrap_or(0);
         while self.reached < target {
             progress.report_if_due(|| format!("advancing the log, at entry {} of {target}", self.reached));
-            let entries = (target - self.reached).min(BATCH_MAX);
+            let entries = (target - self.reached).min(NO_OP_ENTRIES_IN_FLIGHT_MAX);
             write_no_op_entries(self.clerk, &self.key, entries).await?;
             self.reached += entries;
             self.allowance -= entries;
@@ -107,7 +111,7 @@ async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap
 }
 
 /// The version at which `insert` created this pair's key. A zero-padded number has the same form, but is rarely that low.
-pub(super) fn insert_version(pair: &Pair) -> Option<u64> {
+pub(super) fn version_at_insertion(pair: &Pair) -> Option<u64> {
     version_in_key(&pair.key).filter(|version| *version <= pair.version)
 }
 
@@ -127,8 +131,8 @@ mod tests {
 
     #[test]
     fn max_advance_is_not_advised_for_an_index_gap_as_large_as_a_restore_leaves() {
-        assert!(advice_for_gap(2_000_000).contains("--max-advance 2000000"));
-        assert!(!advice_for_gap((1 << 32) + 415).contains("--max-advance"));
+        assert!(advice_for_log_index_gap(2_000_000).contains("--max-advance 2000000"));
+        assert!(!advice_for_log_index_gap((1 << 32) + 415).contains("--max-advance"));
     }
 
     #[test]

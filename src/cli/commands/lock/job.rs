@@ -16,13 +16,13 @@ use tokio::signal::unix::{self, SignalKind};
 use crate::cli::terminal::signals::{self, Signal};
 
 /// Polling interval for the remaining descendants. Only direct children raise SIGCHLD.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const SUSPEND_DELAY: Duration = Duration::from_millis(100);
+const PROCESS_SUSPEND_DELAY: Duration = Duration::from_millis(100);
 
 /// A watchdog script that waits for EOF on stdin, which happens only if this process gets SIGKILL. It then kills the command
 /// (`$0`) and every process that inherited the environment variable `$1`.
-const WATCHDOG_SCRIPT: &str = r#"read -r _; kill -s KILL "$0"
+const WATCHDOG_SHELL_SCRIPT: &str = r#"read -r _; kill -s KILL "$0"
 for round in 1 2 3 4 5; do
     for file in $(grep -lF "$1" /proc/[0-9]*/environ); do id=${file#/proc/}; kill -s KILL "${id%/*}"; done
 done"#;
@@ -41,7 +41,7 @@ impl ProcessTree {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let child_ended = unix::signal(SignalKind::child())?;
-        let inherited = with_descendants(vec![std::process::id()], &mut children_by_parent());
+        let inherited = with_descendant_pids(vec![std::process::id()], &mut child_pids_by_parent());
         // A unique name, so that a nested `raftmap lock` does not overwrite the variable.
         let mark = format!("RAFTMAP_LOCK_{:016x}", crate::cli::random::random_seed());
         let mut command = Command::new(program);
@@ -49,7 +49,7 @@ impl ProcessTree {
         let command = command.kill_on_drop(true).spawn()?;
         let id = command.id().ok_or(io::ErrorKind::NotFound)?;
         let mut watchdog = Command::new("/bin/sh");
-        watchdog.args(["-c", WATCHDOG_SCRIPT, &id.to_string(), &mark]).process_group(0);
+        watchdog.args(["-c", WATCHDOG_SHELL_SCRIPT, &id.to_string(), &mark]).process_group(0);
         let watchdog = watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let watchdog = watchdog
             .map_err(|error| io::Error::other(format!("cannot start /bin/sh as its watchdog: {error}")))?;
@@ -72,7 +72,7 @@ impl ProcessTree {
     /// Waits until the command and all its descendants have ended.
     pub(super) async fn wait_for_all(&mut self) -> io::Result<ExitStatus> {
         let status = self.wait().await?;
-        let mut pause = POLL_INTERVAL;
+        let mut pause = PROCESS_POLL_INTERVAL;
         while !self.processes().is_empty() {
             let _or_a_child_ended = tokio::time::timeout(pause, self.child_ended.recv()).await;
             pause = (pause * 2).min(Duration::from_secs(1));
@@ -84,8 +84,8 @@ impl ProcessTree {
     /// Kills all processes, and returns once none is left. A process of another user cannot be killed, and is waited for.
     pub(super) async fn kill(&mut self) -> io::Result<ExitStatus> {
         loop {
-            self.send_to_all(Signal::KILL);
-            if let Ok(status) = tokio::time::timeout(POLL_INTERVAL, self.wait_for_all()).await {
+            self.signal_all(Signal::KILL);
+            if let Ok(status) = tokio::time::timeout(PROCESS_POLL_INTERVAL, self.wait_for_all()).await {
                 return status;
             }
         }
@@ -95,23 +95,23 @@ impl ProcessTree {
     /// not renewed while this process is stopped.
     pub(super) async fn suspend(&self) {
         // An editor restores the terminal before it suspends itself.
-        tokio::time::sleep(SUSPEND_DELAY).await;
+        tokio::time::sleep(PROCESS_SUSPEND_DELAY).await;
         // The second round catches processes forked during the first.
-        (0..2).for_each(|_| self.send_to_all(Signal::STOP));
-        let _is_there = signals::send(std::process::id(), Signal::STOP);
+        (0..2).for_each(|_| self.signal_all(Signal::STOP));
+        let _is_there = signals::send_signal(std::process::id(), Signal::STOP);
     }
 
-    pub(super) fn send_to_command(&self, signal: Signal) {
-        self.command.id().into_iter().for_each(|id| _ = signals::send(id, signal));
+    pub(super) fn signal_command(&self, signal: Signal) {
+        self.command.id().into_iter().for_each(|id| _ = signals::send_signal(id, signal));
     }
 
-    pub(super) fn send_to_all(&self, signal: Signal) {
-        self.processes().into_iter().for_each(|id| _ = signals::send(id, signal));
+    pub(super) fn signal_all(&self, signal: Signal) {
+        self.processes().into_iter().for_each(|id| _ = signals::send_signal(id, signal));
     }
 
     /// The running processes among the command and its descendants, parents first. Reaps the orphans that have exited.
     pub(super) fn processes(&self) -> Vec<u32> {
-        let (mut children, own) = (children_by_parent(), std::process::id());
+        let (mut children, own) = (child_pids_by_parent(), std::process::id());
         let is_orphan = |id: &u32| {
             ![self.command.id(), self.watchdog.id()].contains(&Some(*id)) && !self.inherited.contains(id)
         };
@@ -127,11 +127,11 @@ impl ProcessTree {
         if found.is_empty() && !orphans.is_empty() {
             return self.processes();
         }
-        with_descendants(found, &mut children)
+        with_descendant_pids(found, &mut children)
     }
 }
 
-fn with_descendants(mut found: Vec<u32>, children: &mut BTreeMap<u32, Vec<u32>>) -> Vec<u32> {
+fn with_descendant_pids(mut found: Vec<u32>, children: &mut BTreeMap<u32, Vec<u32>>) -> Vec<u32> {
     let mut next = 0;
     while let Some(parent) = found.get(next) {
         found.extend(children.remove(parent).unwrap_or_default());
@@ -141,7 +141,7 @@ fn with_descendants(mut found: Vec<u32>, children: &mut BTreeMap<u32, Vec<u32>>)
 }
 
 /// All processes, by their parents. Empty where there is no `/proc`.
-fn children_by_parent() -> BTreeMap<u32, Vec<u32>> {
+fn child_pids_by_parent() -> BTreeMap<u32, Vec<u32>> {
     let mut children = BTreeMap::<u32, Vec<u32>>::new();
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(id) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };

@@ -12,18 +12,18 @@ use std::time::Duration;
 use raftmap::{Lease, Lock};
 
 use self::job::ProcessTree;
-use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
-use crate::cli::exit::{Exit, Failure, ProcessCode};
+use crate::cli::exit::{CliExitCode, CliFailure, ProcessExitCode};
 use crate::cli::terminal::output;
-use crate::cli::terminal::signals::{self, Signal, SignalRelay};
+use crate::cli::terminal::signals::{self, Signal, SignalListener};
 
 /// The maximum delay between SIGTERM and SIGKILL, and the timeout for releasing the lock.
-const GRACE_PERIOD: Duration = Duration::from_secs(5);
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// A longer wait is reported on stderr.
-const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
+const LOCK_WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-const HELP: &str = "\
+const LOCK_HELP: &str = "\
 The command gets a fencing token in RAFTMAP_TOKEN, higher than that of every earlier holder. A lease alone gives no mutual \
 exclusion, so any resource that the command writes to should reject tokens lower than the highest it has seen.
 
@@ -40,67 +40,75 @@ Examples:
   raftmap lock --try --at-least 1m cron/backup -- raftmap backup --out map.backup";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = LOCK_HELP)]
+pub(crate) struct LockArgs {
     /// The lock's name
     name: OsString,
     /// Do not wait if another client holds the lock
     #[arg(long = "try")]
     at_once: bool,
     /// Maximum time to wait for the lock. Default: no limit
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive, conflicts_with = "at_once")]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive_duration, conflicts_with = "at_once")]
     wait: Option<Duration>,
     /// TTL of the lease: how long the lock stays held after this machine dies
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
     /// Hold the lock at least this long, even if the command exits sooner: cron on another machine may start late
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     at_least: Option<Duration>,
     /// What to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = duration::parse_positive(text)?;
+    let ttl = duration::parse_positive_duration(text)?;
     (1_000..=86_400_000)
         .contains(&ttl.as_millis())
         .then_some(ttl)
         .ok_or_else(|| "must be from 1s to 24h".into())
 }
 
-impl Args {
+impl LockArgs {
     /// Acquires the lock, runs the command, and releases the lock.
-    pub(crate) async fn run(self) -> Result<ProcessCode, Failure> {
+    pub(crate) async fn run(self) -> Result<ProcessExitCode, CliFailure> {
         let name = self.name.as_bytes();
         if name.is_empty() {
-            return Err(Failure::usage("the lock's name is empty"));
+            return Err(CliFailure::usage("the lock's name is empty"));
         }
         let mut relay =
-            SignalRelay::new().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
+            SignalListener::new().map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
         let Some(lock) = self.acquire(&mut relay).await? else {
-            output::print_note(&format!("raftmap: another client holds `{}`", output::escape(name)));
-            return Ok(Exit::No.into());
+            output::print_note(&format!(
+                "raftmap: another client holds `{}`",
+                output::escape_for_terminal(name)
+            ));
+            return Ok(CliExitCode::No.into());
         };
         let ended = self.run_while_held(&lock, &mut relay).await;
         let _expires_otherwise =
-            tokio::time::timeout(GRACE_PERIOD.min(lock.valid_for()), lock.release()).await;
-        let program = output::escape(self.command.first().map_or(&[][..], |program| program.as_bytes()));
+            tokio::time::timeout(KILL_GRACE_PERIOD.min(lock.valid_for()), lock.release()).await;
+        let program =
+            output::escape_for_terminal(self.command.first().map_or(&[][..], |program| program.as_bytes()));
         match ended {
             Ok(Some(status)) => Ok(status.into()),
-            Ok(None) => {
-                Err(Failure::new(Exit::Unknown, "the lock was lost while the command ran, and it was ended"))
-            }
-            Err(error) => Err(Failure::not_done(format!("`{program}` cannot be run: {error}"))),
+            Ok(None) => Err(CliFailure::new(
+                CliExitCode::Unknown,
+                "the lock was lost while the command ran, and it was ended",
+            )),
+            Err(error) => Err(CliFailure::not_done(format!("`{program}` cannot be run: {error}"))),
         }
     }
 
     /// Acquires the lock. `None` if another client holds it for longer than this command waits.
-    async fn acquire(&self, relay: &mut SignalRelay) -> Result<Option<Lock>, Failure> {
+    async fn acquire(&self, relay: &mut SignalListener) -> Result<Option<Lock>, CliFailure> {
         let stopped = |signal: Signal| {
-            Failure::not_done(format!("{} came before the lock was acquired", signals::name(signal)))
+            CliFailure::not_done(format!(
+                "{} came before the lock was acquired",
+                signals::signal_name(signal)
+            ))
         };
         let clerk = self.cluster.connect()?;
         let lease = tokio::select! {
@@ -112,7 +120,7 @@ impl Args {
             () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
             signal = relay.next_stop() => Err(stopped(signal)),
         };
-        let _expires_otherwise = tokio::time::timeout(GRACE_PERIOD, lease.release_all()).await;
+        let _expires_otherwise = tokio::time::timeout(KILL_GRACE_PERIOD, lease.release_all()).await;
         given_up
     }
 
@@ -123,26 +131,30 @@ impl Args {
         }
         let lock = lease.lock(name);
         tokio::pin!(lock);
-        if let Ok(lock) = tokio::time::timeout(WAIT_NOTICE_DELAY, &mut lock).await {
+        if let Ok(lock) = tokio::time::timeout(LOCK_WAIT_NOTICE_DELAY, &mut lock).await {
             return lock.map(Some);
         }
-        output::print_note(&format!("raftmap: waiting for the lock `{}`", output::escape(name)));
+        output::print_note(&format!("raftmap: waiting for the lock `{}`", output::escape_for_terminal(name)));
         lock.await.map(Some)
     }
 
     /// Returns the command's exit status, or `None` if the lock was lost first. All its processes have exited on return.
-    async fn run_while_held(&self, lock: &Lock, relay: &mut SignalRelay) -> io::Result<Option<ExitStatus>> {
+    async fn run_while_held(
+        &self,
+        lock: &Lock,
+        relay: &mut SignalListener,
+    ) -> io::Result<Option<ExitStatus>> {
         let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
         // Before the command starts: an uncaught SIGTSTP would stop this process alone, and the command would outlive the lease.
-        let suspends = SignalRelay::of(signals::SUSPEND_SIGNALS.into_iter())?;
+        let suspends = SignalListener::of(signals::SUSPEND_SIGNALS.into_iter())?;
         let (mut job, grace) =
-            (ProcessTree::start(&self.command, lock.token())?, GRACE_PERIOD.min(self.ttl / 10));
+            (ProcessTree::start(&self.command, lock.token())?, KILL_GRACE_PERIOD.min(self.ttl / 10));
         let ended = tokio::select! {
-            ended = supervise(&mut job, lock, relay, suspends) => Some(ended?),
+            ended = supervise_locked_command(&mut job, lock, relay, suspends) => Some(ended?),
             () = wait_until_expiry_within(lock, grace) => None,
         };
         let Some((status, was_stopped)) = ended else {
-            job.send_to_all(Signal::TERM);
+            job.signal_all(Signal::TERM);
             if tokio::time::timeout(grace, job.wait_for_all()).await.is_err() {
                 output::print_note(
                     "raftmap: the lock is lost, and the command has not ended at SIGTERM: killing it",
@@ -161,11 +173,11 @@ impl Args {
 }
 
 /// Forwards signals until the command and all its descendants have exited. Returns its status, and whether it was told to stop.
-async fn supervise(
+async fn supervise_locked_command(
     job: &mut ProcessTree,
     lock: &Lock,
-    relay: &mut SignalRelay,
-    mut suspends: SignalRelay,
+    relay: &mut SignalListener,
+    mut suspends: SignalListener,
 ) -> io::Result<(ExitStatus, bool)> {
     let (mut stop, mut last, mut has_ended, mut has_reported) = (None, None::<Signal>, false, false);
     loop {
@@ -178,25 +190,25 @@ async fn supervise(
                 }
                 // A shell that is killed by the signal leaves its children running.
                 stop = stop.or(last.filter(|signal| status.signal() == Some(signal.as_raw())));
-                stop.into_iter().for_each(|signal| job.send_to_all(signal));
+                stop.into_iter().for_each(|signal| job.signal_all(signal));
             }
             signal = relay.next() => {
                 (stop, last) = (signals::STOP_SIGNALS.contains(&signal).then_some(signal).or(stop), Some(signal));
                 if has_ended {
-                    job.send_to_all(signal);
+                    job.signal_all(signal);
                 } else if !signals::came_from_keyboard(signal) {
-                    job.send_to_command(signal);
+                    job.signal_command(signal);
                 }
             }
             _ = suspends.next() => {
                 job.suspend().await;
                 if lock.valid_for().is_zero() {
-                    job.send_to_all(Signal::KILL);
+                    job.signal_all(Signal::KILL);
                     return std::future::pending().await;
                 }
-                job.send_to_all(Signal::CONT);
+                job.signal_all(Signal::CONT);
             }
-            () = tokio::time::sleep(WAIT_NOTICE_DELAY), if has_ended && !has_reported => {
+            () = tokio::time::sleep(LOCK_WAIT_NOTICE_DELAY), if has_ended && !has_reported => {
                 has_reported = true;
                 let left: Vec<String> = job.processes().iter().map(u32::to_string).collect();
                 output::print_note(&format!("raftmap: the command has ended; the lock is held until its processes {} have exited", left.join(", ")));

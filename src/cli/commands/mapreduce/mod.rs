@@ -10,17 +10,17 @@ use raftmap::mapreduce::{self, Error, Job, Program, Progress, Workers};
 use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions};
 use tokio::sync::watch;
 
-use self::node::JobNode;
+use self::node::EmbeddedJobNode;
 use crate::cli::args::commas::{CommaList, comma_separated};
-use crate::cli::args::members::parse_server;
+use crate::cli::args::members::parse_server_address;
 use crate::cli::args::{duration, size, standalone};
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::Style;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::progress::StatusLine;
 use crate::cli::terminal::signals;
 
 // No line breaks within paragraphs: clap wraps to the terminal's width.
-const RUN_HELP: &str = "\
+const MAPREDUCE_RUN_HELP: &str = "\
 The map command gets a file on standard input and its name in RAFTMAP_FILE, and prints lines `key<TAB>value`. The reduce command \
 runs once per output file: it reads such lines, sorted by key and then by value, and its output becomes OUT/mr-out-X. A line \
 without a tab is a key with an empty value. A failing command gets three attempts in all. Only the standard error of the last \
@@ -40,25 +40,25 @@ Examples:
   raftmap mapreduce run --map ./map.py --reduce ./reduce.py --reducers 4 --out results logs/*";
 
 /// How long to wait for a standalone node that was just started.
-const STANDALONE_TIMEOUT: Duration = Duration::from_secs(1);
+const STANDALONE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the workers get to release their tasks after a stop signal.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum MapReduceSubcommand {
     /// Run a job to completion, or resume it
-    Run(Run),
+    Run(MapReduceRunArgs),
     /// Join a job that is running in a cluster as a worker, until the job is done
-    Work(Work),
+    Work(MapReduceWorkArgs),
     /// Show the progress of a cluster's jobs
-    Status(Status),
+    Status(MapReduceStatusArgs),
 }
 
 /// How to reach a cluster. Without servers, `run` starts its own node, and the other subcommands use the standalone node.
 #[derive(Debug, clap::Args)]
-struct ClusterArgs {
+struct MapReduceClusterArgs {
     /// Node addresses, separated by commas; a subset is enough
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server))]
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server_address))]
     servers: Vec<CommaList<Address>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
@@ -70,18 +70,18 @@ struct ClusterArgs {
 
 /// The resources that this machine contributes.
 #[derive(Debug, clap::Args)]
-struct Resources {
+struct WorkerResourceArgs {
     /// Number of concurrent tasks. Default: one per CPU
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1_024))]
     workers: Option<u16>,
     /// Sort memory per worker; larger data spills to files
-    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_memory)]
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_memory_size)]
     memory: u64,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = RUN_HELP)]
-pub(crate) struct Run {
+#[command(after_help = MAPREDUCE_RUN_HELP)]
+pub(crate) struct MapReduceRunArgs {
     /// Map command, run with `sh -c` once per input file
     #[arg(long, value_name = "COMMAND")]
     map: String,
@@ -98,16 +98,16 @@ pub(crate) struct Run {
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
     /// Files larger than this are split at line ends, and the map command runs once per part
-    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size::parse_with_unit_below::<1_024>)]
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size::parse_byte_size_requiring_unit_below::<1_024>)]
     split: u64,
     /// Reassign a task if its worker is silent for this long
-    #[arg(long, alias = "patience", value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive)]
+    #[arg(long, alias = "patience", value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive_duration)]
     task_timeout: Duration,
     #[command(flatten)]
-    resources: Resources,
+    resources: WorkerResourceArgs,
     /// Without servers, the job has a node of its own in OUT
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: MapReduceClusterArgs,
     /// The input files
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
@@ -116,7 +116,7 @@ pub(crate) struct Run {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "The job's files and folders must have the same paths on this machine.\n\
                         Example: raftmap mapreduce work --job results --servers 10.0.0.1:7001 --identity secrets/app")]
-pub(crate) struct Work {
+pub(crate) struct MapReduceWorkArgs {
     /// The job's name
     #[arg(long, value_name = "NAME")]
     job: String,
@@ -127,40 +127,40 @@ pub(crate) struct Work {
     #[arg(long, value_name = "COMMAND", requires = "map")]
     reduce: Option<String>,
     #[command(flatten)]
-    resources: Resources,
+    resources: WorkerResourceArgs,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: MapReduceClusterArgs,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Exit code 1 if there is no such job.")]
-pub(crate) struct Status {
+pub(crate) struct MapReduceStatusArgs {
     /// Show only this job, with the worker of each task. Default: all jobs
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: MapReduceClusterArgs,
 }
 
-fn parse_memory(text: &str) -> Result<u64, String> {
-    match size::parse(text)? {
+fn parse_memory_size(text: &str) -> Result<u64, String> {
+    match size::parse_byte_size(text)? {
         memory @ 0x10_0000..=0xffff_ffff => Ok(memory),
         _ => Err(format!("`{text}`: must be at least 1MiB and less than 4GiB")),
     }
 }
 
-impl ClusterArgs {
-    fn connect(&self) -> Result<Clerk, Failure> {
+impl MapReduceClusterArgs {
+    fn connect(&self) -> Result<Clerk, CliFailure> {
         let options = ConnectOptions { identity: self.identity.clone() };
         let servers = match self.servers.as_slice() {
-            [] => vec![standalone::wait_for_address(STANDALONE_TIMEOUT)?.into()],
+            [] => vec![standalone::wait_for_standalone_node(STANDALONE_WAIT_TIMEOUT)?.into()],
             servers => servers.concat(),
         };
         Ok(crate::cli::args::cluster::connect(&servers, &options, self.cluster_id)?.with_one_cluster())
     }
 }
 
-impl Resources {
+impl WorkerResourceArgs {
     /// The workers, and the receiver of their progress.
     fn workers(&self) -> (Workers, watch::Receiver<Progress>) {
         let (sender, updates) = watch::channel(Progress::default());
@@ -172,10 +172,10 @@ impl Resources {
     }
 }
 
-pub(crate) async fn run(command: Command, style: Style) -> Outcome {
+pub(crate) async fn run(command: MapReduceSubcommand, style: OutputStyle) -> Outcome {
     match command {
-        Command::Run(args) => args.run(style).await,
-        Command::Work(args) => {
+        MapReduceSubcommand::Run(args) => args.run(style).await,
+        MapReduceSubcommand::Work(args) => {
             let clerk = args.cluster.connect()?;
             let (workers, updates) = args.resources.workers();
             let program = match args.map.zip(args.reduce) {
@@ -185,17 +185,17 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             run_with_progress(updates, &workers, style, mapreduce::join(&clerk, &args.job, program, &workers))
                 .await
         }
-        Command::Status(args) => {
+        MapReduceSubcommand::Status(args) => {
             let jobs =
                 mapreduce::status(&args.cluster.connect()?, args.job.as_deref()).await.map_err(to_failure)?;
             style.print(|| view::jobs_table(&jobs), || view::jobs_json(&jobs))?;
-            Ok(Exit::Done)
+            Ok(CliExitCode::Done)
         }
     }
 }
 
-impl Run {
-    async fn run(self, style: Style) -> Outcome {
+impl MapReduceRunArgs {
+    async fn run(self, style: OutputStyle) -> Outcome {
         let mut job = Job::new(self.files, self.out);
         job.name = self.job.unwrap_or(job.name);
         (job.reducers, job.split, job.patience) = (self.reducers, self.split, self.task_timeout);
@@ -212,11 +212,11 @@ impl Run {
             .await;
         }
         if self.cluster.cluster_id.is_some() {
-            return Err(Failure::usage(
+            return Err(CliFailure::usage(
                 "--cluster-id needs --servers: without them the job has a node of its own",
             ));
         }
-        let node = JobNode::start(&job).await?;
+        let node = EmbeddedJobNode::start(&job).await?;
         workers.alone = true;
         let ended = tokio::select! {
             ended = run_with_progress(updates, &workers, style, mapreduce::run(node.clerk(), &job, program, &workers)) => ended,
@@ -231,10 +231,10 @@ impl Run {
 async fn run_with_progress(
     updates: watch::Receiver<Progress>,
     workers: &Workers,
-    style: Style,
+    style: OutputStyle,
     job: impl Future<Output = Result<Progress, Error>>,
 ) -> Outcome {
-    let stop_signal = signals::stop_signal_future().map_err(|error| Failure::not_done(chain(&error)))?;
+    let stop_signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
     let (begun, status_line, mut job) = (Instant::now(), StatusLine::new(), std::pin::pin!(job));
     let ended = tokio::select! {
         ended = &mut job => ended,
@@ -244,7 +244,7 @@ async fn run_with_progress(
             signals::exit_on_stop_signal();
             workers.stop();
             let _cut_off = tokio::time::timeout(WORKER_STOP_TIMEOUT, job).await;
-            return Err(Failure::not_done(format!("stopped by {signal}: run the same command again to resume the job")));
+            return Err(CliFailure::not_done(format!("stopped by {signal}: run the same command again to resume the job")));
         }
     };
     status_line.clear();
@@ -254,17 +254,17 @@ async fn run_with_progress(
         || view::summary_text(&progress, begun.elapsed()),
         || view::summary_json(&progress, begun.elapsed()),
     )?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }
 
-fn to_failure(error: Error) -> Failure {
+fn to_failure(error: Error) -> CliFailure {
     let message = chain(&error);
     match error {
-        Error::Refused(_) => Failure::usage(message),
-        Error::NoJob(_) | Error::Failed { .. } => Failure::new(Exit::No, message),
-        Error::Damaged(_) => Failure::new(Exit::Storage, message),
+        Error::Refused(_) => CliFailure::usage(message),
+        Error::NoJob(_) | Error::Failed { .. } => CliFailure::new(CliExitCode::No, message),
+        Error::Damaged(_) => CliFailure::new(CliExitCode::Storage, message),
         // Even if the last write's outcome is unknown, the job can be resumed.
-        Error::File { .. } | Error::Map(_) => Failure::not_done(message),
-        _ => Failure::not_done(message),
+        Error::File { .. } | Error::Map(_) => CliFailure::not_done(message),
+        _ => CliFailure::not_done(message),
     }
 }

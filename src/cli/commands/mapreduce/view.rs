@@ -11,7 +11,7 @@ use crate::cli::terminal::output;
 use crate::cli::terminal::progress::StatusLine;
 
 /// Minimum interval between progress lines when stderr is not a terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(1);
+const JOB_PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shows each update for as long as it is polled: as a bar on a terminal, otherwise as an occasional line.
 pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: StatusLine) -> Infallible {
@@ -26,7 +26,7 @@ pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: 
                 (maps.all + reduces.all).into(),
                 &text,
             );
-        } else if text != printed && printed_at.is_none_or(|at| at.elapsed() >= LINE_INTERVAL) {
+        } else if text != printed && printed_at.is_none_or(|at| at.elapsed() >= JOB_PROGRESS_LINE_INTERVAL) {
             output::print_note(&format!("raftmap: {text}"));
             (printed, printed_at) = (text, Some(Instant::now()));
         }
@@ -86,7 +86,7 @@ pub(super) fn jobs_table(jobs: &[Progress]) -> String {
         ]
     };
     let heading = ["job", "state", "map", "reduce", "under way", "reassigned"];
-    let mut text = output::format_table(&heading, &jobs.iter().map(row).collect::<Vec<_>>(), 2);
+    let mut text = output::format_text_table(&heading, &jobs.iter().map(row).collect::<Vec<_>>(), 2);
     if let [job] = jobs {
         for hand in &job.hands {
             text.push_str(&format!("\n{}: {}", hand.task, hand.by));

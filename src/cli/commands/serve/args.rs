@@ -9,16 +9,16 @@ use raftmap::{Address, NodeConfig, NodeOptions, Repair, redis};
 
 use crate::cli::args::address::parse_address;
 use crate::cli::args::commas::{CommaList, comma_separated};
-use crate::cli::args::members::parse_server;
+use crate::cli::args::members::parse_server_address;
 use crate::cli::args::size::{self, SizeLimit};
 use crate::cli::args::{duration, members, standalone};
-use crate::cli::exit::{Failure, chain};
+use crate::cli::exit::{CliFailure, chain};
 use crate::cli::terminal::systemd;
 
 /// The shortest `--session-ttl`.
 const SESSION_TTL_MIN: Duration = Duration::from_millis(100);
 
-const HELP: &str = "\
+const SERVE_HELP: &str = "\
 Exit codes: 0 stopped by SIGTERM or SIGINT (within 2 s; pending requests are answered unless the disk takes longer), 2 invalid \
 configuration, 4 network error, 5 storage error, or the data directory is in use.
 
@@ -45,8 +45,8 @@ Examples:
       --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = SERVE_HELP)]
+pub(crate) struct ServeArgs {
     /// This member's id
     #[arg(long, env = "RAFTMAP_ID", value_parser = clap::value_parser!(u64).range(1..), requires_all = ["dir", "listen"])]
     pub(super) id: Option<u64>,
@@ -57,15 +57,15 @@ pub(crate) struct Args {
     #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
     /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
-    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_separated(members::parse))]
+    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_separated(members::parse_member_id_and_address))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     peers: Vec<CommaList<(u64, Address)>>,
     /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
-    #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server))]
+    #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server_address))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     join: Vec<CommaList<Address>>,
     /// The address at which members and clients reach this node. Default: its own entry in --peers, or --listen
-    #[arg(long, env = "RAFTMAP_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server)]
+    #[arg(long, env = "RAFTMAP_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server_address)]
     advertise: Option<Address>,
     /// Replace the member with this id: that member is removed when this node becomes a voter
     #[arg(long, env = "RAFTMAP_REPLACE", alias = "instead-of", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
@@ -80,11 +80,11 @@ pub(crate) struct Args {
     #[arg(long, env = "RAFTMAP_NO_REPAIR")]
     no_repair: bool,
     /// The running time in which all tables of a map that is larger than memory are read once, to find damage. Default: a week
-    #[arg(long, env = "RAFTMAP_SCRUB_PERIOD", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_SCRUB_PERIOD", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     scrub_period: Option<Duration>,
     /// How long the startup check waits for voters that are down: they may know that this data directory is stale. A restored
     /// node waits as long for its --join addresses. Default and minimum: twice --election-max
-    #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     startup_wait: Option<Duration>,
     /// Highest protocol version to use. While any member is limited to 1, 2 or 3, all members can be rolled back to release
     /// 0.1.0, 0.2.0 or 0.3.0. Membership changes need 2. Concurrent writes share log entries with 3, and transactions with 4
@@ -92,7 +92,7 @@ pub(crate) struct Args {
     max_protocol: Option<u32>,
     /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log, and the map in memory.
     /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
-    #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_or_never)]
+    #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_byte_size_or_never)]
     max_raft_state: Option<SizeLimit>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
@@ -116,11 +116,11 @@ pub(crate) struct Args {
     #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = parse_session_ttl)]
     session_ttl: Option<BootstrapSetting<Duration>>,
     /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
-    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 1 << 20 }>)]
+    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_byte_size_requiring_unit_below::<{ 1 << 20 }>)]
     pub(super) disk_quota: Option<u64>,
     /// Memory that this node may use on a shared machine; a larger map goes on in tables on disk. At least 16MiB. Default: the
     /// smallest of RAM, the cgroup limit and ulimit
-    #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 16 << 20 }>)]
+    #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_byte_size_requiring_unit_below::<{ 16 << 20 }>)]
     memory: Option<u64>,
     /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
     /// without authentication
@@ -147,7 +147,7 @@ pub(crate) struct Args {
     )]
     redis_prefix: Vec<String>,
     /// The address of the Redis listener that SENTINEL gives to clients. Default: the one at which their connection arrived
-    #[arg(long, env = "RAFTMAP_REDIS_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server, requires = "redis")]
+    #[arg(long, env = "RAFTMAP_REDIS_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server_address, requires = "redis")]
     redis_advertise: Option<Address>,
     /// Refuse the Lua scripts of Redis clients (EVAL)
     #[arg(long, env = "RAFTMAP_REDIS_NO_SCRIPTS")]
@@ -159,10 +159,10 @@ pub(crate) struct Args {
     #[arg(long, hide = true)]
     pub(super) exit_with_stdin: bool,
     /// For tests: count the waits for bootstrap and replacement in this unit, not in maximum election timeouts
-    #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     wait_unit: Option<Duration>,
     /// For tests: the time for a Redis command
-    #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     redis_deadline: Option<Duration>,
 }
 
@@ -174,11 +174,11 @@ pub(in crate::cli) enum LogFormat {
 
 /// The variables that configure `serve`. A command that starts nodes of its own must not pass them on.
 pub(in crate::cli) fn environment_variables() -> Vec<OsString> {
-    let command = <Args as clap::Args>::augment_args(clap::Command::new("serve"));
+    let command = <ServeArgs as clap::Args>::augment_args(clap::Command::new("serve"));
     command
         .get_arguments()
         .filter_map(|arg| arg.get_env().map(OsString::from))
-        .chain([systemd::SOCKET_VARIABLE.into()])
+        .chain([systemd::SYSTEMD_SOCKET_VARIABLE.into()])
         .collect()
 }
 
@@ -192,23 +192,26 @@ struct BootstrapSetting<T> {
 
 impl<T: Copy> BootstrapSetting<T> {
     /// Only a new data directory refuses a doubtful value: an existing one starts with no other.
-    fn value_for_directory(&self, flag: &str, dir: &Path) -> Result<T, Failure> {
+    fn value_for_directory(&self, flag: &str, dir: &Path) -> Result<T, CliFailure> {
         match self.objection.as_ref().filter(|_| !dir.join("NODE").exists()) {
-            Some(objection) => Err(Failure::usage(format!("{flag}: {objection}"))),
+            Some(objection) => Err(CliFailure::usage(format!("{flag}: {objection}"))),
             None => Ok(self.value),
         }
     }
 }
 
 fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<BootstrapSetting<u32>, String> {
-    let bytes = size::parse(text)?;
+    let bytes = size::parse_byte_size(text)?;
     let value =
         u32::try_from(bytes).map_err(|_| format!("`{text}` is {bytes} bytes, more than {}", u32::MAX))?;
-    Ok(BootstrapSetting { value, objection: size::parse_with_unit_below::<UNIT_BELOW>(text).err() })
+    Ok(BootstrapSetting {
+        value,
+        objection: size::parse_byte_size_requiring_unit_below::<UNIT_BELOW>(text).err(),
+    })
 }
 
 fn parse_session_ttl(text: &str) -> Result<BootstrapSetting<Duration>, String> {
-    let value = duration::parse_positive(text)?;
+    let value = duration::parse_positive_duration(text)?;
     let objection =
         format!("`{text}` ends a session before its first write: at least {SESSION_TTL_MIN:?} is needed");
     Ok(BootstrapSetting { value, objection: (value < SESSION_TTL_MIN).then_some(objection) })
@@ -237,11 +240,11 @@ pub(super) fn warn_of_small_sizes(config: &NodeConfig) {
     }
 }
 
-impl Args {
-    pub(super) fn config(&self) -> Result<NodeConfig, Failure> {
-        let dir = self.dir.clone().map_or_else(standalone::default_directory, Ok)?;
-        let listen = self.listen.map_or_else(standalone::address, Ok)?;
-        let mut config = NodeConfig::new(self.id.unwrap_or(standalone::NODE_ID), dir, listen);
+impl ServeArgs {
+    pub(super) fn node_config(&self) -> Result<NodeConfig, CliFailure> {
+        let dir = self.dir.clone().map_or_else(standalone::default_data_directory, Ok)?;
+        let listen = self.listen.map_or_else(standalone::standalone_address, Ok)?;
+        let mut config = NodeConfig::new(self.id.unwrap_or(standalone::STANDALONE_NODE_ID), dir, listen);
         config.max_raft_state = self.max_raft_state.map_or(config.max_raft_state, |bound| bound.0);
         config.identity = self.identity.clone();
         config.timing.heartbeat = self.heartbeat.unwrap_or(config.timing.heartbeat);
@@ -260,20 +263,21 @@ impl Args {
         Ok(config)
     }
 
-    pub(super) fn redis(&self) -> Result<Option<redis::Options>, Failure> {
+    pub(super) fn redis_options(&self) -> Result<Option<redis::Options>, CliFailure> {
         let Some(mut options) = self.redis.map(redis::Options::new) else { return Ok(None) };
         (options.tls, options.password_file) = (self.redis_tls.clone(), self.redis_password_file.clone());
         (options.prefixes, options.advertise) = (self.redis_prefix.clone(), self.redis_advertise.clone());
         options.scripts = !self.redis_no_scripts;
         options.deadline = self.redis_deadline.unwrap_or(options.deadline);
-        options.validate().map_err(|error| Failure::usage(chain(&error)))?;
+        options.validate().map_err(|error| CliFailure::usage(chain(&error)))?;
         Ok(Some(options))
     }
 
-    pub(super) fn options(self, config: NodeConfig) -> Result<NodeOptions, Failure> {
+    pub(super) fn options(self, config: NodeConfig) -> Result<NodeOptions, CliFailure> {
         let mut options = NodeOptions::of(config).join(self.join.concat());
         if !self.peers.is_empty() {
-            options = options.peers(members::collect_by_id(self.peers.concat()).map_err(Failure::usage)?);
+            options = options
+                .peers(members::collect_addresses_by_id(self.peers.concat()).map_err(CliFailure::usage)?);
         }
         if self.max_raft_state.is_none() {
             options = options.let_log_follow_map();
@@ -308,7 +312,7 @@ impl Args {
         if let Some(protocol) = self.max_protocol {
             options = options.max_protocol(protocol);
         }
-        options.validate().map_err(|error| Failure::usage(chain(&error)))?;
+        options.validate().map_err(|error| CliFailure::usage(chain(&error)))?;
         Ok(options)
     }
 }
@@ -322,14 +326,14 @@ mod tests {
     #[derive(Parser)]
     struct TestCli {
         #[command(flatten)]
-        args: Args,
+        args: ServeArgs,
     }
 
     fn config(more: &str) -> Result<NodeConfig, String> {
         let line = format!("serve --id 1 --dir d --listen 127.0.0.1:7001 {more}");
         let parsed = TestCli::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
         let result =
-            parsed.args.config().and_then(|config| parsed.args.options(config.clone()).map(|_| config));
+            parsed.args.node_config().and_then(|config| parsed.args.options(config.clone()).map(|_| config));
         result.map_err(|failure| format!("{failure:?}"))
     }
 

@@ -14,16 +14,16 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::args::warn_of_small_sizes;
 use crate::cli::args::standalone;
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::LISTENS_ON;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::LISTENS_ON_MESSAGE;
 use crate::cli::terminal::{output, signals, stderr, systemd};
 
-pub(in crate::cli) use self::args::{Args, LogFormat, environment_variables};
+pub(in crate::cli) use self::args::{LogFormat, ServeArgs, environment_variables};
 
 /// Timeout of a graceful shutdown. The help promises two seconds, which also cover stopping the runtime and flushing stderr.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1_500);
+const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long to wait for a leader before logging a warning. The node then keeps waiting.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between two such waits. A stopping node fails the wait immediately, for as long as its disk I/O takes.
 const READY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Polling interval for renewed certificate files.
@@ -43,17 +43,17 @@ fn raise_file_limit() {
 }
 
 /// Runs a node until it is asked to stop, or stops by itself.
-pub(crate) async fn run(args: Args) -> Outcome {
+pub(crate) async fn run(args: ServeArgs) -> Outcome {
     let (exit_with_stdin, disk_quota, alone) = (args.exit_with_stdin, args.disk_quota, args.id.is_none());
     raise_file_limit();
-    let (config, redis, http) = (args.config()?, args.redis()?, args.http);
+    let (config, redis, http) = (args.node_config()?, args.redis_options()?, args.http);
     let options = args.options(config.clone())?;
     warn_of_small_sizes(&config);
     let (id, listen, startup_hint) =
-        (config.id, config.listen, alone.then(|| standalone::startup_hint(&config)));
+        (config.id, config.listen, alone.then(|| standalone::standalone_startup_hint(&config)));
     // Before anything is opened, so that an early signal is not missed.
     let asked = signals::ignore_reload_signals().and_then(|()| signals::stop_signal_future());
-    let asked = asked.map_err(|error| Failure::not_done(chain(&error)))?;
+    let asked = asked.map_err(|error| CliFailure::not_done(chain(&error)))?;
     let mut asked = std::pin::pin!(asked);
     if alone {
         standalone::refuse_if_address_in_use(&config).await?;
@@ -63,21 +63,21 @@ pub(crate) async fn run(args: Args) -> Outcome {
     loop {
         http.iter().for_each(|http| http.show(None));
         let node = tokio::select! {
-            node = start(options.clone(), &config.dir, disk_quota) => node.map_err(to_failure)?,
+            node = start_node(options.clone(), &config.dir, disk_quota) => node.map_err(to_failure)?,
             // Loading a large log and map is slow, and safe to abandon: no request has been answered yet.
             signal = &mut asked => {
                 report(&format!("stops at {signal}, before it served"));
-                return Ok(Exit::Done);
+                return Ok(CliExitCode::Done);
             }
         };
         http.iter().for_each(|http| http.show(Some(node.monitor())));
         let _redis = serve_redis(&node, redis.as_ref(), report).await?;
-        report(&format!("{LISTENS_ON} {listen}"));
+        report(&format!("{LISTENS_ON_MESSAGE} {listen}"));
         startup_hint.iter().for_each(|message| output::print_note(message));
 
         let ready = async || {
             retry_while_progressing(
-                async || node.wait_ready(READY_TIMEOUT).await,
+                async || node.wait_ready(NODE_READY_TIMEOUT).await,
                 async || catch_up_progress(&node).await,
             )
             .await
@@ -86,21 +86,21 @@ pub(crate) async fn run(args: Args) -> Outcome {
             fault = node.stop_reason() => {
                 // The restart rebuilds a stale data directory from the other members. Without the mark on disk, as on a full one, it
                 // would stop for the same reason again.
-                let is_rebuilt = matches!(fault, Some(StopReason::GaveWay(_))) || is_marked_stale(&config.dir);
+                let is_rebuilt = matches!(fault, Some(StopReason::GaveWay(_))) || is_directory_marked_stale(&config.dir);
                 if let Some(fault) = fault.as_ref().filter(|_| is_rebuilt) {
                     report(&format!("starts again: {fault}"));
                     continue;
                 }
-                return Err(stop_failure(fault));
+                return Err(node_stop_failure(fault));
             }
             signal = &mut asked => signal,
             () = signals::wait_for_stdin_eof(), if exit_with_stdin => "the end of its parent",
             never = report_when_ready(id, ready) => match never {},
-            never = systemd::report_status(node.monitor()) => match never {},
+            never = systemd::report_status_to_systemd(node.monitor()) => match never {},
             never = reload_identity_forever(async || node.reload_identity().await, report) => match never {},
         };
         report(&format!("stops at {why}"));
-        systemd::notify_stopping();
+        systemd::notify_systemd_of_stopping();
         return shut_down_node(node, report).await;
     }
 }
@@ -108,14 +108,14 @@ pub(crate) async fn run(args: Args) -> Outcome {
 async fn serve_http(
     address: Option<SocketAddr>,
     report: impl Fn(&str),
-) -> Result<Option<http::Listener>, Failure> {
+) -> Result<Option<http::Listener>, CliFailure> {
     let Some(address) = address else { return Ok(None) };
     let unbound = |error| {
-        Failure::not_done(format!("cannot listen for HTTP on {address}: {error}; choose another --http"))
+        CliFailure::not_done(format!("cannot listen for HTTP on {address}: {error}; choose another --http"))
     };
     let listener = http::listen(address).await.map_err(unbound)?;
     listener.append_metrics(|| {
-        let (name, dropped) = ("raftmap_log_lines_dropped_total", stderr::dropped_lines());
+        let (name, dropped) = ("raftmap_log_lines_dropped_total", stderr::dropped_stderr_lines());
         format!("# HELP {name} Log lines that standard error did not take in time.\n# TYPE {name} counter\n{name} {dropped}\n")
     });
     report(&format!("serves its status at http://{}", listener.address()));
@@ -126,34 +126,34 @@ async fn serve_redis(
     node: &Node,
     options: Option<&redis::Options>,
     report: impl Fn(&str),
-) -> Result<Option<redis::Listener>, Failure> {
+) -> Result<Option<redis::Listener>, CliFailure> {
     let Some(options) = options else { return Ok(None) };
-    let listener = redis::listen(node, options).await.map_err(|error| Failure::not_done(chain(&error)))?;
+    let listener = redis::listen(node, options).await.map_err(|error| CliFailure::not_done(chain(&error)))?;
     report(&format!("speaks the Redis protocol on {}", listener.address()));
     Ok(Some(listener))
 }
 
 /// Whether other members have shown that this data directory has lost state.
-fn is_marked_stale(dir: &Path) -> bool {
+fn is_directory_marked_stale(dir: &Path) -> bool {
     raftmap::storage::forgot::words(&OsFs, dir).is_ok_and(|message| message.is_some())
 }
 
 async fn shut_down_node(node: Node, report: impl Fn(&str)) -> Outcome {
-    match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.shutdown()).await {
-        Ok(Ok(())) => Ok(Exit::Done),
+    match tokio::time::timeout(NODE_SHUTDOWN_TIMEOUT, node.shutdown()).await {
+        Ok(Ok(())) => Ok(CliExitCode::Done),
         Ok(Err(fault @ (Fault::Thread(_) | Fault::Network(_)))) => {
-            Err(Failure::not_done(format!("the node stopped: {fault}")))
+            Err(CliFailure::not_done(format!("the node stopped: {fault}")))
         }
-        Ok(Err(fault)) => Err(Failure::new(Exit::Storage, format!("the node stopped: {fault}"))),
+        Ok(Err(fault)) => Err(CliFailure::new(CliExitCode::Storage, format!("the node stopped: {fault}"))),
         Err(_) => {
             // Acknowledged writes are durable, so exiting here is as safe as SIGKILL.
-            report(&format!("did not shut down within {SHUTDOWN_TIMEOUT:?}: exiting anyway"));
-            Ok(Exit::Done)
+            report(&format!("did not shut down within {NODE_SHUTDOWN_TIMEOUT:?}: exiting anyway"));
+            Ok(CliExitCode::Done)
         }
     }
 }
 
-async fn start(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -> Result<Node, StartError> {
+async fn start_node(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -> Result<Node, StartError> {
     match disk_quota {
         Some(bytes) => Node::start_on(Quota::new(OsDir::new(dir), bytes), options).await,
         None => Node::start(options).await,
@@ -221,20 +221,20 @@ async fn reload_identity_forever(
     }
 }
 
-fn to_failure(error: StartError) -> Failure {
+fn to_failure(error: StartError) -> CliFailure {
     let message = chain(&error);
     match error {
-        error if error.is_storage() => Failure::new(Exit::Storage, message),
-        StartError::Network(_) | StartError::NotReady(_) => Failure::not_done(message),
-        _ => Failure::usage(message),
+        error if error.is_storage() => CliFailure::new(CliExitCode::Storage, message),
+        StartError::Network(_) | StartError::NotReady(_) => CliFailure::not_done(message),
+        _ => CliFailure::usage(message),
     }
 }
 
-fn stop_failure(reason: Option<StopReason>) -> Failure {
-    let Some(reason) = reason else { return Failure::not_done("the node stopped without being asked to") };
+fn node_stop_failure(reason: Option<StopReason>) -> CliFailure {
+    let Some(reason) = reason else { return CliFailure::not_done("the node stopped without being asked to") };
     let is_transient = matches!(reason, StopReason::Thread(_) | StopReason::Network(_));
-    Failure::new(
-        if is_transient { Exit::NotDone } else { Exit::Storage },
+    CliFailure::new(
+        if is_transient { CliExitCode::NotDone } else { CliExitCode::Storage },
         format!("the node stopped: {reason}"),
     )
 }
@@ -272,7 +272,7 @@ mod tests {
         let asked = Cell::new(0);
         let unanswered = async || {
             asked.set(asked.get() + 1);
-            Err(raftmap::Error::NoAnswer { deadline: READY_TIMEOUT })
+            Err(raftmap::Error::NoAnswer { deadline: NODE_READY_TIMEOUT })
         };
         assert!(retry_while_progressing(unanswered, async || asked.get().min(2)).await.is_err());
         assert_eq!(asked.get(), 3);

@@ -3,12 +3,12 @@
 use raftmap::admin;
 use serde_json::{Value, json};
 
-use crate::cli::args::cluster::ClusterArgs;
-use crate::cli::exit::{Exit, Failure, Outcome};
+use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
 use crate::cli::terminal::output;
 
 /// Prints one JSON object with each server's applied index and digest. Each server reads its whole map for that.
-pub(super) async fn run(cluster: &ClusterArgs) -> Outcome {
+pub(super) async fn compare_member_digests(cluster: &ClusterConnectionArgs) -> Outcome {
     let mut queries = tokio::task::JoinSet::new();
     for address in cluster.addresses().await? {
         let (options, timeout) = (cluster.options(), cluster.timeout);
@@ -18,7 +18,7 @@ pub(super) async fn run(cluster: &ClusterArgs) -> Outcome {
             Ok(json!({ "address": address.to_string(), "applied": applied, "digest": digest }))
         });
     }
-    let nodes: Result<Vec<Value>, Failure> = queries.join_all().await.into_iter().collect();
+    let nodes: Result<Vec<Value>, CliFailure> = queries.join_all().await.into_iter().collect();
     output::print_line(&json!({ "nodes": nodes? }).to_string())?;
-    Ok(Exit::Done)
+    Ok(CliExitCode::Done)
 }

@@ -10,13 +10,13 @@ use raftmap::status::{Row, add_readiness, answered, clusters, members, object};
 use raftmap::{Address, admin};
 use serde_json::Value;
 
-use self::text::table;
-use crate::cli::args::cluster::{ClusterArgs, cluster_id_mismatch_message, resolve};
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::wording::translate_to_flags;
+use self::text::format_status_table;
+use crate::cli::args::cluster::{ClusterConnectionArgs, cluster_id_mismatch_message, resolve_server_address};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::{self, OutputStyle};
+use crate::cli::terminal::wording::replace_option_names_with_flags;
 
-const HELP: &str = "\
+const STATUS_HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
 in the leader's log that are not yet on this node's disk, and `free` is the space left on that disk. The lines below the table show how many more voters may fail without \
 stopping writes, and what a membership change is waiting for; `raftmap member list` has details.
@@ -35,8 +35,8 @@ reach the leader too.
 Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = STATUS_HELP)]
+pub(crate) struct StatusArgs {
     /// Exit with 1 unless every server is ready; the same verdict as /readyz
     #[arg(long)]
     ready: bool,
@@ -44,25 +44,29 @@ pub(crate) struct Args {
     #[arg(long, hide = true, conflicts_with = "ready")]
     digests: bool,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
 /// One row for each address of the name.
-async fn query_name(server: Address, cluster: ClusterArgs) -> Vec<Row> {
-    let addresses = match resolve(&server).await {
+async fn query_status_by_host_name(server: Address, cluster: ClusterConnectionArgs) -> Vec<Row> {
+    let addresses = match resolve_server_address(&server).await {
         Ok(addresses) => addresses,
         Err(why) => return vec![Row::silent(server, why)],
     };
     let mut queries = tokio::task::JoinSet::new();
     for address in addresses {
-        queries.spawn(query_address(server.clone(), address, cluster.clone()));
+        queries.spawn(query_status_at_address(server.clone(), address, cluster.clone()));
     }
     let mut rows = queries.join_all().await;
     rows.sort_by_key(|row| row.address.socket());
     rows
 }
 
-async fn query_address(server: Address, address: SocketAddr, cluster: ClusterArgs) -> Row {
+async fn query_status_at_address(
+    server: Address,
+    address: SocketAddr,
+    cluster: ClusterConnectionArgs,
+) -> Row {
     let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
         Ok(report) => report,
         Err(error) => {
@@ -84,22 +88,22 @@ async fn query_address(server: Address, address: SocketAddr, cluster: ClusterArg
 }
 
 /// Queries all servers concurrently and prints their status.
-pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> Outcome {
     // Fail early on an unusable identity, instead of reporting every server as unreachable.
     args.cluster.connect()?;
     if args.digests {
-        return digests::run(&args.cluster).await;
+        return digests::compare_member_digests(&args.cluster).await;
     }
-    let mut rows = query_servers(args.cluster.servers()?, &args.cluster).await?;
+    let mut rows = query_server_statuses(args.cluster.servers()?, &args.cluster).await?;
     let moved = moved_member_addresses(&rows);
-    rows.extend(query_servers(moved, &args.cluster).await?);
+    rows.extend(query_server_statuses(moved, &args.cluster).await?);
     let verdicts = if args.ready { readiness_verdicts(&rows, &args.cluster).await } else { Vec::new() };
     let is_ready = verdicts.iter().all(Option::is_none);
     let report = match style {
-        Style::Human => table(&rows),
-        Style::Json => with_verdicts(object(&rows), &verdicts).to_string(),
+        OutputStyle::Human => format_status_table(&rows),
+        OutputStyle::Json => with_readiness_verdicts(object(&rows), &verdicts).to_string(),
     };
-    output::print_line(&translate_to_flags(&report))?;
+    output::print_line(&replace_option_names_with_flags(&report))?;
     for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
         why.iter()
             .for_each(|why| output::print_note(&format!("raftmap: {} is not ready: {why}", row.address)));
@@ -109,16 +113,16 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     }
     if let Some(pinned) = args.cluster.cluster_id.filter(|pinned| !clusters(&rows).contains_key(pinned)) {
         output::print_note(&format!("raftmap: no server reported cluster id {pinned}"));
-        return Ok(Exit::NotDone);
+        return Ok(CliExitCode::NotDone);
     }
-    Ok(match exit_code(&rows) {
-        Exit::Done if !is_ready => Exit::No,
+    Ok(match status_exit_code(&rows) {
+        CliExitCode::Done if !is_ready => CliExitCode::No,
         exit => exit,
     })
 }
 
 /// For each row, why its server is not ready; `None` if it is.
-async fn readiness_verdicts(rows: &[Row], cluster: &ClusterArgs) -> Vec<Option<String>> {
+async fn readiness_verdicts(rows: &[Row], cluster: &ClusterConnectionArgs) -> Vec<Option<String>> {
     let check = |row: &Row| {
         let (options, timeout) = (cluster.options(), cluster.timeout);
         let (address, failed) = (row.address.socket(), row.answer.clone().err());
@@ -137,7 +141,7 @@ async fn readiness_verdicts(rows: &[Row], cluster: &ClusterArgs) -> Vec<Option<S
     verdicts
 }
 
-fn with_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
+fn with_readiness_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
     for (at, why) in verdicts.iter().enumerate() {
         add_readiness(&mut object["nodes"][at], why.clone());
     }
@@ -147,12 +151,16 @@ fn with_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
     object
 }
 
-async fn query_servers(servers: Vec<Address>, cluster: &ClusterArgs) -> Result<Vec<Row>, Failure> {
-    let queries =
-        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(query_name(server, cluster.clone()))));
+async fn query_server_statuses(
+    servers: Vec<Address>,
+    cluster: &ClusterConnectionArgs,
+) -> Result<Vec<Row>, CliFailure> {
+    let queries = Vec::from_iter(
+        servers.into_iter().map(|server| tokio::spawn(query_status_by_host_name(server, cluster.clone()))),
+    );
     let mut rows = Vec::new();
     for row in queries {
-        rows.extend(row.await.map_err(|error| Failure::not_done(format!("cannot ask: {error}")))?);
+        rows.extend(row.await.map_err(|error| CliFailure::not_done(format!("cannot ask: {error}")))?);
     }
     Ok(rows)
 }
@@ -168,11 +176,11 @@ fn moved_member_addresses(rows: &[Row]) -> Vec<Address> {
     missing.filter_map(|member| member.address.clone()).collect()
 }
 
-fn exit_code(rows: &[Row]) -> Exit {
+fn status_exit_code(rows: &[Row]) -> CliExitCode {
     match answered(rows).next() {
-        None => Exit::NotDone,
-        Some(_) if clusters(rows).len() > 1 => Exit::No,
-        Some(_) => Exit::Done,
+        None => CliExitCode::NotDone,
+        Some(_) if clusters(rows).len() > 1 => CliExitCode::No,
+        Some(_) => CliExitCode::Done,
     }
 }
 

@@ -6,7 +6,7 @@ use raftmap::status::Row;
 use crate::cli::args::size::format_bytes;
 use crate::cli::terminal::output;
 
-const HEADING: [&str; 13] = [
+const TABLE_STATUS_HEADING: [&str; 13] = [
     "id",
     "memory",
     "changes",
@@ -29,13 +29,14 @@ pub(super) fn table_status_lines(rows: &[Row]) -> Vec<String> {
         let metrics = row.metrics();
         let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
         body.push(table_status_cells(node.id.0, &metrics, &tables));
-        notes.extend(warnings(&tables).map(|what| format!("{}: {what}", row.address)));
+        notes.extend(table_status_warnings(&tables).map(|what| format!("{}: {what}", row.address)));
     }
-    let table = (!body.is_empty()).then(|| format!("\n{}\n", output::format_table(&HEADING, &body, 1)));
+    let table = (!body.is_empty())
+        .then(|| format!("\n{}\n", output::format_text_table(&TABLE_STATUS_HEADING, &body, 1)));
     table.into_iter().chain(notes).collect()
 }
 
-fn warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
+fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
     let damage = match tables {
         TableStatus { awaits_repair: 1.., .. } => {
             Some("a table is damaged, awaiting repair by another member".into())

@@ -5,7 +5,7 @@ use raftmap::storage::types::{DiskId, Index, NodeId, Term};
 use raftmap::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
 use serde_json::json;
 
-use super::text::version_1_reason;
+use super::text::why_cluster_version_is_1;
 use super::*;
 
 fn node(id: u64, role: &str, term: u64, last: u64) -> NodeStatus {
@@ -67,7 +67,7 @@ fn the_failure_tolerance_comes_from_the_leader_of_the_highest_term() {
 
 #[test]
 fn the_status_table_has_a_row_for_each_server_even_if_unreachable() {
-    crate::cli::tests::assert_snapshot("status", &table(&rows()));
+    crate::cli::tests::assert_snapshot("status", &format_status_table(&rows()));
 }
 
 #[test]
@@ -95,14 +95,18 @@ fn the_table_statistics_of_status_list_only_members_with_tables_on_disk() {
         ("node_snapshots_received_changes", 2),
     ];
     rows[1].counters.extend(counters.map(|(name, count)| (name.into(), count)));
-    crate::cli::tests::assert_snapshot("status_with_tables", &table(&rows));
+    crate::cli::tests::assert_snapshot("status_with_tables", &format_status_table(&rows));
     let nodes = object(&rows)["nodes"].take();
     assert!(nodes[0]["tables"].is_null() && nodes[1]["tables"]["merges_running"] == 1, "{nodes}");
     assert_eq!(nodes[1]["memory"], json!({ "limit_bytes": 256 << 20, "resident_bytes": 120 << 20 }));
     assert_eq!(nodes[1]["disk_spare_bytes"], 13_u64 << 30);
     assert_eq!(nodes[1]["transfers"]["received_changes"], 2);
     rows[1].counters.extend(["map_damaged_now", "map_awaits_repair_now"].map(|name| (name.into(), 1)));
-    assert!(table(&rows).contains("7002: a table is damaged, awaiting repair"), "{}", table(&rows));
+    assert!(
+        format_status_table(&rows).contains("7002: a table is damaged, awaiting repair"),
+        "{}",
+        format_status_table(&rows)
+    );
 }
 
 #[test]
@@ -120,7 +124,11 @@ fn without_a_leader_status_takes_the_map_size_from_the_highest_applied_index() {
         row.counters.insert("map_used_bytes_now".into(), applied);
     }
     assert_eq!([&object(&rows)["used_bytes"], &object(&rows)["usage_from"]], [9, 2]);
-    assert!(table(&rows).contains("seeks a leader") && !table(&rows).contains("pre-"), "{}", table(&rows));
+    assert!(
+        format_status_table(&rows).contains("seeks a leader") && !format_status_table(&rows).contains("pre-"),
+        "{}",
+        format_status_table(&rows)
+    );
     assert_eq!(object(&rows)["nodes"][0]["role"], "pre-candidate");
 }
 
@@ -130,7 +138,7 @@ fn status_rows_show_the_no_lead_flag_free_space_and_time_unreachable() {
     (dead.id, dead.heard_ms, dead.address) = (3, Some(42_500), Some(rows[2].server.clone()));
     rows[0].members.members.push(dead);
     rows[1].counters.extend([("node_no_lead".into(), 1), ("node_disk_free_bytes_now".into(), 5 << 30)]);
-    let (table, nodes) = (table(&rows), object(&rows)["nodes"].take());
+    let (table, nodes) = (format_status_table(&rows), object(&rows)["nodes"].take());
     for message in [", --no-lead", " 5GiB ", "unreachable for 42 s"] {
         assert_eq!(table.matches(message).count(), 1, "{message}:\n{table}");
     }
@@ -145,7 +153,7 @@ fn status_shows_the_progress_of_a_snapshot_transfer() {
     rows[1]
         .counters
         .extend([("node_filled_bytes_now".into(), 1 << 20), ("node_fill_bytes_now".into(), 4 << 20)]);
-    assert!(table(&rows).contains("filling, 1MiB of 4MiB"), "{}", table(&rows));
+    assert!(format_status_table(&rows).contains("filling, 1MiB of 4MiB"), "{}", format_status_table(&rows));
     assert_eq!(object(&rows)["nodes"][1]["fill_bytes"], 4 << 20);
 }
 
@@ -157,7 +165,11 @@ fn status_finds_the_id_of_an_unreachable_joiner_by_its_address() {
     assert!(object(&rows)["change"].is_null());
     rows[0].members.waits_for = Some("it".into());
     assert_eq!(object(&rows)["change"], json!({ "joining": [3], "leaving": [], "waits_for": "it" }));
-    assert!(table(&rows).contains("3   127.0.0.1:7003  unreachable"), "{}", table(&rows));
+    assert!(
+        format_status_table(&rows).contains("3   127.0.0.1:7003  unreachable"),
+        "{}",
+        format_status_table(&rows)
+    );
 }
 
 #[test]
@@ -193,11 +205,15 @@ fn info(id: Option<u8>, state: &str, advises_join: bool) -> Option<ClusterInfo> 
 fn status_reports_servers_with_different_cluster_ids_as_unhealthy() {
     let (mut rows, one) = (rows(), "01".repeat(16));
     rows[0].info = info(Some(1), "HasLog", false);
-    assert!(table(&rows).ends_with(&format!("\ncluster id {one}")), "{}", table(&rows));
-    assert_eq!((exit_code(&rows), &object(&rows)["cluster_id"]), (Exit::Done, &json!(one)));
+    assert!(
+        format_status_table(&rows).ends_with(&format!("\ncluster id {one}")),
+        "{}",
+        format_status_table(&rows)
+    );
+    assert_eq!((status_exit_code(&rows), &object(&rows)["cluster_id"]), (CliExitCode::Done, &json!(one)));
     rows[1].info = info(Some(2), "HasLog", false);
-    assert!(table(&rows).contains("2 different clusters"), "{}", table(&rows));
-    assert_eq!((exit_code(&rows), &object(&rows)["cluster_id"]), (Exit::No, &Value::Null));
+    assert!(format_status_table(&rows).contains("2 different clusters"), "{}", format_status_table(&rows));
+    assert_eq!((status_exit_code(&rows), &object(&rows)["cluster_id"]), (CliExitCode::No, &Value::Null));
     assert_eq!(object(&rows)["cluster_ids"], json!([one, "02".repeat(16)]));
 }
 
@@ -205,7 +221,7 @@ fn status_reports_servers_with_different_cluster_ids_as_unhealthy() {
 fn status_shows_each_nodes_bootstrap_state_and_the_advice_to_use_join() {
     let mut rows = rows();
     (rows[0].info, rows[1].info) = (info(Some(1), "HasLog", true), info(None, "AwaitsInit", false));
-    let (table, nodes) = (table(&rows), object(&rows)["nodes"].take());
+    let (table, nodes) = (format_status_table(&rows), object(&rows)["nodes"].take());
     assert!(table.contains("7001: start it with --join") && !table.contains("7002: start"), "{table}");
     assert!(table.contains("7002: has no log, and waits for raftmap init"), "{table}");
     assert!(nodes[0]["advises_join"] == true && nodes[1]["bootstrap_state"] == "awaits_init", "{nodes}");
@@ -215,7 +231,7 @@ fn status_shows_each_nodes_bootstrap_state_and_the_advice_to_use_join() {
 fn status_names_the_node_that_holds_the_cluster_at_version_1() {
     let mut rows = rows();
     rows[0].counters.insert("node_speaks".into(), 2);
-    assert!(version_1_reason(&rows).contains("while node 2 supports"));
+    assert!(why_cluster_version_is_1(&rows).contains("while node 2 supports"));
 }
 
 #[test]

@@ -7,11 +7,11 @@ use raftmap::{Members, NodeStatus};
 
 use super::tables;
 use crate::cli::args::size;
-use crate::cli::commands::member::tolerance_text;
+use crate::cli::commands::member::fault_tolerance_text;
 use crate::cli::commands::quota;
 use crate::cli::terminal::output;
 
-const HEADING: [&str; 14] = [
+const NODE_STATUS_HEADING: [&str; 14] = [
     "id",
     "address",
     "role",
@@ -28,12 +28,12 @@ const HEADING: [&str; 14] = [
     "lag",
 ];
 
-pub(super) fn table(rows: &[Row]) -> String {
+pub(super) fn format_status_table(rows: &[Row]) -> String {
     let (leader, members) = (leader(answered(rows)), members(rows));
     let body: Vec<Vec<String>> = rows
         .iter()
         .map(|row| match &row.answer {
-            Ok(node) => node_cells(row, node, leader, members),
+            Ok(node) => node_status_cells(row, node, leader, members),
             Err(_) => {
                 let state = if row.is_refused { "other cluster" } else { "unreachable" };
                 let id = row.expected(members).map_or("?".into(), |id| id.to_string());
@@ -43,24 +43,27 @@ pub(super) fn table(rows: &[Row]) -> String {
             }
         })
         .collect();
-    let mut lines = vec![output::format_table(&HEADING, &body, 3)];
+    let mut lines = vec![output::format_text_table(&NODE_STATUS_HEADING, &body, 3)];
     lines.extend(tables::table_status_lines(rows));
     match members.level {
         0 => {}
-        1 => {
-            lines.push(format!("cluster version 1; {}; {}", tolerance_text(members), version_1_reason(rows)))
-        }
+        1 => lines.push(format!(
+            "cluster version 1; {}; {}",
+            fault_tolerance_text(members),
+            why_cluster_version_is_1(rows)
+        )),
         _ => lines.push(format!(
             "cluster version {}; {}",
             cluster_version(rows, members),
-            tolerance_text(members)
+            fault_tolerance_text(members)
         )),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.extend(
-        usage(rows).map(|(used, quota)| quota::usage_text(used, quota, raftmap::status::quota_source(rows))),
+        usage(rows)
+            .map(|(used, quota)| quota::quota_usage_text(used, quota, raftmap::status::quota_source(rows))),
     );
-    lines.extend(cluster_lines(rows));
+    lines.extend(cluster_summary_lines(rows));
     lines
         .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
     for Row { address, about, .. } in rows {
@@ -76,7 +79,7 @@ pub(super) fn table(rows: &[Row]) -> String {
     lines.join("\n")
 }
 
-pub(super) fn version_1_reason(rows: &[Row]) -> String {
+pub(super) fn why_cluster_version_is_1(rows: &[Row]) -> String {
     let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
     let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
     match older.is_empty() {
@@ -85,7 +88,12 @@ pub(super) fn version_1_reason(rows: &[Row]) -> String {
     }
 }
 
-fn node_cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
+fn node_status_cells(
+    row: &Row,
+    node: &NodeStatus,
+    leader: Option<&NodeStatus>,
+    members: &Members,
+) -> Vec<String> {
     let seat = seat(row, node, members).filter(|seat| *seat != "voter");
     let full = node.no_space.then_some("disk full");
     let filled = row
@@ -118,7 +126,7 @@ fn node_cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members
 }
 
 /// The cluster id, and what nodes say about their bootstrap.
-fn cluster_lines(rows: &[Row]) -> Vec<String> {
+fn cluster_summary_lines(rows: &[Row]) -> Vec<String> {
     let clusters = clusters(rows);
     let mut lines: Vec<String> = match clusters.len() {
         0 | 1 => clusters.keys().map(|id| format!("cluster id {id}")).collect(),

@@ -7,23 +7,24 @@ use std::time::Duration;
 use raftmap::NodeStatus;
 use tokio::time::{Instant, sleep};
 
-use super::POLL_INTERVAL;
-use crate::cli::torture::cluster::nodes::Nodes;
-use crate::cli::torture::large::excess_in_memory;
-use crate::cli::torture::settings::{BULK_DISK_MAX, LOG_BYTES_MAX, MEMORY_BYTES_MAX, disk_bytes_max};
-use crate::cli::torture::stats::{Problem, RunStats};
+use super::AUDIT_POLL_INTERVAL;
+use crate::cli::torture::cluster::nodes::NodeProcesses;
+use crate::cli::torture::large::map_bytes_over_memory_limit;
+use crate::cli::torture::settings::{BULK_DISK_BYTES_MAX, LOG_BYTES_MAX, MEMORY_BYTES_MAX, disk_bytes_max};
+use crate::cli::torture::stats::{Problem, TortureStats};
 
 /// Checks each node's log, disk and memory usage against its bounds.
 ///
 /// # Errors
 /// A node does not report its status, or a directory cannot be measured.
 pub(crate) async fn check_resource_bounds(
-    nodes: &Nodes,
+    nodes: &NodeProcesses,
     map_bytes: u64,
     timeout: Duration,
-    stats: &mut RunStats,
+    stats: &mut TortureStats,
 ) -> Result<(), Problem> {
-    let disk_bound = disk_bytes_max(map_bytes) + if nodes.have_memory_limits() { BULK_DISK_MAX } else { 0 };
+    let disk_bound =
+        disk_bytes_max(map_bytes) + if nodes.have_memory_limits() { BULK_DISK_BYTES_MAX } else { 0 };
     for (id, status) in wait_for_all_statuses(nodes, timeout).await? {
         let log = status.raft_state_bytes;
         if !stats.log.record_and_is_within(log, LOG_BYTES_MAX) {
@@ -48,7 +49,7 @@ pub(crate) async fn check_resource_bounds(
         }
     }
     for (id, counters) in nodes.counters().await {
-        if let Some((held, bound)) = excess_in_memory(&counters) {
+        if let Some((held, bound)) = map_bytes_over_memory_limit(&counters) {
             stats.add_problem(format!(
                 "node {id} has {held} bytes of its map in memory, above the bound of {bound}"
             ));
@@ -58,7 +59,7 @@ pub(crate) async fn check_resource_bounds(
 }
 
 async fn wait_for_all_statuses(
-    nodes: &Nodes,
+    nodes: &NodeProcesses,
     timeout: Duration,
 ) -> Result<BTreeMap<u64, NodeStatus>, Problem> {
     let begun = Instant::now();
@@ -67,7 +68,7 @@ async fn wait_for_all_statuses(
         if statuses.len() == nodes.running_count() {
             return Ok(statuses);
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(AUDIT_POLL_INTERVAL).await;
     }
     Err(format!("the nodes did not all report their status within {timeout:?}"))
 }

@@ -16,37 +16,37 @@ use raftmap::check::{self, Call, History, Operation, Outcome, Verdict};
 use raftmap::lines;
 use raftmap::{Clerk, Command};
 
-use super::clients::SharedState;
+use super::clients::TortureSharedState;
 use super::cluster::outcomes;
-use super::ledger::{Ledger, LedgerWriteError};
-use super::settings::{PAIR_BYTES, SETTLE_TIMEOUT};
-use super::stats::{Problem, RunStats};
+use super::ledger::{HistoryLedger, HistoryLedgerWriteError};
+use super::settings::{CLUSTER_SETTLE_TIMEOUT, SNAPSHOT_OVERHEAD_PER_PAIR};
+use super::stats::{Problem, TortureStats};
 
 pub(crate) use self::bounds::check_resource_bounds;
 pub(crate) use self::settle::{check_one_cluster_id, wait_for_leader, wait_until_settled};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const AUDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of past cycles whose keys are retained.
-const CYCLES_KEPT: usize = 2;
+const PAST_TORTURE_CYCLES_KEPT: usize = 2;
 /// The number of cycles with live keys: the current one and the retained ones.
-pub(crate) const CYCLES_LIVE: usize = CYCLES_KEPT + 1;
+pub(crate) const TORTURE_CYCLES_WITH_KEYS: usize = PAST_TORTURE_CYCLES_KEPT + 1;
 
 /// An ordinary client that reads all keys after each cycle, and remembers the results of earlier cycles.
-pub(crate) struct Auditor {
+pub(crate) struct TortureAuditor {
     id: u32,
     number: u32,
     clerk: Clerk,
-    shared: Arc<SharedState>,
-    ledger: Ledger,
+    shared: Arc<TortureSharedState>,
+    ledger: HistoryLedger,
     older: VecDeque<BTreeMap<String, Outcome>>,
     /// The peak total size of the keys and values of all retained cycles.
     map_bytes: u64,
 }
 
-impl Auditor {
+impl TortureAuditor {
     /// `id` is the next client id after the workload's clients.
-    pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<SharedState>, ledger: Ledger) -> Self {
-        let (clerk, older) = (clerk.with_deadline(SETTLE_TIMEOUT), VecDeque::new());
+    pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<TortureSharedState>, ledger: HistoryLedger) -> Self {
+        let (clerk, older) = (clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), VecDeque::new());
         Self { id, number: 0, clerk, shared, ledger, older, map_bytes: 0 }
     }
 
@@ -62,7 +62,7 @@ impl Auditor {
     pub(crate) async fn audit(
         &mut self,
         mut history: History,
-        stats: &mut RunStats,
+        stats: &mut TortureStats,
     ) -> Result<Verdict, Problem> {
         let names: Vec<Vec<u8>> = history.keys().map(|key| history.name(key).to_vec()).collect();
         let mut seen = BTreeMap::new();
@@ -82,7 +82,7 @@ impl Auditor {
     }
 
     /// Checks that the keys of earlier cycles, which are no longer written, kept their values and versions.
-    async fn recheck_earlier_cycles(&mut self, stats: &mut RunStats) -> Result<(), Problem> {
+    async fn recheck_earlier_cycles(&mut self, stats: &mut TortureStats) -> Result<(), Problem> {
         let older = std::mem::take(&mut self.older);
         for (name, before) in older.iter().flatten() {
             let (now, _) = self.read(name).await?;
@@ -101,7 +101,7 @@ impl Auditor {
     /// # Errors
     /// A key could not be deleted.
     pub(crate) async fn delete_old_cycles(&mut self) -> Result<(), Problem> {
-        while self.older.len() > CYCLES_KEPT {
+        while self.older.len() > PAST_TORTURE_CYCLES_KEPT {
             for name in self.older.pop_front().unwrap_or_default().into_keys() {
                 self.remove(&name).await?;
             }
@@ -113,7 +113,8 @@ impl Auditor {
         let mut operation = self.operation(Call::Get);
         let read = self.clerk.get_with_index(name).await;
         if let Ok((index, found)) = &read {
-            let (returned_ns, reply) = (self.shared.elapsed_ns(), outcomes::read_reply(found.as_ref()));
+            let (returned_ns, reply) =
+                (self.shared.elapsed_ns(), outcomes::history_reply_of_read(found.as_ref()));
             operation.outcome = Outcome::Done { returned_ns, index: *index, reply };
         }
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
@@ -130,7 +131,7 @@ impl Auditor {
             .await
             .map_err(ledger_problem)?;
         let written = self.clerk.write(Command::Delete { key: name.to_owned().into() }).await;
-        operation.outcome = outcomes::write_outcome(&written, self.shared.elapsed_ns());
+        operation.outcome = outcomes::history_outcome_of_write(&written, self.shared.elapsed_ns());
         self.ledger
             .append(|| lines::line(&operation, name.as_bytes(), None))
             .await
@@ -160,10 +161,10 @@ fn pair_bytes((key, outcome): (&String, &Outcome)) -> u64 {
         Some(check::Reply::Found { value, .. }) => value.length(),
         _ => 0,
     };
-    key.len() as u64 + u64::from(value) + PAIR_BYTES
+    key.len() as u64 + u64::from(value) + SNAPSHOT_OVERHEAD_PER_PAIR
 }
 
-pub(crate) fn ledger_problem(_: LedgerWriteError) -> Problem {
+pub(crate) fn ledger_problem(_: HistoryLedgerWriteError) -> Problem {
     "the ledger cannot be written".into()
 }
 
@@ -176,7 +177,7 @@ mod tests {
         let value = check::Content::of(b"four");
         let found =
             Outcome::Done { returned_ns: 2, index: 1, reply: check::Reply::Found { version: 1, value } };
-        assert_eq!(pair_bytes((&"key".to_owned(), &found)), 3 + 4 + PAIR_BYTES);
-        assert_eq!(pair_bytes((&"key".to_owned(), &Outcome::Unknown)), 3 + PAIR_BYTES);
+        assert_eq!(pair_bytes((&"key".to_owned(), &found)), 3 + 4 + SNAPSHOT_OVERHEAD_PER_PAIR);
+        assert_eq!(pair_bytes((&"key".to_owned(), &Outcome::Unknown)), 3 + SNAPSHOT_OVERHEAD_PER_PAIR);
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::POLL_INTERVAL;
-use crate::cli::torture::cluster::nodes::{Nodes, leader_of};
-use crate::cli::torture::stats::{Problem, RunStats};
+use super::AUDIT_POLL_INTERVAL;
+use crate::cli::torture::cluster::nodes::{NodeProcesses, leader_of};
+use crate::cli::torture::stats::{Problem, TortureStats};
 
 /// Waits until the healed nodes have settled: one leader, space on all disks, equal replicas, one cluster id. A node that exited
 /// unexpectedly has already been reported, and is left out.
@@ -15,9 +15,9 @@ use crate::cli::torture::stats::{Problem, RunStats};
 /// # Errors
 /// One of these conditions did not hold in time.
 pub(crate) async fn wait_until_settled(
-    nodes: &mut Nodes,
+    nodes: &mut NodeProcesses,
     timeout: Duration,
-    stats: &mut RunStats,
+    stats: &mut TortureStats,
 ) -> Result<(), Problem> {
     wait_for_leader(nodes, timeout).await?;
     wait_for_disk_space(nodes, timeout).await?;
@@ -30,9 +30,9 @@ pub(crate) async fn wait_until_settled(
 /// # Errors
 /// A node reports another cluster id.
 pub(crate) async fn check_one_cluster_id(
-    nodes: &Nodes,
+    nodes: &NodeProcesses,
     foreign_nodes: &[u64],
-    stats: &mut RunStats,
+    stats: &mut TortureStats,
 ) -> Result<(), Problem> {
     for (node, id) in nodes.cluster_ids().await.into_iter().filter(|(node, _)| !foreign_nodes.contains(node))
     {
@@ -50,7 +50,7 @@ pub(crate) async fn check_one_cluster_id(
 ///
 /// # Errors
 /// `limit` passed, or a node exited unexpectedly.
-pub(crate) async fn wait_for_leader(nodes: &mut Nodes, limit: Duration) -> Result<u64, Problem> {
+pub(crate) async fn wait_for_leader(nodes: &mut NodeProcesses, limit: Duration) -> Result<u64, Problem> {
     let begun = Instant::now();
     while begun.elapsed() < limit {
         nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
@@ -58,7 +58,7 @@ pub(crate) async fn wait_for_leader(nodes: &mut Nodes, limit: Duration) -> Resul
         if let Some(leader) = leader_of(&statuses).filter(|_| statuses.len() == nodes.running_count()) {
             return Ok(leader);
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(AUDIT_POLL_INTERVAL).await;
     }
     Err(format!("the nodes did not all agree on a leader within {limit:?}"))
 }
@@ -67,7 +67,7 @@ pub(crate) async fn wait_for_leader(nodes: &mut Nodes, limit: Duration) -> Resul
 ///
 /// # Errors
 /// A node still reports a full disk or does not respond after `timeout`.
-async fn wait_for_disk_space(nodes: &Nodes, timeout: Duration) -> Result<(), Problem> {
+async fn wait_for_disk_space(nodes: &NodeProcesses, timeout: Duration) -> Result<(), Problem> {
     let begun = Instant::now();
     loop {
         let statuses = nodes.statuses_after(begun.elapsed()).await;
@@ -82,7 +82,7 @@ async fn wait_for_disk_space(nodes: &Nodes, timeout: Duration) -> Result<(), Pro
                 "nodes {full:?} report a full disk or do not respond, {timeout:?} after space was freed"
             ));
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(AUDIT_POLL_INTERVAL).await;
     }
 }
 
@@ -91,9 +91,9 @@ async fn wait_for_disk_space(nodes: &Nodes, timeout: Duration) -> Result<(), Pro
 /// # Errors
 /// The applied indexes do not converge within `timeout`, or the digests differ.
 async fn wait_for_equal_replicas(
-    nodes: &mut Nodes,
+    nodes: &mut NodeProcesses,
     timeout: Duration,
-    stats: &mut RunStats,
+    stats: &mut TortureStats,
 ) -> Result<(), Problem> {
     let begun = Instant::now();
     let mut digests = BTreeMap::new();
@@ -104,7 +104,7 @@ async fn wait_for_equal_replicas(
             stats.replicas_equal = Some(equal);
             return if equal { Ok(()) } else { Err(format!("replicas differ: {}", digests_text(&digests))) };
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(AUDIT_POLL_INTERVAL).await;
     }
     Err(format!(
         "the replicas did not reach the same applied index within {timeout:?}: {}",

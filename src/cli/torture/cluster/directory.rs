@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::cli::exit::Failure;
+use crate::cli::exit::CliFailure;
 
 #[derive(Debug)]
 pub(crate) enum RunDirectory {
@@ -13,22 +13,22 @@ pub(crate) enum RunDirectory {
 
 impl RunDirectory {
     /// The given directory, which must be empty, or a temporary one whose name begins with `prefix`.
-    pub(crate) fn new(given: Option<&Path>, prefix: &str) -> Result<Self, Failure> {
+    pub(crate) fn new(given: Option<&Path>, prefix: &str) -> Result<Self, CliFailure> {
         let Some(dir) = given else {
             let temporary = tempfile::Builder::new().prefix(prefix).tempdir();
             return temporary.map(Self::Temporary).map_err(|error| {
-                Failure::not_done(format!(
+                CliFailure::not_done(format!(
                     "cannot create a temporary directory: {error}; name one with --dir"
                 ))
             });
         };
         // The checkers would report data from an earlier run as values that were never sent.
-        match is_empty(dir) {
+        match is_directory_empty(dir) {
             Ok(true) => Ok(Self::Given(dir.to_owned())),
             Ok(false) => {
-                Err(Failure::usage(format!("{} is not empty: name an empty directory", dir.display())))
+                Err(CliFailure::usage(format!("{} is not empty: name an empty directory", dir.display())))
             }
-            Err(error) => Err(Failure::not_done(format!("cannot use {}: {error}", dir.display()))),
+            Err(error) => Err(CliFailure::not_done(format!("cannot use {}: {error}", dir.display()))),
         }
     }
 
@@ -49,7 +49,7 @@ impl RunDirectory {
     }
 }
 
-fn is_empty(dir: &Path) -> io::Result<bool> {
+fn is_directory_empty(dir: &Path) -> io::Result<bool> {
     std::fs::create_dir_all(dir)?;
     Ok(std::fs::read_dir(dir)?.next().is_none())
 }

@@ -16,16 +16,16 @@ use raftmap::storage::os::lock_holder;
 use raftmap::{Address, ClusterUuid, ConnectOptions, NodeStatus};
 use tokio::process::{Child, Command};
 
-use crate::cli::random::{Random, random_seed};
-use crate::cli::terminal::output::LISTENS_ON;
+use crate::cli::random::{SeededRandom, random_seed};
+use crate::cli::terminal::output::LISTENS_ON_MESSAGE;
 use crate::cli::terminal::signals::{self, Signal};
-use crate::cli::torture::large::NodeMemories;
-use crate::cli::torture::settings::SETTLE_TIMEOUT;
+use crate::cli::torture::large::NodeMemoryLimits;
+use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 
 /// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
-const PORTS: std::ops::Range<u16> = 12_000..32_000;
+const NODE_PORT_RANGE: std::ops::Range<u16> = 12_000..32_000;
 /// Ports tried before giving up.
-const PORT_TRIES: usize = 1_000;
+const FREE_PORT_ATTEMPTS: usize = 1_000;
 /// The timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer, for busy machines, because a node that times out escapes the check of its cluster id.
@@ -48,18 +48,18 @@ pub(crate) enum PeerFlags {
 }
 
 /// All nodes of a run.
-pub(crate) struct Nodes {
+pub(crate) struct NodeProcesses {
     dir: PathBuf,
     /// Extra `serve` arguments for all nodes.
     settings: Vec<String>,
     /// With `--large`, their memories.
-    memories: Option<NodeMemories>,
-    members: BTreeMap<u64, Member>,
+    memories: Option<NodeMemoryLimits>,
+    members: BTreeMap<u64, NodeProcess>,
     /// Holding a TCP port of the same number keeps other runs from choosing it.
     reserved: Vec<TcpListener>,
 }
 
-struct Member {
+struct NodeProcess {
     address: SocketAddr,
     /// The addresses of all nodes, as given to this node.
     peers: BTreeMap<u64, SocketAddr>,
@@ -71,7 +71,7 @@ struct Member {
 
 /// A node that exited unexpectedly.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct UnexpectedExit {
+pub(crate) struct UnexpectedNodeExit {
     pub(crate) node: u64,
     /// `None` if a signal ended the process.
     pub(crate) code: Option<i32>,
@@ -79,7 +79,7 @@ pub(crate) struct UnexpectedExit {
     pub(crate) message: String,
 }
 
-impl Nodes {
+impl NodeProcesses {
     /// Nodes 1 to `count`, none of them running yet, with their directories below `dir`.
     pub(crate) fn new(dir: &Path, count: u64) -> io::Result<Self> {
         let (mut addresses, mut reserved) = (BTreeMap::new(), Vec::new());
@@ -88,7 +88,7 @@ impl Nodes {
             addresses.insert(id, address);
             reserved.push(held);
         }
-        let member = |address: &SocketAddr| Member {
+        let member = |address: &SocketAddr| NodeProcess {
             address: *address,
             peers: addresses.clone(),
             peer_flags: PeerFlags::default(),
@@ -106,7 +106,7 @@ impl Nodes {
 
     /// Gives each node a `--memory`.
     pub(crate) fn with_memory_limits(self, seed: u64) -> Self {
-        Self { memories: Some(NodeMemories::new(seed, &self.ids())), ..self }
+        Self { memories: Some(NodeMemoryLimits::new(seed, &self.ids())), ..self }
     }
 
     /// Whether the map is to outgrow the nodes' memory.
@@ -239,7 +239,7 @@ impl Nodes {
 
     /// Whether a node has reported opening its write-ahead log since its latest start.
     pub(crate) fn has_recovered(&self, id: u64) -> bool {
-        self.has_logged(id, LISTENS_ON)
+        self.has_logged(id, LISTENS_ON_MESSAGE)
     }
 
     /// Whether a node has logged this text since its latest start.
@@ -270,17 +270,17 @@ impl Nodes {
     pub(crate) async fn kill_all(&mut self) {
         for id in self.ids() {
             // Errors are ignored: the node has already exited, or its disk hangs.
-            let _gone = tokio::time::timeout(SETTLE_TIMEOUT, self.kill(id)).await;
+            let _gone = tokio::time::timeout(CLUSTER_SETTLE_TIMEOUT, self.kill(id)).await;
         }
     }
 
     /// Sends a node a signal. Returns `false` if the node is not running.
     pub(crate) fn signal(&self, id: u64, signal: Signal) -> io::Result<bool> {
-        self.pid(id).map_or(Ok(false), |process| signals::send(process, signal))
+        self.pid(id).map_or(Ok(false), |process| signals::send_signal(process, signal))
     }
 
     /// Returns a node that exited unexpectedly, if there is one.
-    pub(crate) fn take_unexpected_exit(&mut self) -> Option<UnexpectedExit> {
+    pub(crate) fn take_unexpected_exit(&mut self) -> Option<UnexpectedNodeExit> {
         let ended = self.members.iter_mut().find_map(|(id, member)| {
             let status = member.child.as_mut()?.try_wait().ok()??;
             member.child = None;
@@ -289,13 +289,13 @@ impl Nodes {
         ended.map(|(id, status)| self.describe_exit(id, status))
     }
 
-    fn describe_exit(&self, id: u64, status: ExitStatus) -> UnexpectedExit {
+    fn describe_exit(&self, id: u64, status: ExitStatus) -> UnexpectedNodeExit {
         let log = fs::read(self.log_path(id)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log).into_owned();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines.get(lines.len().saturating_sub(QUOTED_LOG_LINES)..).unwrap_or_default().join(" | ");
         let message = format!("node {id} exited unexpectedly ({status}): {last}");
-        UnexpectedExit { node: id, code: status.code(), message }
+        UnexpectedNodeExit { node: id, code: status.code(), message }
     }
 
     fn log_path(&self, id: u64) -> PathBuf {
@@ -368,7 +368,7 @@ impl Nodes {
     }
 }
 
-impl Member {
+impl NodeProcess {
     fn advertised(&self, id: u64) -> SocketAddr {
         self.peers.get(&id).copied().unwrap_or(self.address)
     }
@@ -395,16 +395,19 @@ pub(crate) fn leader_of(statuses: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
 /// A free loopback address, and the TCP listener that reserves it against other runs.
 fn free_address() -> io::Result<(SocketAddr, TcpListener)> {
     // Not the run's seed: two runs with the same seed may run concurrently.
-    let mut random = Random::new(random_seed());
-    for _ in 0..PORT_TRIES {
-        let port = PORTS.start + random.below(PORTS.len() as u64) as u16;
+    let mut random = SeededRandom::new(random_seed());
+    for _ in 0..FREE_PORT_ATTEMPTS {
+        let port = NODE_PORT_RANGE.start + random.below(NODE_PORT_RANGE.len() as u64) as u16;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let Ok(held) = TcpListener::bind(address) else { continue };
         if UdpSocket::bind(address).is_ok() {
             return Ok((address, held));
         }
     }
-    Err(io::Error::new(io::ErrorKind::AddrInUse, format!("no free port among {PORT_TRIES} of {PORTS:?}")))
+    Err(io::Error::new(
+        io::ErrorKind::AddrInUse,
+        format!("no free port among {FREE_PORT_ATTEMPTS} of {NODE_PORT_RANGE:?}"),
+    ))
 }
 
 #[cfg(test)]
@@ -413,18 +416,18 @@ mod tests {
 
     #[test]
     fn node_addresses_are_distinct_and_their_ports_stay_reserved() {
-        let nodes = Nodes::new(Path::new("unused"), 9).expect("ports");
+        let nodes = NodeProcesses::new(Path::new("unused"), 9).expect("ports");
         let addresses: std::collections::BTreeSet<_> = nodes.addresses().into_iter().collect();
         assert_eq!(addresses.len(), 9);
         for address in addresses {
-            assert!(PORTS.contains(&address.port()) && TcpListener::bind(address).is_err());
+            assert!(NODE_PORT_RANGE.contains(&address.port()) && TcpListener::bind(address).is_err());
         }
     }
 
     #[test]
     fn log_lines_from_before_a_restart_do_not_count_as_recovery() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let mut nodes = Nodes::new(dir.path(), 3).expect("ports");
+        let mut nodes = NodeProcesses::new(dir.path(), 3).expect("ports");
         assert!(!nodes.has_recovered(1), "it never ran");
         let message = "raftmap: node 1 listens on 127.0.0.1:1\n";
         fs::write(nodes.log_path(1), message).expect("written");
@@ -435,7 +438,7 @@ mod tests {
 
     #[test]
     fn overriding_a_peer_address_changes_only_one_nodes_peer_list() {
-        let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
+        let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
         let other = SocketAddr::from((Ipv4Addr::LOCALHOST, 9));
         nodes.set_peer_address(1, 2, other);
         let (one, two) = (&nodes.members[&1], &nodes.members[&2]);

@@ -17,9 +17,9 @@ pub(crate) fn written_value(command: &Command) -> Option<Bytes> {
 }
 
 /// A write's outcome. An unknown write may take effect later, or never.
-pub(crate) fn write_outcome(result: &raftmap::Result<Written>, returned_ns: u64) -> Outcome {
+pub(crate) fn history_outcome_of_write(result: &raftmap::Result<Written>, returned_ns: u64) -> Outcome {
     match result {
-        Ok(Written { index, reply }) => match write_reply(reply) {
+        Ok(Written { index, reply }) => match history_reply_of_write(reply) {
             Some(reply) => Outcome::Done { returned_ns, index: *index, reply },
             None => Outcome::Refused { returned_ns },
         },
@@ -32,7 +32,7 @@ pub(crate) fn write_outcome(result: &raftmap::Result<Written>, returned_ns: u64)
 /// Retries a write under its original request id until its outcome is known. `timeout` returns each attempt's timeout, or `None`
 /// to give up. Any other error leaves the outcome unknown, since the write was already sent, and is reported as an expired
 /// session.
-pub(crate) async fn resolve_unknown(
+pub(crate) async fn resolve_unknown_outcome(
     mut pending: Pending,
     mut timeout: impl FnMut() -> Option<Duration>,
 ) -> raftmap::Result<Written> {
@@ -47,7 +47,7 @@ pub(crate) async fn resolve_unknown(
 }
 
 /// A write's reply, or [`None`] if the write exceeded a limit and was not applied.
-fn write_reply(answer: &Answer) -> Option<Reply> {
+fn history_reply_of_write(answer: &Answer) -> Option<Reply> {
     match answer {
         Answer::Put { version } | Answer::Append { version, .. } | Answer::Swapped { version } => {
             Some(Reply::Stored { version: *version })
@@ -59,7 +59,7 @@ fn write_reply(answer: &Answer) -> Option<Reply> {
 }
 
 /// A read's reply.
-pub(crate) fn read_reply(found: Option<&Versioned>) -> Reply {
+pub(crate) fn history_reply_of_read(found: Option<&Versioned>) -> Reply {
     match found {
         Some(found) => Reply::Found { version: found.version, value: Content::of(&found.value) },
         None => Reply::Absent,

@@ -12,19 +12,19 @@ use tokio::sync::watch;
 use self::report::DemoSummary;
 use super::catalogue::FaultKind;
 use super::cluster::directory::RunDirectory;
-use super::ledger::{Ledger, LedgerThread};
-use super::report::Report;
-use super::run::{RunParameters, TortureRun};
+use super::ledger::{HistoryLedger, HistoryLedgerThread};
+use super::report::TortureReport;
+use super::run::{TortureParameters, TortureRun};
 use crate::cli::args::duration;
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
 use crate::cli::random::random_seed;
-use crate::cli::terminal::output::Style;
+use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::signals;
 
 /// The hard limit on a run beyond `--seconds`. The help promises 3 minutes.
-const OVERTIME_MAX: Duration = Duration::from_secs(175);
+const DEMO_OVERTIME_MAX: Duration = Duration::from_secs(175);
 
-const HELP: &str = "\
+const DEMO_HELP: &str = "\
 Clients append unique tokens to shared keys, and put, compare, delete and get others. At each interval one node gets
 SIGKILL (the leader at least every other time) and is restarted; only one is down at a time. The checks: every
 acknowledged write took effect exactly once, in an order that respects real time; no value appears that was never sent;
@@ -39,8 +39,8 @@ Examples:
 
 /// Run three nodes, kill them under load, and check that no write is lost or applied twice.
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = DEMO_HELP)]
+pub(crate) struct DemoArgs {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
@@ -51,7 +51,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     clients: u16,
     /// Interval between kills; a kill waits until the previously killed node has caught up
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse_positive)]
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse_positive_duration)]
     kill_every: Duration,
     /// Empty directory for the nodes' data and logs, always kept. Default: a temporary one, kept only if a check fails
     #[arg(long, value_name = "DIR")]
@@ -64,11 +64,11 @@ pub(crate) struct Args {
     history: Option<PathBuf>,
 }
 
-impl Args {
-    fn validate(&self) -> Result<(), Failure> {
+impl DemoArgs {
+    fn validate(&self) -> Result<(), CliFailure> {
         let load = Duration::from_secs(self.seconds);
         if self.kill_every >= load {
-            return Err(Failure::usage(format!(
+            return Err(CliFailure::usage(format!(
                 "--kill-every {:?} leaves no time for a kill within --seconds {}: choose a shorter interval",
                 self.kill_every, self.seconds
             )));
@@ -78,25 +78,25 @@ impl Args {
 }
 
 /// Runs the demo, prints the report, and keeps the data on failure.
-pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> Outcome {
     args.validate()?;
-    let stop_signal = signals::stop_signal_future().map_err(|error| Failure::not_done(chain(&error)))?;
+    let stop_signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
     let directory = RunDirectory::new(args.dir.as_deref(), "raftmap-demo-")?;
-    let ledger = open_ledger(args.history.as_deref())?;
-    let report = Report {
+    let ledger = open_history_ledger(args.history.as_deref())?;
+    let report = TortureReport {
         seed: args.seed.unwrap_or_else(random_seed),
         nodes: args.nodes,
         clients: args.clients.into(),
         fault_kinds: [FaultKind::Kill].into(),
-        ..Report::default()
+        ..TortureReport::default()
     };
     let load = Duration::from_secs(args.seconds);
     let (dir, kill_every) = (directory.path().to_owned(), Some(args.kill_every));
-    let parameters = RunParameters { dir, load, kill_every, ledger: None };
+    let parameters = TortureParameters { dir, load, kill_every, ledger: None };
     // The demo has no graceful stop: a signal ends it at once, without checks.
     let (_never, stop) = watch::channel(None);
     let mut torture = TortureRun::new(report, parameters, ledger, stop);
-    let limit = load + OVERTIME_MAX;
+    let limit = load + DEMO_OVERTIME_MAX;
     let cut_off = tokio::select! {
         done = tokio::time::timeout(limit, torture.run()) => done.is_err().then(|| format!("cut off after {limit:?}")),
         signal = stop_signal => Some(format!("stopped by {signal}")),
@@ -108,34 +108,36 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     summary.0.kept = directory.keep_or_delete(summary.passed());
     signals::exit_on_stop_signal();
     style.print(|| summary.to_string(), || summary.json())?;
-    Ok(if summary.passed() { Exit::Done } else { Exit::No })
+    Ok(if summary.passed() { CliExitCode::Done } else { CliExitCode::No })
 }
 
 /// Opens the ledger, if requested: a new file, or an existing device or pipe.
-fn open_ledger(path: Option<&Path>) -> Result<(Ledger, LedgerThread), Failure> {
+fn open_history_ledger(path: Option<&Path>) -> Result<(HistoryLedger, HistoryLedgerThread), CliFailure> {
     let Some(path) = path else { return Ok(Default::default()) };
     if path.is_file() {
         let message =
             format!("--history {} exists: name a new file, a history is never overwritten", path.display());
-        return Err(Failure::usage(message));
+        return Err(CliFailure::usage(message));
     }
-    let made: io::Result<_> = File::create(path).and_then(Ledger::in_file);
-    made.map_err(|error| Failure::usage(format!("cannot write the history to {}: {error}", path.display())))
+    let made: io::Result<_> = File::create(path).and_then(HistoryLedger::in_file);
+    made.map_err(|error| {
+        CliFailure::usage(format!("cannot write the history to {}: {error}", path.display()))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn args(seconds: u64, kill_every: Duration) -> Args {
-        Args { nodes: 3, seconds, clients: 8, kill_every, dir: None, seed: None, history: None }
+    fn args(seconds: u64, kill_every: Duration) -> DemoArgs {
+        DemoArgs { nodes: 3, seconds, clients: 8, kill_every, dir: None, seed: None, history: None }
     }
 
     #[test]
     fn an_existing_history_file_is_refused_and_left_unchanged() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "kept").unwrap();
-        assert!(open_ledger(Some(file.path())).is_err());
+        assert!(open_history_ledger(Some(file.path())).is_err());
         assert_eq!(std::fs::read(file.path()).unwrap(), b"kept");
     }
 

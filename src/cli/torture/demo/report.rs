@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cli::torture::report::Report;
+use crate::cli::torture::report::TortureReport;
 
-pub(super) struct DemoSummary(pub(super) Report);
+pub(super) struct DemoSummary(pub(super) TortureReport);
 
 impl DemoSummary {
     /// Whether the run is clean and exercised enough to be conclusive.
@@ -47,7 +47,7 @@ impl DemoSummary {
 
     /// Values that were not measured are `null`.
     pub(super) fn json(&self) -> Value {
-        let Report { seed, nodes, clients, stats, kept, .. } = &self.0;
+        let TortureReport { seed, nodes, clients, stats, kept, .. } = &self.0;
         json!({
             "passed": self.passed(),
             "says_nothing": self.why_inconclusive(),
@@ -158,10 +158,10 @@ mod tests {
     use raftmap::check::{Budget, Checks};
 
     use super::*;
-    use crate::cli::torture::stats::RunStats;
+    use crate::cli::torture::stats::TortureStats;
 
     fn passing_summary() -> DemoSummary {
-        let stats = RunStats {
+        let stats = TortureStats {
             load: Duration::from_secs(2),
             acknowledged_writes: 3,
             unknown: 1,
@@ -172,9 +172,9 @@ mod tests {
             failovers: vec![Duration::from_millis(400)],
             replicas_equal: Some(true),
             checks: Checks { answers: Budget { checks: 1_999, unknown: 1 }, ..Checks::default() },
-            ..RunStats::default()
+            ..TortureStats::default()
         };
-        DemoSummary(Report { seed: 7, stats, complete: true, ..Report::default() })
+        DemoSummary(TortureReport { seed: 7, stats, complete: true, ..TortureReport::default() })
     }
 
     #[test]
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn any_single_failed_check_fails_the_demo() {
         assert!(passing_summary().passed(), "{}", passing_summary());
-        let failing: [fn(&mut Report); 11] = [
+        let failing: [fn(&mut TortureReport); 11] = [
             |report| report.complete = false,
             |report| report.stats.leaders_killed = 0,
             |report| report.stats.acknowledged_writes = 0,

@@ -12,22 +12,22 @@ use raftmap::storage::table::{TableName, cover};
 use tokio::time::{Instant, sleep};
 
 use super::{FaultInjector, FaultStep};
-use crate::cli::random::Random;
+use crate::cli::random::SeededRandom;
 use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
 use crate::cli::torture::plan::PlannedFault;
-use crate::cli::torture::settings::SETTLE_TIMEOUT;
+use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
 
 /// The interval of checks whether the damage is repaired.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most consecutive bytes that are flipped.
 const FLIPPED_BYTES_MAX: u64 = 8;
 /// So many bytes at a table's end belong to its footer, which a start reads.
-const FOOTER_BYTES: u64 = 32;
+const TABLE_FOOTER_BYTES: u64 = 32;
 
 /// A damaged table.
 #[derive(Debug)]
-pub(super) struct Damage {
+pub(super) struct InjectedDamage {
     node: u64,
     variant: FaultVariant,
     table: DamagedTable,
@@ -53,7 +53,7 @@ impl DamagedTable {
     fn damage_random_table(
         dir: &Path,
         may_hit_footer: bool,
-        random: &mut Random,
+        random: &mut SeededRandom,
     ) -> io::Result<Option<Self>> {
         let tables = current_tables(dir);
         // The oldest table has most of the bytes, and the others do not last.
@@ -65,7 +65,8 @@ impl DamagedTable {
             opened => opened?,
         };
         let length = file.metadata()?.len();
-        let reach = if may_hit_footer && random.below(3) == 0 { FOOTER_BYTES.min(length) } else { length };
+        let reach =
+            if may_hit_footer && random.below(3) == 0 { TABLE_FOOTER_BYTES.min(length) } else { length };
         let offset = length - reach + random.below(reach);
         let mut bytes = vec![0; (1 + random.below(FLIPPED_BYTES_MAX)).min(length - offset) as usize];
         file.read_exact_at(&mut bytes, offset)?;
@@ -136,7 +137,7 @@ impl FaultInjector<'_> {
             self.kill(&[node]).await?;
         }
         // The seed has determined the fault's time.
-        let mut random = Random::new(fault.at.as_micros() as u64);
+        let mut random = SeededRandom::new(fault.at.as_micros() as u64);
         let log_bytes_before = self.nodes.log_bytes(node);
         let flipped = DamagedTable::damage_random_table(&self.nodes.directory(node), is_stopped, &mut random);
         self.start(&[node])?;
@@ -147,9 +148,16 @@ impl FaultInjector<'_> {
         self.shared.print_event(&format!("damaged {} of node {node} at byte {}", table.name, table.offset));
         self.stats.tables.damaged += 1;
         let since = Instant::now();
-        self.damage =
-            Some(Damage { node, variant, table, log_bytes_before, since, is_found: false, wanted: None });
-        self.schedule(since + POLL_INTERVAL, FaultStep::CheckRepaired);
+        self.damage = Some(InjectedDamage {
+            node,
+            variant,
+            table,
+            log_bytes_before,
+            since,
+            is_found: false,
+            wanted: None,
+        });
+        self.schedule(since + REPAIR_POLL_INTERVAL, FaultStep::CheckRepaired);
         Ok(())
     }
 
@@ -157,7 +165,7 @@ impl FaultInjector<'_> {
     pub(super) async fn check_repaired(&mut self) {
         let Some(mut damage) = self.damage.take() else { return };
         let is_over = damage.table.is_gone() && self.has_caught_up(&mut damage).await;
-        let Damage { node, variant, log_bytes_before, since, .. } = damage;
+        let InjectedDamage { node, variant, log_bytes_before, since, .. } = damage;
         if !damage.is_found
             && self.nodes.has_logged_since(node, log_bytes_before, &damage.table.name.to_string())
         {
@@ -166,7 +174,7 @@ impl FaultInjector<'_> {
         }
         if !is_over {
             self.damage = Some(damage);
-            return self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::CheckRepaired);
+            return self.schedule(Instant::now() + REPAIR_POLL_INTERVAL, FaultStep::CheckRepaired);
         }
         self.active.remove(&FaultKind::Damage);
         if damage.is_found {
@@ -179,7 +187,7 @@ impl FaultInjector<'_> {
     }
 
     /// Whether the node votes with its present data directory, and applies entries.
-    async fn has_caught_up(&self, damage: &mut Damage) -> bool {
+    async fn has_caught_up(&self, damage: &mut InjectedDamage) -> bool {
         let statuses = self.nodes.statuses().await;
         let committed = raftmap::status::leader(statuses.values()).map(|leader| leader.committed.0);
         damage.wanted = damage.wanted.or(committed);
@@ -197,16 +205,17 @@ impl FaultInjector<'_> {
     /// # Errors
     /// It is not repaired in time, or a node exited unexpectedly.
     pub(super) async fn await_repaired(&mut self) -> Result<(), Problem> {
-        let until = Instant::now() + SETTLE_TIMEOUT;
-        while let Some(Damage { node, table: DamagedTable { name, offset, .. }, is_found, .. }) = &self.damage
+        let until = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
+        while let Some(InjectedDamage { node, table: DamagedTable { name, offset, .. }, is_found, .. }) =
+            &self.damage
         {
             if Instant::now() > until {
                 let what = if *is_found { "repaired" } else { "found" };
                 return Err(format!(
-                    "node {node} has not {what} the damage at byte {offset} of {name}, {SETTLE_TIMEOUT:?} after healing"
+                    "node {node} has not {what} the damage at byte {offset} of {name}, {CLUSTER_SETTLE_TIMEOUT:?} after healing"
                 ));
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(REPAIR_POLL_INTERVAL).await;
             self.check_exits()?;
             self.check_repaired().await;
         }
@@ -221,13 +230,16 @@ mod tests {
     #[test]
     fn damage_hits_only_current_tables_and_a_replaced_file_counts_as_gone() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(DamagedTable::damage_random_table(dir.path(), true, &mut Random::new(0)).unwrap().is_none());
+        assert!(
+            DamagedTable::damage_random_table(dir.path(), true, &mut SeededRandom::new(0)).unwrap().is_none()
+        );
         let names = [(0, 9), (9, 12), (0, 4), (4, 9)].map(|(after, through)| TableName { after, through });
         let write = |name: &TableName| fs::write(dir.path().join(name.to_string()), [0; 100]).unwrap();
         for seed in 0..50 {
             names.iter().for_each(write);
-            let flipped =
-                DamagedTable::damage_random_table(dir.path(), true, &mut Random::new(seed)).unwrap().unwrap();
+            let flipped = DamagedTable::damage_random_table(dir.path(), true, &mut SeededRandom::new(seed))
+                .unwrap()
+                .unwrap();
             assert!(names[..2].contains(&flipped.name) && !flipped.is_gone(), "{flipped:?}");
             let bytes = fs::read(&flipped.path).unwrap();
             assert!(bytes.len() == 100 && bytes[flipped.offset as usize] != 0, "{flipped:?}");

@@ -9,26 +9,26 @@ use raftmap::net::relay::{Counts, Weather};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use self::damage::Damage;
+use self::damage::InjectedDamage;
 use self::periodic_kills::KilledNode;
-use self::rebuild::Rebuild;
+use self::rebuild::MemberRebuild;
 use super::catalogue::{FaultKind, FaultVariant};
-use super::clients::SharedState;
-use super::cluster::nodes::{Nodes, leader_of};
-use super::network::Network;
+use super::clients::TortureSharedState;
+use super::cluster::nodes::{NodeProcesses, leader_of};
+use super::network::FaultyNetwork;
 use super::plan::PlannedFault;
-use super::settings::{BALLAST_FILE, DISK_QUOTA, DISK_QUOTA_LARGE, NO_SPACE_EXIT};
-use super::stats::{LeaderKill, Problem, RunStats};
+use super::settings::{DISK_FILLER_FILE, DISK_QUOTA, LARGE_MAP_DISK_QUOTA, NO_SPACE_EXIT_CODE};
+use super::stats::{LeaderKill, Problem, TortureStats};
 use crate::cli::terminal::signals::Signal;
 
 /// The interval of checks for nodes that exited unexpectedly.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const FAULT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The retry interval of a fault that waits for an earlier one to end.
-const POSTPONE_DELAY: Duration = Duration::from_millis(100);
+const FAULT_POSTPONE_DELAY: Duration = Duration::from_millis(100);
 
 /// The interval of checks whether a node to be killed during recovery has locked its data directory.
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const DIRECTORY_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Attempts to find the leader, as nodes may be busy, paused or down.
 const LEADER_QUERIES_MAX: usize = 3;
@@ -40,10 +40,10 @@ const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Executes the fault plan against the cluster.
 pub(crate) struct FaultInjector<'a> {
-    pub(crate) nodes: &'a mut Nodes,
-    pub(crate) network: &'a mut Network,
-    pub(crate) shared: &'a SharedState,
-    pub(crate) stats: &'a mut RunStats,
+    pub(crate) nodes: &'a mut NodeProcesses,
+    pub(crate) network: &'a mut FaultyNetwork,
+    pub(crate) shared: &'a TortureSharedState,
+    pub(crate) stats: &'a mut TortureStats,
     /// The cycle's beginning.
     begun: Instant,
     /// Scheduled steps, ordered by time and then by insertion.
@@ -62,9 +62,9 @@ pub(crate) struct FaultInjector<'a> {
     /// When the current pause (SIGSTOP) began.
     paused_since: Option<Instant>,
     /// The member that lost its data directory and is not a voter again yet.
-    rebuild: Option<Rebuild>,
+    rebuild: Option<MemberRebuild>,
     /// The table that is damaged and not replaced yet.
-    damage: Option<Damage>,
+    damage: Option<InjectedDamage>,
     /// The active fault kinds. One fault per kind runs at a time, because healing one would also heal the other.
     active: BTreeSet<FaultKind>,
 }
@@ -76,8 +76,8 @@ enum FaultStep {
     Continue(Vec<u64>),
     Reconnect,
     FreeDisks(Vec<u64>),
-    AwaitRecovery(RecoveryKills),
-    EndRecovery(RecoveryKills),
+    AwaitRecovery(KillsDuringRecovery),
+    EndRecovery(KillsDuringRecovery),
     RestartKilled(KilledNode),
     CheckRebuilt,
     CheckRepaired,
@@ -86,7 +86,7 @@ enum FaultStep {
 
 /// A node that is killed repeatedly during its recovery.
 #[derive(Debug)]
-struct RecoveryKills {
+struct KillsDuringRecovery {
     node: u64,
     /// How long each remaining start runs after locking the data directory, in reverse order.
     uptimes: Vec<Duration>,
@@ -101,10 +101,10 @@ async fn sleep_unless_stopped(stop: &mut watch::Receiver<Option<&'static str>>, 
 
 impl<'a> FaultInjector<'a> {
     pub(crate) fn new(
-        nodes: &'a mut Nodes,
-        network: &'a mut Network,
-        shared: &'a SharedState,
-        stats: &'a mut RunStats,
+        nodes: &'a mut NodeProcesses,
+        network: &'a mut FaultyNetwork,
+        shared: &'a TortureSharedState,
+        stats: &'a mut TortureStats,
     ) -> Self {
         let (steps, full) = (BTreeMap::new(), BTreeSet::new());
         let begun = Instant::now();
@@ -183,7 +183,7 @@ impl<'a> FaultInjector<'a> {
     /// Fails if a node exited unexpectedly. Only a node that started on a full disk may exit.
     fn check_exits(&mut self) -> Result<(), Problem> {
         while let Some(ended) = self.nodes.take_unexpected_exit() {
-            if !(self.started_on_full_disk.contains(&ended.node) && ended.code == Some(NO_SPACE_EXIT)) {
+            if !(self.started_on_full_disk.contains(&ended.node) && ended.code == Some(NO_SPACE_EXIT_CODE)) {
                 self.crashed.insert(ended.node);
                 return Err(ended.message);
             }
@@ -230,7 +230,7 @@ impl<'a> FaultInjector<'a> {
                 Ok(())
             }
             FaultStep::CheckExits => {
-                self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::CheckExits);
+                self.schedule(Instant::now() + FAULT_POLL_INTERVAL, FaultStep::CheckExits);
                 Ok(())
             }
         }
@@ -277,7 +277,7 @@ impl<'a> FaultInjector<'a> {
                 self.begin_kills_in_recovery(fault).await
             }
             FaultKind::Kill => self.begin_kill(fault, leader, alone, end).await,
-            FaultKind::Stop => self.begin_stop(&fault, leader, end),
+            FaultKind::Stop => self.begin_sigstop(&fault, leader, end),
             FaultKind::Partition => {
                 self.begin_network_fault(&fault, leader, end);
                 Ok(())
@@ -293,18 +293,18 @@ impl<'a> FaultInjector<'a> {
     fn postpone(&mut self, fault: PlannedFault) {
         if fault.is_periodic_kill {
             let later = |((at, number), step)| match step {
-                FaultStep::Begin(_) => ((at + POSTPONE_DELAY, number), step),
+                FaultStep::Begin(_) => ((at + FAULT_POSTPONE_DELAY, number), step),
                 _ => ((at, number), step),
             };
             self.steps = std::mem::take(&mut self.steps).into_iter().map(later).collect();
         }
-        self.schedule(Instant::now() + POSTPONE_DELAY, FaultStep::Begin(fault));
+        self.schedule(Instant::now() + FAULT_POSTPONE_DELAY, FaultStep::Begin(fault));
     }
 
     async fn begin_kills_in_recovery(&mut self, fault: PlannedFault) -> Result<(), Problem> {
         let node = fault.order.first().copied().unwrap_or_default();
         self.kill(&[node]).await?;
-        self.restart_for_recovery_kill(RecoveryKills { node, uptimes: fault.uptimes, cut_short: false })
+        self.restart_for_recovery_kill(KillsDuringRecovery { node, uptimes: fault.uptimes, cut_short: false })
     }
 
     async fn begin_kill(
@@ -331,7 +331,12 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
-    fn begin_stop(&mut self, fault: &PlannedFault, leader: Option<u64>, end: Instant) -> Result<(), Problem> {
+    fn begin_sigstop(
+        &mut self,
+        fault: &PlannedFault,
+        leader: Option<u64>,
+        end: Instant,
+    ) -> Result<(), Problem> {
         let victims = fault.victims(leader);
         let mut stopped = 0;
         for id in &victims {
@@ -349,7 +354,7 @@ impl<'a> FaultInjector<'a> {
         // The fault counts once it has affected a datagram.
         self.network_fault = fault.variant.has_target(leader).then(|| (fault.variant, self.network.counts()));
         match fault.conditions == Weather::default() {
-            true => self.network.cut(fault.cuts(leader)),
+            true => self.network.cut_links(fault.cuts(leader)),
             false => self.network.set_conditions(fault.conditions),
         }
         self.schedule(end, FaultStep::Reconnect);
@@ -454,7 +459,7 @@ impl<'a> FaultInjector<'a> {
     }
 
     /// Restarts a node that is being killed during recovery. After the last start it stays up.
-    fn restart_for_recovery_kill(&mut self, recovering: RecoveryKills) -> Result<(), Problem> {
+    fn restart_for_recovery_kill(&mut self, recovering: KillsDuringRecovery) -> Result<(), Problem> {
         self.start(&[recovering.node])?;
         match recovering.uptimes.is_empty() {
             true => drop(self.active.remove(&FaultKind::Kill)),
@@ -465,17 +470,17 @@ impl<'a> FaultInjector<'a> {
 
     /// Schedules the kill, timed from when the node locks its data directory, which can be late on a busy machine. A node that
     /// refused a full disk has exited and is not waited for.
-    fn await_recovery(&mut self, mut recovering: RecoveryKills) {
+    fn await_recovery(&mut self, mut recovering: KillsDuringRecovery) {
         let now = Instant::now();
         if !self.nodes.holds_directory_lock(recovering.node) && self.nodes.is_running(recovering.node) {
-            return self.schedule(now + LOCK_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
+            return self.schedule(now + DIRECTORY_LOCK_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
         }
         let after = recovering.uptimes.pop().unwrap_or_default();
         self.schedule(now + after, FaultStep::EndRecovery(recovering));
     }
 
     /// Kills the node. The fault counts once a kill lands after the directory was locked and before the node listened.
-    async fn end_recovery(&mut self, mut recovering: RecoveryKills) -> Result<(), Problem> {
+    async fn end_recovery(&mut self, mut recovering: KillsDuringRecovery) -> Result<(), Problem> {
         let node = recovering.node;
         if self.nodes.is_running(node) {
             self.kill(&[node]).await?;
@@ -508,8 +513,8 @@ impl<'a> FaultInjector<'a> {
 
     /// Puts a file into a node's directory that takes up all of its quota.
     fn fill_disk(&mut self, id: u64) -> Result<(), Problem> {
-        let path = self.nodes.directory(id).join(BALLAST_FILE);
-        let quota = if self.nodes.have_memory_limits() { DISK_QUOTA_LARGE } else { DISK_QUOTA };
+        let path = self.nodes.directory(id).join(DISK_FILLER_FILE);
+        let quota = if self.nodes.have_memory_limits() { LARGE_MAP_DISK_QUOTA } else { DISK_QUOTA };
         let disk_fault = File::create(&path).and_then(|file| file.set_len(quota));
         disk_fault.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
         self.full.insert(id);
@@ -528,7 +533,7 @@ impl<'a> FaultInjector<'a> {
         }
         self.shared.set_large_values(false);
         for id in full {
-            let path = self.nodes.directory(id).join(BALLAST_FILE);
+            let path = self.nodes.directory(id).join(DISK_FILLER_FILE);
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(format!("cannot remove {}: {error}", path.display()));

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{FaultInjector, FaultStep, POLL_INTERVAL};
+use super::{FAULT_POLL_INTERVAL, FaultInjector, FaultStep};
 use crate::cli::torture::catalogue::FaultKind;
-use crate::cli::torture::settings::SETTLE_TIMEOUT;
+use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
 use raftmap::status::leader;
 
@@ -29,7 +29,7 @@ impl FaultInjector<'_> {
         self.shared.print_event(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
         let at = Instant::now();
         let killed = KilledNode { node, at, down, leaderless: led, started: None, wanted: None };
-        self.schedule(at + POLL_INTERVAL, FaultStep::RestartKilled(killed));
+        self.schedule(at + FAULT_POLL_INTERVAL, FaultStep::RestartKilled(killed));
     }
 
     /// Restarts the node when due, and allows the next kill once the node has caught up.
@@ -61,11 +61,13 @@ impl FaultInjector<'_> {
                 self.active.remove(&FaultKind::Kill);
                 return Ok(());
             }
-            if started.elapsed() > SETTLE_TIMEOUT {
-                return Err(format!("node {node} did not catch up within {SETTLE_TIMEOUT:?} of its restart"));
+            if started.elapsed() > CLUSTER_SETTLE_TIMEOUT {
+                return Err(format!(
+                    "node {node} did not catch up within {CLUSTER_SETTLE_TIMEOUT:?} of its restart"
+                ));
             }
         }
-        self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::RestartKilled(killed));
+        self.schedule(Instant::now() + FAULT_POLL_INTERVAL, FaultStep::RestartKilled(killed));
         Ok(())
     }
 }

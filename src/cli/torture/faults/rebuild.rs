@@ -14,15 +14,15 @@ use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::stats::Problem;
 
 /// The interval of checks whether the member is a voter again.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REBUILD_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The deadline of a `members` request.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
+const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a rebuild. It includes the ten seconds that the cluster waits for the lost data directory to return.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A member that restarted with an empty data directory.
 #[derive(Clone, Debug)]
-pub(super) struct Rebuild {
+pub(super) struct MemberRebuild {
     node: u64,
     variant: FaultVariant,
     since: Instant,
@@ -30,7 +30,7 @@ pub(super) struct Rebuild {
     before: Members,
 }
 
-impl Rebuild {
+impl MemberRebuild {
     /// Whether a new incarnation of this node is a voter, and no membership change is in progress.
     fn is_done(&self, now: &Members) -> bool {
         let disk = |members: &Members| members.get(self.node).and_then(|member| member.disk);
@@ -83,8 +83,8 @@ impl FaultInjector<'_> {
         let told = self.network.readdress_restarted_node(self.nodes, node).await;
         told.map_err(|error| format!("cannot tell node {node} where the others are: {error}"))?;
         self.start(&[node])?;
-        self.rebuild = Some(Rebuild { node, variant, since: Instant::now(), before });
-        self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::CheckRebuilt);
+        self.rebuild = Some(MemberRebuild { node, variant, since: Instant::now(), before });
+        self.schedule(Instant::now() + REBUILD_POLL_INTERVAL, FaultStep::CheckRebuilt);
         Ok(())
     }
 
@@ -94,7 +94,7 @@ impl FaultInjector<'_> {
     /// Never fails: `await_filled` enforces the timeout.
     pub(super) async fn check_rebuilt(&mut self) -> Result<(), Problem> {
         let Some(rebuild) = self.rebuild.clone() else { return Ok(()) };
-        let Rebuild { node, variant, since, .. } = rebuild;
+        let MemberRebuild { node, variant, since, .. } = rebuild;
         if self.members().await.is_some_and(|members| rebuild.is_done(&members)) {
             self.shared
                 .print_event(&format!("node {node} votes again after {} ms", since.elapsed().as_millis()));
@@ -102,7 +102,7 @@ impl FaultInjector<'_> {
             self.active.remove(&variant.kind());
             self.count_fault(variant);
         } else {
-            self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::CheckRebuilt);
+            self.schedule(Instant::now() + REBUILD_POLL_INTERVAL, FaultStep::CheckRebuilt);
         }
         Ok(())
     }
@@ -113,13 +113,13 @@ impl FaultInjector<'_> {
     /// The member is not a voter in time, or a node exited unexpectedly.
     pub(super) async fn await_rebuilt(&mut self) -> Result<(), Problem> {
         let until = Instant::now() + REBUILD_TIMEOUT;
-        while let Some(Rebuild { node, .. }) = self.rebuild {
+        while let Some(MemberRebuild { node, .. }) = self.rebuild {
             if Instant::now() > until {
                 return Err(format!(
                     "node {node} lost its data directory, and is still not a voter {REBUILD_TIMEOUT:?} after healing"
                 ));
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(REBUILD_POLL_INTERVAL).await;
             self.check_exits()?;
             self.check_rebuilt().await?;
         }
@@ -129,6 +129,6 @@ impl FaultInjector<'_> {
     /// The membership according to the leader.
     pub(super) async fn members(&self) -> Option<Members> {
         let clerk = Clerk::connect(&self.nodes.addresses(), &ConnectOptions::default()).ok()?;
-        clerk.with_deadline(MEMBERS_TIMEOUT).members().await.ok()
+        clerk.with_deadline(MEMBER_LIST_TIMEOUT).members().await.ok()
     }
 }

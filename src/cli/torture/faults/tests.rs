@@ -10,18 +10,18 @@ use super::*;
 /// Three nodes that are not running yet, and the other parts of a [`FaultInjector`].
 struct Fixture {
     dir: tempfile::TempDir,
-    nodes: Nodes,
-    network: Network,
-    shared: Arc<SharedState>,
-    stats: RunStats,
+    nodes: NodeProcesses,
+    network: FaultyNetwork,
+    shared: Arc<TortureSharedState>,
+    stats: TortureStats,
 }
 
 impl Fixture {
     async fn new() -> Self {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let mut nodes = Nodes::new(dir.path(), 3).expect("ports");
-        let network = Network::with_relays(&mut nodes, 1).await.expect("relays");
-        Self { dir, nodes, network, shared: SharedState::new(), stats: RunStats::default() }
+        let mut nodes = NodeProcesses::new(dir.path(), 3).expect("ports");
+        let network = FaultyNetwork::with_relays(&mut nodes, 1).await.expect("relays");
+        Self { dir, nodes, network, shared: TortureSharedState::new(), stats: TortureStats::default() }
     }
 
     fn faults(&mut self) -> FaultInjector<'_> {
@@ -55,7 +55,7 @@ async fn a_fault_on_several_nodes_counts_only_if_all_its_victims_were_running() 
             faults.start(running).expect("started");
             let (fault, end) = (fault(variant), Instant::now());
             match variant.kind() {
-                FaultKind::Stop => faults.begin_stop(&fault, Some(3), end).expect("signalled"),
+                FaultKind::Stop => faults.begin_sigstop(&fault, Some(3), end).expect("signalled"),
                 _ => faults.begin_kill(fault, Some(3), false, end).await.expect("killed"),
             }
             assert_eq!(faults.stats.count_of_variant(variant), counted, "{variant} of {running:?}");
@@ -85,7 +85,7 @@ async fn a_kill_in_recovery_counts_only_between_locking_the_directory_and_listen
         let mut faults = fixture.faults();
         let uptimes = vec![Duration::ZERO; 2];
         faults
-            .restart_for_recovery_kill(RecoveryKills { node: 1, uptimes, cut_short: false })
+            .restart_for_recovery_kill(KillsDuringRecovery { node: 1, uptimes, cut_short: false })
             .expect("started");
         for _ in 0..3 {
             let Some((_, FaultStep::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
@@ -113,7 +113,7 @@ async fn a_kill_in_recovery_counts_only_between_locking_the_directory_and_listen
 }
 
 /// Writes node 1's lock file, as a recovering node does.
-fn fake_directory_lock(nodes: &Nodes, dir: &Path) {
+fn fake_directory_lock(nodes: &NodeProcesses, dir: &Path) {
     let process = nodes.pid(1).expect("it runs");
     fs::create_dir_all(dir.join("node-1")).expect("made");
     fs::write(dir.join("node-1/LOCK"), format!("{process}\n")).expect("written");
@@ -130,7 +130,7 @@ async fn postponing_a_periodic_kill_delays_the_later_kills_equally() {
     faults.schedule(at, FaultStep::Begin(kill.clone()));
     faults.postpone(kill);
     let times: Vec<Instant> = faults.steps.keys().map(|(at, _)| *at).collect();
-    assert!(times.len() == 2 && times[0] < at && times[1] == at + POSTPONE_DELAY, "{times:?}");
+    assert!(times.len() == 2 && times[0] < at && times[1] == at + FAULT_POSTPONE_DELAY, "{times:?}");
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn a_node_that_exited_unexpectedly_is_not_restarted() {
     let mut faults = fixture.faults();
     faults.start(&[1]).expect("started");
     while faults.check_exits().is_ok() {
-        sleep(POLL_INTERVAL).await;
+        sleep(FAULT_POLL_INTERVAL).await;
     }
     faults.start(&[1, 2]).expect("started");
     assert!(!faults.nodes.is_running(1) && faults.nodes.is_running(2));

@@ -10,24 +10,24 @@ use std::time::Duration;
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::{Clerk, ClusterUuid, ConnectOptions, NodeConfig, NodeOptions};
 
-pub(super) use self::runner::MistakeRunner;
-use self::runner::{error_context, remove, start};
+pub(super) use self::runner::OperatorMistakeRunner;
+use self::runner::{error_context, remove_directory, start_nodes};
 use super::catalogue::OperatorMistake;
-use super::cluster::nodes::{Nodes, PeerFlags};
+use super::cluster::nodes::{NodeProcesses, PeerFlags};
 use super::stats::Problem;
 
 mod runner;
 
 /// How long a mistake stays in place after taking effect. A rejected node dials several times in this period.
-const HOLD_TIME: Duration = Duration::from_secs(2);
+const MISTAKE_HOLD_TIME: Duration = Duration::from_secs(2);
 /// Longer than a node's 5 s wait before a majority bootstraps, or before it stops because its peers are of another cluster.
-const HOLD_TIME_LONG: Duration = Duration::from_secs(6);
+const MISTAKE_HOLD_TIME_LONG: Duration = Duration::from_secs(6);
 /// Written to the run's own cluster, before it is copied and after it has moved.
-const OWN_KEY: &str = "operator/own";
+const OWN_CLUSTER_MARKER_KEY: &str = "operator/own";
 /// Written to copies and other clusters only.
-const FOREIGN_KEY: &str = "operator/foreign";
+const FOREIGN_CLUSTER_MARKER_KEY: &str = "operator/foreign";
 
-impl MistakeRunner<'_> {
+impl OperatorMistakeRunner<'_> {
     /// Plays one mistake. `order` lists all nodes, the affected ones first.
     async fn play_script(&mut self, mistake: OperatorMistake, order: &[u64]) -> Result<(), Problem> {
         let (minority, majority) = (order.len() / 2, order.len() / 2 + 1);
@@ -51,7 +51,7 @@ impl MistakeRunner<'_> {
         self.kill(all).await?;
         self.unmount(majority).await?;
         self.nodes.set_peer_flags(majority, PeerFlags::Join);
-        for (nodes, hold) in [(majority, HOLD_TIME_LONG), (all, HOLD_TIME)] {
+        for (nodes, hold) in [(majority, MISTAKE_HOLD_TIME_LONG), (all, MISTAKE_HOLD_TIME)] {
             self.start(nodes)?;
             self.wait_until("the nodes listen", async |runner| {
                 nodes.iter().all(|id| runner.nodes.has_recovered(*id))
@@ -84,12 +84,12 @@ impl MistakeRunner<'_> {
                 .for_each(|(peer, at)| copies.set_peer_address(*id, peer, at));
         }
         self.start_extra_nodes(&mut copies, original).await?;
-        self.hold_undisturbed(HOLD_TIME).await?;
+        self.hold_undisturbed(MISTAKE_HOLD_TIME).await?;
         self.wait_until("the copy is refused", async |_| {
             original.iter().all(|id| copies.has_logged(*id, "runs twice"))
         })
         .await?;
-        stop_copies(copies).await
+        stop_copied_nodes(copies).await
     }
 
     /// A backup of all data directories is tried out at other addresses, and written to.
@@ -97,11 +97,14 @@ impl MistakeRunner<'_> {
         let mut copies = self.copy(all).await?;
         copies.set_peer_flags(all, self.peer_flags);
         self.start_extra_nodes(&mut copies, all).await?;
-        let clerk = clerk_of(&copies)?.with_deadline(HOLD_TIME);
+        let clerk = clerk_of(&copies)?.with_deadline(MISTAKE_HOLD_TIME);
         // Copies that have contacted their originals may refuse to serve, so the put may fail.
-        let (_served, held) = tokio::join!(clerk.put(FOREIGN_KEY, "copy"), self.hold_undisturbed(HOLD_TIME));
+        let (_served, held) = tokio::join!(
+            clerk.put(FOREIGN_CLUSTER_MARKER_KEY, "copy"),
+            self.hold_undisturbed(MISTAKE_HOLD_TIME)
+        );
         held?;
-        stop_copies(copies).await
+        stop_copied_nodes(copies).await
     }
 
     /// A plain `serve` with a new data directory runs under a member's id, at that member's address.
@@ -114,16 +117,16 @@ impl MistakeRunner<'_> {
             member.iter().all(|id| is_fenced(runner, id))
         })
         .await?;
-        self.hold_and_retry_init(HOLD_TIME).await?;
+        self.hold_and_retry_init(MISTAKE_HOLD_TIME).await?;
         self.wait_for_acknowledged_write().await
     }
 
     /// A minority boots with the volumes of another cluster that has the same node ids.
     async fn boot_with_foreign_volumes(&mut self, minority: &[u64]) -> Result<(), Problem> {
         let mut other = self.at_new_addresses()?;
-        start(&mut other, &self.nodes.ids())?;
+        start_nodes(&mut other, &self.nodes.ids())?;
         other.init(self.timeout).await.map_err(error_context("bootstrap another cluster"))?;
-        self.put(&clerk_of(&other)?, FOREIGN_KEY).await?;
+        self.put(&clerk_of(&other)?, FOREIGN_CLUSTER_MARKER_KEY).await?;
         let all_know = async |_: &mut Self| other.cluster_ids().await.len() == other.running_count();
         self.wait_until("the other cluster's members know its id", all_know).await?;
         other.kill_all().await;
@@ -139,7 +142,7 @@ impl MistakeRunner<'_> {
             minority.iter().all(|id| is_refused(runner, id))
         })
         .await?;
-        self.hold_and_retry_init(HOLD_TIME_LONG).await?;
+        self.hold_and_retry_init(MISTAKE_HOLD_TIME_LONG).await?;
         self.wait_for_acknowledged_write().await?;
         self.kill(minority).await?;
         match self.directory_contents(minority)? {
@@ -169,19 +172,19 @@ impl MistakeRunner<'_> {
         std::mem::swap(self.nodes, &mut moved);
         let written = async {
             self.restart(all).await?;
-            self.put(&self.clerk()?, OWN_KEY).await
+            self.put(&self.clerk()?, OWN_CLUSTER_MARKER_KEY).await
         };
         let written = written.await;
         let killed = self.kill(all).await;
         std::mem::swap(self.nodes, &mut moved);
         let value = killed.and(written)?;
         self.restart(all).await?;
-        self.check_value(&self.clerk()?, OWN_KEY, Some(&value)).await
+        self.check_value(&self.clerk()?, OWN_CLUSTER_MARKER_KEY, Some(&value)).await
     }
 
     /// `restore` is tried out on copies of all data directories, and its result is started elsewhere and written to.
     async fn run_trial_restore(&mut self, all: &[u64]) -> Result<(), Problem> {
-        let value = self.put(&self.clerk()?, OWN_KEY).await?;
+        let value = self.put(&self.clerk()?, OWN_CLUSTER_MARKER_KEY).await?;
         let copies = self.copy(all).await?;
         let sources: Vec<PathBuf> = all.iter().map(|id| copies.directory(*id)).collect();
         let mut trial = copies
@@ -202,10 +205,10 @@ impl MistakeRunner<'_> {
         self.start_extra_nodes(&mut trial, &[id]).await?;
         let clerk =
             Clerk::connect(&[address], &ConnectOptions::default()).map_err(error_context("connect"))?;
-        self.check_value(&clerk, OWN_KEY, Some(&value)).await?;
-        self.put(&clerk, FOREIGN_KEY).await?;
-        self.hold_undisturbed(HOLD_TIME).await?;
-        stop_copies(trial).await
+        self.check_value(&clerk, OWN_CLUSTER_MARKER_KEY, Some(&value)).await?;
+        self.put(&clerk, FOREIGN_CLUSTER_MARKER_KEY).await?;
+        self.hold_undisturbed(MISTAKE_HOLD_TIME).await?;
+        stop_copied_nodes(trial).await
     }
 
     /// A script replaces the disks of a majority, each as soon as `tolerates` is above 0.
@@ -216,7 +219,7 @@ impl MistakeRunner<'_> {
             };
             self.wait_until("the cluster tolerates another failure", may_fail).await?;
             self.kill(&[*id]).await?;
-            remove(&self.nodes.directory(*id))?;
+            remove_directory(&self.nodes.directory(*id))?;
             self.start(&[*id])?;
         }
         Ok(())
@@ -234,12 +237,12 @@ impl MistakeRunner<'_> {
 }
 
 /// A client that is given only these nodes' addresses.
-fn clerk_of(nodes: &Nodes) -> Result<Clerk, Problem> {
+fn clerk_of(nodes: &NodeProcesses) -> Result<Clerk, Problem> {
     Clerk::connect(&nodes.addresses(), &ConnectOptions::default()).map_err(error_context("connect"))
 }
 
 /// Kills the copies, and fails if contact with the originals made one of them exit or quarantine its log.
-async fn stop_copies(mut copies: Nodes) -> Result<(), Problem> {
+async fn stop_copied_nodes(mut copies: NodeProcesses) -> Result<(), Problem> {
     let ended = copies.take_unexpected_exit();
     copies.kill_all().await;
     match (ended, copies.ids().into_iter().find(|id| copies.directory(*id).join("damaged").exists())) {

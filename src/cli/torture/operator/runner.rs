@@ -12,30 +12,30 @@ use std::{fs, io};
 use raftmap::{Address, Clerk, ConnectOptions, MemberRole, Members};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::FOREIGN_KEY;
+use super::FOREIGN_CLUSTER_MARKER_KEY;
 use crate::cli::exit::chain;
 use crate::cli::terminal::signals::Signal;
 use crate::cli::torture::audit;
 use crate::cli::torture::catalogue::{FaultVariant, OperatorMistake};
-use crate::cli::torture::clients::SharedState;
-use crate::cli::torture::cluster::nodes::{Nodes, PeerFlags};
-use crate::cli::torture::stats::{Problem, RunStats};
+use crate::cli::torture::clients::TortureSharedState;
+use crate::cli::torture::cluster::nodes::{NodeProcesses, PeerFlags};
+use crate::cli::torture::stats::{Problem, TortureStats};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MISTAKE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The deadline of a `members` request.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
+const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for SIGSTOP to reach all threads of a process.
 const SIGSTOP_DELAY: Duration = Duration::from_millis(50);
 
 /// The cluster during one mistake.
-pub(crate) struct MistakeRunner<'a> {
-    pub(super) nodes: &'a mut Nodes,
-    pub(super) stats: &'a mut RunStats,
+pub(crate) struct OperatorMistakeRunner<'a> {
+    pub(super) nodes: &'a mut NodeProcesses,
+    pub(super) stats: &'a mut TortureStats,
     /// The members' usual command line.
     pub(super) peer_flags: PeerFlags,
     /// The timeout of each wait.
     pub(super) timeout: Duration,
-    shared: &'a SharedState,
+    shared: &'a TortureSharedState,
     /// Holds unmounted volumes, copies and other clusters. It is kept if the mistake fails.
     scratch_dir: PathBuf,
     /// Members whose own volume is not mounted.
@@ -44,11 +44,11 @@ pub(crate) struct MistakeRunner<'a> {
     foreign_nodes: Vec<u64>,
 }
 
-impl<'a> MistakeRunner<'a> {
+impl<'a> OperatorMistakeRunner<'a> {
     pub(crate) fn new(
-        nodes: &'a mut Nodes,
-        shared: &'a SharedState,
-        stats: &'a mut RunStats,
+        nodes: &'a mut NodeProcesses,
+        shared: &'a TortureSharedState,
+        stats: &'a mut TortureStats,
         peer_flags: PeerFlags,
         timeout: Duration,
     ) -> Self {
@@ -78,10 +78,10 @@ impl<'a> MistakeRunner<'a> {
         let played = self.play_script(mistake, order).await;
         played.and(self.revert().await)?;
         self.wait_until_serving().await?;
-        self.check_value(&self.clerk()?, FOREIGN_KEY, None).await?;
+        self.check_value(&self.clerk()?, FOREIGN_CLUSTER_MARKER_KEY, None).await?;
         *self.stats.fired.entry(FaultVariant::Operator(mistake)).or_default() += 1;
         self.shared.set_slow_mode(false);
-        remove(&self.scratch_dir)
+        remove_directory(&self.scratch_dir)
     }
 
     async fn revert(&mut self) -> Result<(), Problem> {
@@ -106,7 +106,7 @@ impl<'a> MistakeRunner<'a> {
 }
 
 /// Operator actions.
-impl MistakeRunner<'_> {
+impl OperatorMistakeRunner<'_> {
     pub(super) async fn kill(&mut self, ids: &[u64]) -> Result<(), Problem> {
         for id in ids {
             self.stats.processes_killed += u64::from(self.nodes.is_running(*id));
@@ -119,7 +119,7 @@ impl MistakeRunner<'_> {
     pub(super) fn start(&mut self, ids: &[u64]) -> Result<(), Problem> {
         let down: Vec<u64> = ids.iter().copied().filter(|id| !self.nodes.is_running(*id)).collect();
         self.stats.restarts += down.len() as u64;
-        start(self.nodes, &down)
+        start_nodes(self.nodes, &down)
     }
 
     /// Starts nodes that belong to another cluster, or will, in these members' places.
@@ -147,13 +147,13 @@ impl MistakeRunner<'_> {
     }
 
     /// Nodes with other addresses and data directories. They are killed when they are dropped.
-    pub(super) fn at_new_addresses(&self) -> Result<Nodes, Problem> {
+    pub(super) fn at_new_addresses(&self) -> Result<NodeProcesses, Problem> {
         self.nodes.at_new_addresses(&self.scratch_dir).map_err(error_context("find addresses"))
     }
 
     /// Returns nodes [`elsewhere`](Self::elsewhere), where `ids` have a copy of their member's data directory. The members are
     /// paused during the copy, as for a volume snapshot.
-    pub(super) async fn copy(&mut self, ids: &[u64]) -> Result<Nodes, Problem> {
+    pub(super) async fn copy(&mut self, ids: &[u64]) -> Result<NodeProcesses, Problem> {
         let (copies, nodes) = (self.at_new_addresses()?, &*self.nodes);
         let signal = |signal| ids.iter().try_for_each(|id| nodes.signal(*id, signal).map(drop));
         let frozen = signal(Signal::STOP);
@@ -166,8 +166,12 @@ impl MistakeRunner<'_> {
     }
 
     /// Starts extra nodes alongside the members, and waits until they listen.
-    pub(super) async fn start_extra_nodes(&mut self, others: &mut Nodes, ids: &[u64]) -> Result<(), Problem> {
-        start(others, ids)?;
+    pub(super) async fn start_extra_nodes(
+        &mut self,
+        others: &mut NodeProcesses,
+        ids: &[u64],
+    ) -> Result<(), Problem> {
+        start_nodes(others, ids)?;
         self.wait_until("the copies listen", async |_| ids.iter().all(|id| others.has_recovered(*id))).await
     }
 
@@ -191,12 +195,12 @@ impl MistakeRunner<'_> {
 
     /// The membership according to the leader.
     pub(super) async fn members(&self) -> Option<Members> {
-        self.clerk().ok()?.with_deadline(MEMBERS_TIMEOUT).members().await.ok()
+        self.clerk().ok()?.with_deadline(MEMBER_LIST_TIMEOUT).members().await.ok()
     }
 }
 
 /// Checks and waits.
-impl MistakeRunner<'_> {
+impl OperatorMistakeRunner<'_> {
     /// Fails if a member has exited or belongs to another cluster.
     async fn check_exits(&mut self) -> Result<(), Problem> {
         while let Some(ended) = self.nodes.take_unexpected_exit() {
@@ -219,7 +223,7 @@ impl MistakeRunner<'_> {
             if Instant::now() >= end {
                 return Err(format!("timed out after {:?} waiting until {what}", self.timeout));
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(MISTAKE_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -308,11 +312,11 @@ pub(super) fn error_context<E: Error>(what: &str) -> impl Fn(E) -> Problem {
     move |error| format!("cannot {what}: {}", chain(&error))
 }
 
-pub(super) fn start(nodes: &mut Nodes, ids: &[u64]) -> Result<(), Problem> {
+pub(super) fn start_nodes(nodes: &mut NodeProcesses, ids: &[u64]) -> Result<(), Problem> {
     ids.iter().try_for_each(|id| nodes.start(*id)).map_err(error_context("start a node"))
 }
 
-pub(super) fn remove(dir: &Path) -> Result<(), Problem> {
+pub(super) fn remove_directory(dir: &Path) -> Result<(), Problem> {
     fs::remove_dir_all(dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))
 }
 

@@ -2,10 +2,10 @@
 
 use mlua::prelude::{Lua, LuaTable, LuaValue};
 
-use super::{DEPTH_MAX, JsonFailure, VALUE_STEPS, number};
-use crate::redis::scripts::budget::{STEP_BYTES, ScriptBudget};
+use super::{JSON_DEPTH_MAX, JsonFailure, SCRIPT_STEPS_PER_JSON_VALUE, number};
+use crate::redis::scripts::budget::{BYTES_PER_SCRIPT_STEP, ScriptBudget};
 
-enum Token {
+enum JsonToken {
     /// One of `{}[]:,`.
     Mark(u8),
     /// Any value but a table.
@@ -16,12 +16,12 @@ enum Token {
 }
 
 /// A table whose end has not been read yet, and the key of its next value.
-enum OpenTable {
+enum TableBeingDecoded {
     Array(LuaTable, usize),
     Object(LuaTable, LuaValue),
 }
 
-struct Decoder<'a> {
+struct LuaJsonDecoder<'a> {
     lua: &'a Lua,
     budget: &'a ScriptBudget,
     text: &'a [u8],
@@ -32,7 +32,7 @@ struct Decoder<'a> {
     at: usize,
 }
 
-pub(super) fn decode(
+pub(super) fn decode_json_to_lua(
     lua: &Lua,
     budget: &ScriptBudget,
     text: &[u8],
@@ -41,39 +41,39 @@ pub(super) fn decode(
     if text.get(..2).is_some_and(|first| first.contains(&0)) {
         return Err(JsonFailure::Invalid("JSON parser does not support UTF-16 or UTF-32".into()));
     }
-    budget.spend_steps(text.len() as u64 / STEP_BYTES)?;
+    budget.spend_steps(text.len() as u64 / BYTES_PER_SCRIPT_STEP)?;
     let takes_any_number = settings.raw_get("decode_invalid_numbers")?;
-    let mut decoder = Decoder { lua, budget, text, takes_any_number, start: 0, at: 0 };
-    let value = decoder.read_value(DEPTH_MAX.min(settings.raw_get("decode_max_depth")?))?;
+    let mut decoder = LuaJsonDecoder { lua, budget, text, takes_any_number, start: 0, at: 0 };
+    let value = decoder.read_value(JSON_DEPTH_MAX.min(settings.raw_get("decode_max_depth")?))?;
     match decoder.next_token()? {
-        Token::End => Ok(value),
+        JsonToken::End => Ok(value),
         other => Err(decoder.unexpected_token_error("the end", &other)),
     }
 }
 
-impl Decoder<'_> {
+impl LuaJsonDecoder<'_> {
     fn read_value(&mut self, depth_max: usize) -> Result<LuaValue, JsonFailure> {
         let (mut open, mut token) = (Vec::new(), self.next_token()?);
         loop {
             let mut value = match token {
-                Token::Value(value) => value,
-                Token::Mark(b'[' | b'{') if open.len() == depth_max => {
+                JsonToken::Value(value) => value,
+                JsonToken::Mark(b'[' | b'{') if open.len() == depth_max => {
                     let (depth, at) = (depth_max + 1, self.at);
                     let why = format!("Found too many nested data structures ({depth}) at character {at}");
                     return Err(JsonFailure::Invalid(why));
                 }
-                Token::Mark(bracket @ (b'[' | b'{')) => {
+                JsonToken::Mark(bracket @ (b'[' | b'{')) => {
                     match (bracket, self.lua.create_table()?, self.next_token()?) {
-                        (b'[', table, Token::Mark(b']')) | (b'{', table, Token::Mark(b'}')) => {
+                        (b'[', table, JsonToken::Mark(b']')) | (b'{', table, JsonToken::Mark(b'}')) => {
                             LuaValue::Table(table)
                         }
                         (b'[', table, first) => {
-                            open.push(OpenTable::Array(table, 1));
+                            open.push(TableBeingDecoded::Array(table, 1));
                             token = first;
                             continue;
                         }
                         (_, table, first) => {
-                            open.push(OpenTable::Object(table, self.read_object_key(first)?));
+                            open.push(TableBeingDecoded::Object(table, self.read_object_key(first)?));
                             token = self.next_token()?;
                             continue;
                         }
@@ -100,24 +100,24 @@ impl Decoder<'_> {
     /// Stores a value, and reads up to the table's next one. Returns the table if it has no more.
     fn store_and_read_separator(
         &mut self,
-        open: &mut OpenTable,
+        open: &mut TableBeingDecoded,
         value: LuaValue,
     ) -> Result<Option<LuaTable>, JsonFailure> {
-        self.budget.spend_steps(VALUE_STEPS)?;
+        self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
         match open {
-            OpenTable::Array(table, index) => {
+            TableBeingDecoded::Array(table, index) => {
                 table.raw_set(*index, value)?;
                 match self.next_token()? {
-                    Token::Mark(b']') => return Ok(Some(table.clone())),
-                    Token::Mark(b',') => *index += 1,
+                    JsonToken::Mark(b']') => return Ok(Some(table.clone())),
+                    JsonToken::Mark(b',') => *index += 1,
                     other => return Err(self.unexpected_token_error("comma or array end", &other)),
                 }
             }
-            OpenTable::Object(table, key) => {
+            TableBeingDecoded::Object(table, key) => {
                 table.raw_set(&*key, value)?;
                 match self.next_token()? {
-                    Token::Mark(b'}') => return Ok(Some(table.clone())),
-                    Token::Mark(b',') => {
+                    JsonToken::Mark(b'}') => return Ok(Some(table.clone())),
+                    JsonToken::Mark(b',') => {
                         *key = self.next_token().and_then(|token| self.read_object_key(token))?
                     }
                     other => return Err(self.unexpected_token_error("comma or object end", &other)),
@@ -128,39 +128,39 @@ impl Decoder<'_> {
     }
 
     /// Also reads the colon.
-    fn read_object_key(&mut self, token: Token) -> Result<LuaValue, JsonFailure> {
-        let Token::Value(key @ LuaValue::String(_)) = token else {
+    fn read_object_key(&mut self, token: JsonToken) -> Result<LuaValue, JsonFailure> {
+        let JsonToken::Value(key @ LuaValue::String(_)) = token else {
             return Err(self.unexpected_token_error("object key string", &token));
         };
         match self.next_token()? {
-            Token::Mark(b':') => Ok(key),
+            JsonToken::Mark(b':') => Ok(key),
             other => Err(self.unexpected_token_error("colon", &other)),
         }
     }
 
-    fn next_token(&mut self) -> Result<Token, JsonFailure> {
+    fn next_token(&mut self) -> Result<JsonToken, JsonFailure> {
         self.budget.spend_steps(1)?;
         self.at += self.text[self.at..].iter().take_while(|byte| b" \t\n\r".contains(byte)).count();
         self.start = self.at;
         let rest = &self.text[self.at..];
         let (token, length) = match rest {
-            [] | [0, ..] => (Token::End, 0),
-            [mark @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => (Token::Mark(*mark), 1),
+            [] | [0, ..] => (JsonToken::End, 0),
+            [mark @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => (JsonToken::Mark(*mark), 1),
             [b'"', ..] => return self.read_string(),
-            _ if rest.starts_with(b"true") => (Token::Value(LuaValue::Boolean(true)), 4),
-            _ if rest.starts_with(b"false") => (Token::Value(LuaValue::Boolean(false)), 5),
-            _ if rest.starts_with(b"null") => (Token::Value(LuaValue::NULL), 4),
+            _ if rest.starts_with(b"true") => (JsonToken::Value(LuaValue::Boolean(true)), 4),
+            _ if rest.starts_with(b"false") => (JsonToken::Value(LuaValue::Boolean(false)), 5),
+            _ if rest.starts_with(b"null") => (JsonToken::Value(LuaValue::NULL), 4),
             [first, ..] => {
                 let (is_usual, is_beyond) =
                     (matches!(first, b'-' | b'0'..=b'9'), number::is_non_json_number(rest));
                 match number::strtod(rest)
                     .filter(|_| if is_beyond { self.takes_any_number } else { is_usual })
                 {
-                    Some((number, length)) => (Token::Value(LuaValue::Number(number)), length),
+                    Some((number, length)) => (JsonToken::Value(LuaValue::Number(number)), length),
                     None if is_usual || is_beyond && self.takes_any_number => {
-                        (Token::Invalid("invalid number"), 0)
+                        (JsonToken::Invalid("invalid number"), 0)
                     }
-                    None => (Token::Invalid("invalid token"), 0),
+                    None => (JsonToken::Invalid("invalid token"), 0),
                 }
             }
         };
@@ -168,7 +168,7 @@ impl Decoder<'_> {
         Ok(token)
     }
 
-    fn read_string(&mut self) -> Result<Token, JsonFailure> {
+    fn read_string(&mut self) -> Result<JsonToken, JsonFailure> {
         let mut bytes = Vec::new();
         self.at += 1;
         let why = loop {
@@ -180,7 +180,7 @@ impl Decoder<'_> {
             let (character, length) = match &rest[plain..] {
                 [b'"', ..] => {
                     self.at += 1;
-                    return Ok(Token::Value(LuaValue::String(self.lua.create_string(bytes)?)));
+                    return Ok(JsonToken::Value(LuaValue::String(self.lua.create_string(bytes)?)));
                 }
                 [b'\\', own @ (b'"' | b'/' | b'\\'), ..] => (char::from(*own), 2),
                 [b'\\', b'b', ..] => ('\x08', 2),
@@ -199,23 +199,23 @@ impl Decoder<'_> {
             self.at += length;
         };
         self.start = self.at;
-        Ok(Token::Invalid(why))
+        Ok(JsonToken::Invalid(why))
     }
 
-    fn unexpected_token_error(&self, what: &str, found: &Token) -> JsonFailure {
+    fn unexpected_token_error(&self, what: &str, found: &JsonToken) -> JsonFailure {
         let found = match found {
-            Token::Mark(b'{') => "T_OBJ_BEGIN",
-            Token::Mark(b'}') => "T_OBJ_END",
-            Token::Mark(b'[') => "T_ARR_BEGIN",
-            Token::Mark(b']') => "T_ARR_END",
-            Token::Mark(b':') => "T_COLON",
-            Token::Mark(_) => "T_COMMA",
-            Token::Value(LuaValue::String(_)) => "T_STRING",
-            Token::Value(LuaValue::Number(_)) => "T_NUMBER",
-            Token::Value(LuaValue::Boolean(_)) => "T_BOOLEAN",
-            Token::Value(_) => "T_NULL",
-            Token::End => "T_END",
-            Token::Invalid(why) => why,
+            JsonToken::Mark(b'{') => "T_OBJ_BEGIN",
+            JsonToken::Mark(b'}') => "T_OBJ_END",
+            JsonToken::Mark(b'[') => "T_ARR_BEGIN",
+            JsonToken::Mark(b']') => "T_ARR_END",
+            JsonToken::Mark(b':') => "T_COLON",
+            JsonToken::Mark(_) => "T_COMMA",
+            JsonToken::Value(LuaValue::String(_)) => "T_STRING",
+            JsonToken::Value(LuaValue::Number(_)) => "T_NUMBER",
+            JsonToken::Value(LuaValue::Boolean(_)) => "T_BOOLEAN",
+            JsonToken::Value(_) => "T_NULL",
+            JsonToken::End => "T_END",
+            JsonToken::Invalid(why) => why,
         };
         JsonFailure::Invalid(format!("Expected {what} but found {found} at character {}", self.start + 1))
     }

@@ -2,12 +2,12 @@
 
 use mlua::prelude::{Lua, LuaFunction, LuaTable, LuaValue};
 
-use super::{DEPTH_MAX, JsonFailure, VALUE_STEPS, number};
-use crate::redis::scripts::budget::{STEP_BYTES, ScriptBudget};
-use crate::redis::scripts::sandbox::MEMORY_MAX;
+use super::{JSON_DEPTH_MAX, JsonFailure, SCRIPT_STEPS_PER_JSON_VALUE, number};
+use crate::redis::scripts::budget::{BYTES_PER_SCRIPT_STEP, ScriptBudget};
+use crate::redis::scripts::sandbox::LUA_MEMORY_BYTES_MAX;
 
 /// A table whose end has not been written yet.
-enum OpenTable {
+enum TableBeingEncoded {
     Array {
         table: LuaTable,
         written: usize,
@@ -20,7 +20,7 @@ enum OpenTable {
     },
 }
 
-struct Encoder<'a> {
+struct LuaJsonEncoder<'a> {
     budget: &'a ScriptBudget,
     settings: &'a LuaTable,
     /// Lua's `next`, which gives the keys of an object their order.
@@ -29,16 +29,16 @@ struct Encoder<'a> {
     text: Vec<u8>,
 }
 
-pub(super) fn encode(
+pub(super) fn encode_lua_as_json(
     lua: &Lua,
     budget: &ScriptBudget,
     value: LuaValue,
     settings: &LuaTable,
     next: &LuaFunction,
 ) -> Result<LuaValue, JsonFailure> {
-    let depth_max = DEPTH_MAX.min(settings.raw_get("encode_max_depth")?);
+    let depth_max = JSON_DEPTH_MAX.min(settings.raw_get("encode_max_depth")?);
     let digits = settings.raw_get("encode_number_precision")?;
-    let mut encoder = Encoder { budget, settings, next, digits, text: Vec::new() };
+    let mut encoder = LuaJsonEncoder { budget, settings, next, digits, text: Vec::new() };
     let (mut open, mut due) = (Vec::new(), Some(value));
     loop {
         match due {
@@ -58,17 +58,17 @@ pub(super) fn encode(
     }
 }
 
-impl Encoder<'_> {
+impl LuaJsonEncoder<'_> {
     /// Writes a value, but of a table only its bracket.
-    fn begin_value(&mut self, value: LuaValue) -> Result<Option<OpenTable>, JsonFailure> {
-        self.budget.spend_steps(VALUE_STEPS)?;
+    fn begin_value(&mut self, value: LuaValue) -> Result<Option<TableBeingEncoded>, JsonFailure> {
+        self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
         match value {
             LuaValue::Table(table) => {
                 let length = self.array_length(&table)?;
                 self.write(if length > 0 { b"[" } else { b"{" })?;
                 return Ok(Some(match length {
-                    0 => OpenTable::Object { table, key: LuaValue::Nil },
-                    _ => OpenTable::Array { table, written: 0, length },
+                    0 => TableBeingEncoded::Object { table, key: LuaValue::Nil },
+                    _ => TableBeingEncoded::Array { table, written: 0, length },
                 }));
             }
             LuaValue::String(text) => self.write_string(&text.as_bytes())?,
@@ -82,15 +82,17 @@ impl Encoder<'_> {
     }
 
     /// Writes what comes before the table's next value and returns that value, or else writes the table's end.
-    fn next_table_value(&mut self, open: &mut OpenTable) -> Result<Option<LuaValue>, JsonFailure> {
+    fn next_table_value(&mut self, open: &mut TableBeingEncoded) -> Result<Option<LuaValue>, JsonFailure> {
         match open {
-            OpenTable::Array { written, length, .. } if written == length => self.write(b"]").map(|()| None),
-            OpenTable::Array { table, written, .. } => {
+            TableBeingEncoded::Array { written, length, .. } if written == length => {
+                self.write(b"]").map(|()| None)
+            }
+            TableBeingEncoded::Array { table, written, .. } => {
                 self.write(if *written > 0 { b"," } else { b"" })?;
                 *written += 1;
                 Ok(Some(table.raw_get(*written)?))
             }
-            OpenTable::Object { table, key } => {
+            TableBeingEncoded::Object { table, key } => {
                 let (is_first, value) =
                     (key.is_nil(), self.next.call::<(LuaValue, LuaValue)>((&*table, &*key))?);
                 *key = value.0;
@@ -107,7 +109,7 @@ impl Encoder<'_> {
     fn array_length(&self, table: &LuaTable) -> Result<usize, JsonFailure> {
         let (mut length, mut items) = (0, 0_usize);
         for pair in table.pairs::<LuaValue, LuaValue>() {
-            self.budget.spend_steps(VALUE_STEPS / 2)?;
+            self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE / 2)?;
             match as_number(&pair?.0) {
                 Some(key) if key.fract() == 0.0 && (1.0..=f64::from(i32::MAX)).contains(&key) => {
                     (length, items) = (length.max(key as usize), items + 1);
@@ -128,7 +130,7 @@ impl Encoder<'_> {
     }
 
     fn write_key(&mut self, key: &LuaValue) -> Result<(), JsonFailure> {
-        self.budget.spend_steps(VALUE_STEPS)?;
+        self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
         if let LuaValue::String(text) = key {
             self.write_string(&text.as_bytes())?;
             return self.write(b":");
@@ -142,7 +144,7 @@ impl Encoder<'_> {
 
     fn write_number(&mut self, number: f64) -> Result<(), JsonFailure> {
         if number.is_finite() {
-            self.budget.spend_steps(VALUE_STEPS)?;
+            self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
             return self.write(number::format_like_printf_g(number, self.digits).as_bytes());
         }
         match self.settings.raw_get("encode_invalid_numbers")? {
@@ -155,7 +157,7 @@ impl Encoder<'_> {
     }
 
     fn write_string(&mut self, mut rest: &[u8]) -> Result<(), JsonFailure> {
-        self.budget.spend_steps(rest.len() as u64 / STEP_BYTES)?;
+        self.budget.spend_steps(rest.len() as u64 / BYTES_PER_SCRIPT_STEP)?;
         self.write(b"\"")?;
         while let Some(at) = rest.iter().position(|byte| matches!(byte, ..b' ' | b'"' | b'/' | b'\\' | 0x7f))
         {
@@ -178,7 +180,7 @@ impl Encoder<'_> {
 
     /// A table can hold one string many times, so the text may be far larger than the state.
     fn write(&mut self, bytes: &[u8]) -> Result<(), JsonFailure> {
-        if self.text.len() + bytes.len() > MEMORY_MAX {
+        if self.text.len() + bytes.len() > LUA_MEMORY_BYTES_MAX {
             return Err(JsonFailure::Invalid("not enough memory".into()));
         }
         self.text.extend_from_slice(bytes);

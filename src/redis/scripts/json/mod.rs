@@ -10,13 +10,13 @@ use std::sync::Arc;
 use mlua::IntoLuaMulti;
 use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaResult, LuaTable, LuaValue};
 
-use super::budget::{BudgetExceeded, ScriptBudget};
+use super::budget::{ScriptBudget, ScriptBudgetExceeded};
 use super::sandbox::{LuaModule, metered_function};
 
 /// The deepest nesting, whatever a script sets. Each level holds two of the 8,000 references that Rust can have into a state.
-const DEPTH_MAX: usize = 2_000;
+const JSON_DEPTH_MAX: usize = 2_000;
 /// What one value costs, besides its bytes.
-const VALUE_STEPS: u64 = 8;
+const SCRIPT_STEPS_PER_JSON_VALUE: u64 = 8;
 
 static LIBRARY: LuaModule = LuaModule::new("=cjson", include_str!("library.lua"));
 
@@ -32,8 +32,8 @@ impl From<mlua::Error> for JsonFailure {
     }
 }
 
-impl From<BudgetExceeded> for JsonFailure {
-    fn from(why: BudgetExceeded) -> Self {
+impl From<ScriptBudgetExceeded> for JsonFailure {
+    fn from(why: ScriptBudgetExceeded) -> Self {
         Self::Lua(why.into())
     }
 }
@@ -47,11 +47,11 @@ pub(super) fn load_cjson(lua: &Lua, budget: &Arc<ScriptBudget>, basics: LuaBuilt
         lua,
         budget,
         |lua, budget, (value, settings, next): (LuaValue, LuaTable, LuaFunction)| {
-            to_pcall_results(lua, encode::encode(lua, budget, value, &settings, &next))
+            to_pcall_results(lua, encode::encode_lua_as_json(lua, budget, value, &settings, &next))
         },
     )?;
     let decode = metered_function(lua, budget, |lua, budget, (text, settings): (mlua::String, LuaTable)| {
-        to_pcall_results(lua, decode::decode(lua, budget, &text.as_bytes(), &settings))
+        to_pcall_results(lua, decode::decode_json_to_lua(lua, budget, &text.as_bytes(), &settings))
     })?;
     let (error, next, select, tonumber, kind) = basics;
     LIBRARY.load(lua)?.call((encode, decode, LuaValue::NULL, error, next, select, tonumber, kind))

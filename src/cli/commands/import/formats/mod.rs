@@ -9,12 +9,12 @@ use raftmap::lines::pairs::{self, Pair, Pairs};
 use super::{csv, env, json, properties, unsupported};
 
 /// Bytes at the beginning of a file by which its format is guessed.
-pub(super) const HEAD_BYTES: u64 = 64 << 10;
+pub(super) const FORMAT_DETECTION_BYTES: u64 = 64 << 10;
 /// Maximum encoded size of a pair in any format: the largest value with every byte escaped as six, plus a margin.
-pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
+pub(super) const IMPORT_RECORD_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Format {
+pub(super) enum ImportFormat {
     /// One JSON object per line, as `raftmap export` prints
     Jsonl,
     /// A table with the columns key, value and optionally for_ms; separated by commas, semicolons, tabs or bars
@@ -33,17 +33,17 @@ pub(super) enum Format {
 
 /// What the user allows, or says about the file.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Options {
+pub(super) struct ImportOptions {
     /// Pairs may be missing.
     pub(super) partial: bool,
     /// etcd's leases, and Consul's flags and namespaces, may be dropped.
     pub(super) lossy: bool,
     /// An export of etcd may have no value at all.
     pub(super) empty_values: bool,
-    pub(super) layout: csv::TableLayout,
+    pub(super) layout: csv::CsvLayoutArgs,
 }
 
-impl Options {
+impl ImportOptions {
     /// etcd omits an empty value, so only a value elsewhere in an export tells it from a list of keys.
     pub(super) fn check_values(&self, has_only_keys: bool) -> Result<(), String> {
         if has_only_keys && !self.empty_values {
@@ -60,7 +60,7 @@ pub(super) type PairSink<'a> = &'a mut dyn FnMut(Pair) -> Result<(), String>;
 
 /// What is known at the end of a file.
 #[derive(Debug, Default)]
-pub(super) struct FileSummary {
+pub(super) struct ImportFileSummary {
     /// The number of lines, or of pairs in a JSON document.
     pub(super) lines: usize,
     /// The log index of the cluster that it was exported from; 0 if it has none.
@@ -69,7 +69,7 @@ pub(super) struct FileSummary {
     pub(super) notes: Vec<String>,
 }
 
-impl Format {
+impl ImportFormat {
     /// What [`Pair::line`] counts.
     pub(super) fn position_unit(self) -> &'static str {
         match self {
@@ -82,21 +82,25 @@ impl Format {
     pub(super) fn read(
         self,
         input: impl BufRead,
-        options: &Options,
+        options: &ImportOptions,
         sink: PairSink<'_>,
-    ) -> Result<FileSummary, String> {
+    ) -> Result<ImportFileSummary, String> {
         let lines = match self {
-            Self::Jsonl => return read_lines(input, options, sink),
+            Self::Jsonl => return read_json_lines(input, options, sink),
             Self::Csv => {
-                return csv::read(input, &options.layout, sink).map_err(|why| format!("as CSV: {why}"));
+                return csv::read_csv_pairs(input, &options.layout, sink)
+                    .map_err(|why| format!("as CSV: {why}"));
             }
             Self::Properties => {
-                return properties::read(input, sink).map_err(|why| format!("as Java properties: {why}"));
+                return properties::read_java_properties(input, sink)
+                    .map_err(|why| format!("as Java properties: {why}"));
             }
-            Self::Env => env::read(input, sink).map_err(|why| format!("as KEY=VALUE lines: {why}"))?,
-            Self::Json | Self::Etcd | Self::Consul => json::read(self, input, options, sink)?,
+            Self::Env => {
+                env::read_dotenv_pairs(input, sink).map_err(|why| format!("as KEY=VALUE lines: {why}"))?
+            }
+            Self::Json | Self::Etcd | Self::Consul => json::read_json_pairs(self, input, options, sink)?,
         };
-        Ok(FileSummary { lines, ..FileSummary::default() })
+        Ok(ImportFileSummary { lines, ..ImportFileSummary::default() })
     }
 
     /// The format of a file that starts with `head`: `given`, or else detected, with JSON lines as the default.
@@ -104,9 +108,12 @@ impl Format {
         // A variable's name may begin like a signature, as `REDIS00_HOST` does.
         let is_env = std::str::from_utf8(head).is_ok_and(|text| {
             !text.contains('\0')
-                && text.lines().next().is_some_and(|line| env::is_assignment(line) && !line.ends_with('='))
+                && text
+                    .lines()
+                    .next()
+                    .is_some_and(|line| env::is_dotenv_assignment(line) && !line.ends_with('='))
         });
-        match (unsupported::advice_by_content(head).filter(|_| !is_env), given) {
+        match (unsupported::import_advice_by_content(head).filter(|_| !is_env), given) {
             (Some(why), _) => Err(why),
             (None, Some(format)) => Ok(format),
             (None, None) => Ok(Self::detect(name, head)?),
@@ -131,30 +138,32 @@ impl Format {
                 .any(|field| members.starts_with(&format!("\"header\":{{\"{field}\"")));
         let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
         let first = first.unwrap_or_default();
-        let other = unsupported::advice_by_first_line(first);
-        Ok(match (text.chars().next(), unsupported::advice_by_file_name(name)) {
+        let other = unsupported::import_advice_by_first_line(first);
+        Ok(match (text.chars().next(), unsupported::import_advice_by_file_name(name)) {
             _ if ends(&[".csv", ".tsv"]) => Self::Csv,
             _ if ends(&[".jsonl", ".ndjson"]) || pairs::starts_like_export(head) => Self::Jsonl,
             (Some('{'), _) if is_etcd => Self::Etcd,
             (Some('{'), _) => Self::Json,
             (Some('['), _) if other.is_none() => Self::Consul,
-            (_, Some(why)) if !env::is_assignment(first) => return Err(why),
+            (_, Some(why)) if !env::is_dotenv_assignment(first) => return Err(why),
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
             _ if ends(&[".properties"]) => Self::Properties,
-            _ if env::looks_like_assignment(first) && !csv::has_sep_line_and_header(text) => Self::Env,
-            _ if csv::has_header(text) => Self::Csv,
-            _ if other.is_none() && csv::may_be_row(first) => Self::Csv,
+            _ if env::looks_like_dotenv_assignment(first) && !csv::has_csv_sep_line_and_header(text) => {
+                Self::Env
+            }
+            _ if csv::has_csv_header(text) => Self::Csv,
+            _ if other.is_none() && csv::may_be_csv_row(first) => Self::Csv,
             _ => other.map_or(Ok(Self::Jsonl), Err)?,
         })
     }
 }
 
-/// Reads the first bytes of `input`, for [`Format::of`].
-pub(super) fn read_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
+/// Reads the first bytes of `input`, for [`ImportFormat::of`].
+pub(super) fn read_file_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     // Stop after the first line of JSON lines, so that a slow pipe does not block detection.
-    while (head.len() as u64) < HEAD_BYTES && !pairs::starts_like_export(&head) {
-        if input.by_ref().take(HEAD_BYTES).read_until(b'\n', &mut head)? == 0 {
+    while (head.len() as u64) < FORMAT_DETECTION_BYTES && !pairs::starts_like_export(&head) {
+        if input.by_ref().take(FORMAT_DETECTION_BYTES).read_until(b'\n', &mut head)? == 0 {
             break;
         }
     }
@@ -162,12 +171,16 @@ pub(super) fn read_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
 }
 
 /// Whether JSON lines that start with `head` may be a list of etcd's keys. Only their end can tell.
-pub(super) fn may_have_only_keys(head: &[u8]) -> bool {
+pub(super) fn may_be_export_without_values(head: &[u8]) -> bool {
     let mut pairs = Pairs::new(head).lossy(true);
     !matches!(pairs.next(), Some(Ok(_))) || pairs.has_only_keys()
 }
 
-fn read_lines(input: impl BufRead, options: &Options, sink: PairSink<'_>) -> Result<FileSummary, String> {
+fn read_json_lines(
+    input: impl BufRead,
+    options: &ImportOptions,
+    sink: PairSink<'_>,
+) -> Result<ImportFileSummary, String> {
     let mut pairs = Pairs::new(input).partial(options.partial).lossy(options.lossy);
     for pair in &mut pairs {
         sink(pair.map_err(|error| error.to_string())?)?;
@@ -178,10 +191,10 @@ fn read_lines(input: impl BufRead, options: &Options, sink: PairSink<'_>) -> Res
             "has no last line that says how many pairs there are, so some may be missing; --partial takes it as it is".into()
         );
     }
-    Ok(FileSummary { lines: pairs.lines(), index: pairs.index(), notes: Vec::new() })
+    Ok(ImportFileSummary { lines: pairs.lines(), index: pairs.index(), notes: Vec::new() })
 }
 
-/// Fails once more than [`RECORD_BYTES_MAX`] bytes were read since `read` was reset to 0: the parser would buffer them all.
+/// Fails once more than [`IMPORT_RECORD_BYTES_MAX`] bytes were read since `read` was reset to 0: the parser would buffer them all.
 pub(super) struct BoundedReader<'a, R> {
     pub(super) input: R,
     pub(super) read: &'a Cell<usize>,
@@ -189,9 +202,9 @@ pub(super) struct BoundedReader<'a, R> {
 
 impl<R: Read> Read for BoundedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.read.get() > RECORD_BYTES_MAX {
+        if self.read.get() > IMPORT_RECORD_BYTES_MAX {
             return Err(io::Error::other(format!(
-                "a pair is longer than {RECORD_BYTES_MAX} bytes: is a quote not closed?"
+                "a pair is longer than {IMPORT_RECORD_BYTES_MAX} bytes: is a quote not closed?"
             )));
         }
         self.input.read(buffer).inspect(|length| self.read.set(self.read.get() + length))

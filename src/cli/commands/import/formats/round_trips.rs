@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use super::tests::read_pairs;
 use super::*;
 
-const SEEDS: u64 = 300;
+const ROUND_TRIP_SEEDS: u64 = 300;
 /// The characters that are special in some format, and some plain text.
-const TEXT_PIECES: &[&str] = &[
+const RANDOM_TEXT_PIECES: &[&str] = &[
     "a", "B", "n", "t", "0", "ö", "€", "😀", " ", "  ", "\t", "\n", "\r", "\r\n", "\"", "'", "`", "\\", "#",
     " #", "$", "${", "}", "{", "[", "=", ":", ",", ";", "|", "/", "-", "export ", "key", "\u{a0}",
     "\u{2028}",
@@ -21,9 +21,9 @@ const TEXT_PIECES: &[&str] = &[
 type Map = BTreeMap<String, String>;
 
 /// A linear congruential generator; its low bits are poor and are not used.
-struct Lcg(u64);
+struct LcgRandom(u64);
 
-impl Lcg {
+impl LcgRandom {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % bound
@@ -34,7 +34,7 @@ impl Lcg {
     }
 
     fn text(&mut self) -> String {
-        (0..self.below(7)).map(|_| self.pick(TEXT_PIECES)).collect()
+        (0..self.below(7)).map(|_| self.pick(RANDOM_TEXT_PIECES)).collect()
     }
 
     /// Some value is not empty, as etcd's format needs.
@@ -47,18 +47,18 @@ impl Lcg {
 }
 
 /// A file, and the map that it is meant to hold.
-struct GeneratedFile {
+struct GeneratedImportFile {
     name: &'static str,
     text: String,
-    options: Options,
+    options: ImportOptions,
     map: Map,
 }
 
-fn generated_file(name: &'static str, text: String, map: Map) -> GeneratedFile {
-    GeneratedFile { name, text, options: Options::default(), map }
+fn generated_file(name: &'static str, text: String, map: Map) -> GeneratedImportFile {
+    GeneratedImportFile { name, text, options: ImportOptions::default(), map }
 }
 
-fn json_lines(random: &mut Lcg) -> GeneratedFile {
+fn random_json_lines_file(random: &mut LcgRandom) -> GeneratedImportFile {
     let map = random.map();
     let lines = map.iter().map(|(key, value)| pairs::pair(key.as_bytes(), value.as_bytes(), 7, None));
     let lines: Vec<String> =
@@ -66,7 +66,7 @@ fn json_lines(random: &mut Lcg) -> GeneratedFile {
     generated_file("-", lines.join(random.pick(&["\n", "\r\n", "\n\n"])), map)
 }
 
-fn document(random: &mut Lcg, document: Value, map: Map) -> GeneratedFile {
+fn json_document_file(random: &mut LcgRandom, document: Value, map: Map) -> GeneratedImportFile {
     generated_file(
         "-",
         if random.below(2) == 0 { format!("{document}") } else { format!("{document:#}\n") },
@@ -74,28 +74,28 @@ fn document(random: &mut Lcg, document: Value, map: Map) -> GeneratedFile {
     )
 }
 
-fn object(random: &mut Lcg) -> GeneratedFile {
+fn random_json_object_file(random: &mut LcgRandom) -> GeneratedImportFile {
     let map = random.map();
-    document(random, json!(map), map)
+    json_document_file(random, json!(map), map)
 }
 
-fn etcd(random: &mut Lcg) -> GeneratedFile {
+fn random_etcd_file(random: &mut LcgRandom) -> GeneratedImportFile {
     let map = random.map();
     let pair = |(key, value): (&String, &String)| match value.as_str() {
         "" => json!({ "key": STANDARD.encode(key), "mod_revision": 2 }),
         value => json!({ "key": STANDARD.encode(key), "mod_revision": 2, "value": STANDARD.encode(value) }),
     };
     let pairs: Vec<Value> = map.iter().map(pair).collect();
-    document(random, json!({ "header": { "revision": 2 }, "kvs": pairs, "count": map.len() }), map)
+    json_document_file(random, json!({ "header": { "revision": 2 }, "kvs": pairs, "count": map.len() }), map)
 }
 
-fn consul(random: &mut Lcg) -> GeneratedFile {
+fn random_consul_file(random: &mut LcgRandom) -> GeneratedImportFile {
     let (map, namespace) = (random.map(), random.pick(&[None, Some("team")]));
     let pair = |(key, value)| json!({ "key": key, "flags": 0, "value": STANDARD.encode(value), "namespace": namespace });
-    document(random, map.iter().map(pair).collect(), map)
+    json_document_file(random, map.iter().map(pair).collect(), map)
 }
 
-fn table(random: &mut Lcg) -> GeneratedFile {
+fn random_csv_file(random: &mut LcgRandom) -> GeneratedImportFile {
     let (map, delimiter) = (random.map(), random.pick(&[",", ";", "\t", "|"]));
     let (line_end, quotes_all) = (random.pick(&["\n", "\r\n", "\r"]), random.below(3) == 0);
     let cell = |text: &str| {
@@ -110,7 +110,7 @@ fn table(random: &mut Lcg) -> GeneratedFile {
     let order: &[usize] = random.pick(&[&[0, 1][..], &[1, 0], &[2, 0, 1], &[0, 1, 3], &[3, 1, 2, 0]]);
     let row = |cells: [&str; 4]| order.iter().map(|at| cell(cells[*at])).collect::<Vec<_>>().join(delimiter);
     let number = |wanted| order.iter().position(|at| *at == wanted).map(|at| (at + 1).to_string());
-    let (mut rows, mut layout) = (Vec::new(), csv::TableLayout::default());
+    let (mut rows, mut layout) = (Vec::new(), csv::CsvLayoutArgs::default());
     if random.below(4) == 0 {
         rows.push(format!("sep={delimiter}"));
     }
@@ -130,11 +130,16 @@ fn table(random: &mut Lcg) -> GeneratedFile {
         rows.extend((random.below(8) == 0).then(String::new));
     }
     let text = rows.join(line_end) + random.pick(&["", line_end]);
-    GeneratedFile { name: "a.csv", text, options: Options { layout, ..Options::default() }, map }
+    GeneratedImportFile {
+        name: "a.csv",
+        text,
+        options: ImportOptions { layout, ..ImportOptions::default() },
+        map,
+    }
 }
 
 /// Leaves out a value that has no spelling on which the three readers agree.
-fn dot_env(random: &mut Lcg) -> GeneratedFile {
+fn random_dotenv_file(random: &mut LcgRandom) -> GeneratedImportFile {
     let (mut map, mut text, line_end) = (Map::new(), String::new(), random.pick(&["\n", "\r\n"]));
     for at in 0..10 {
         let (key, value) = (format!("{}{at}", random.pick(&["K", "log-", "a.b_", "export"])), random.text());
@@ -160,8 +165,9 @@ fn dot_env(random: &mut Lcg) -> GeneratedFile {
     generated_file(".env", text, map)
 }
 
-fn properties(random: &mut Lcg) -> GeneratedFile {
-    let value = |random: &mut Lcg| random.text().replace(['\\', '\r', '\n'], "").trim_start().to_owned();
+fn random_properties_file(random: &mut LcgRandom) -> GeneratedImportFile {
+    let value =
+        |random: &mut LcgRandom| random.text().replace(['\\', '\r', '\n'], "").trim_start().to_owned();
     let map: Map = (0..8).map(|at| (format!("db/url.{at}"), value(random))).collect();
     let line = |(key, value)| {
         format!("{key}{}{value}{}", random.pick(&["=", " = ", ": "]), random.pick(&["\n", "\r\n! c\n"]))
@@ -170,7 +176,7 @@ fn properties(random: &mut Lcg) -> GeneratedFile {
 }
 
 /// As an editor, PowerShell or `gzip` leaves it.
-fn encode_at_random(random: &mut Lcg, text: &str) -> Vec<u8> {
+fn encode_at_random(random: &mut LcgRandom, text: &str) -> Vec<u8> {
     let marked = format!("\u{feff}{text}");
     let bytes: Vec<u8> = match random.below(6) {
         0 => marked.into(),
@@ -189,13 +195,21 @@ fn encode_at_random(random: &mut Lcg, text: &str) -> Vec<u8> {
 #[test]
 fn random_maps_round_trip_through_each_import_format() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds =
-        number("RAFTMAP_SEED").map_or(0..number("RAFTMAP_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+    let seeds = number("RAFTMAP_SEED")
+        .map_or(0..number("RAFTMAP_SEEDS").unwrap_or(ROUND_TRIP_SEEDS), |seed| seed..seed + 1);
     assert!(!seeds.is_empty(), "no seed, no test");
     for seed in seeds {
-        let mut random = Lcg(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        for write in [json_lines, object, etcd, consul, table, dot_env, properties] {
-            let GeneratedFile { name, text, options, map } = write(&mut random);
+        let mut random = LcgRandom(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        for write in [
+            random_json_lines_file,
+            random_json_object_file,
+            random_etcd_file,
+            random_consul_file,
+            random_csv_file,
+            random_dotenv_file,
+            random_properties_file,
+        ] {
+            let GeneratedImportFile { name, text, options, map } = write(&mut random);
             let text_of = |bytes| String::from_utf8(bytes).unwrap();
             let bytes = encode_at_random(&mut random, &text);
             let found = std::panic::catch_unwind(|| {

@@ -2,18 +2,18 @@
 
 use super::*;
 use crate::cli::args::files;
-use crate::cli::commands::import::duplicates::DuplicateKeys;
+use crate::cli::commands::import::duplicates::DuplicateKeyDetector;
 
 /// Opens and reads a file as the command does. Also returns the notes.
 pub(super) fn read_pairs(
     name: &str,
     bytes: &[u8],
-    options: &Options,
+    options: &ImportOptions,
 ) -> Result<(Vec<Pair>, Vec<String>), String> {
     let open = || files::decompress_and_decode(io::Cursor::new(bytes.to_vec())).unwrap();
-    let given = options.layout.is_given().then_some(Format::Csv);
-    let format = Format::of(given, name.as_ref(), &read_head(open()).unwrap())?;
-    let (mut pairs, mut duplicates) = (Vec::new(), DuplicateKeys::default());
+    let given = options.layout.is_given().then_some(ImportFormat::Csv);
+    let format = ImportFormat::of(given, name.as_ref(), &read_file_head(open()).unwrap())?;
+    let (mut pairs, mut duplicates) = (Vec::new(), DuplicateKeyDetector::default());
     let end = format
         .read(open(), options, &mut |pair| duplicates.check(format, &pair).map(|()| pairs.push(pair)))?;
     pairs.retain(|pair| !duplicates.replaced.contains(&pair.line));
@@ -21,7 +21,7 @@ pub(super) fn read_pairs(
 }
 
 /// The pairs as `key=value`, joined by `|`.
-fn read(name: &str, text: impl AsRef<[u8]>, options: &Options) -> Result<String, String> {
+fn read(name: &str, text: impl AsRef<[u8]>, options: &ImportOptions) -> Result<String, String> {
     let describe = |Pair { key, value, ttl, .. }| {
         let ttl = ttl.map(|ttl| format!(" for {ttl:?}")).unwrap_or_default();
         format!("{}={}{ttl}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
@@ -30,19 +30,19 @@ fn read(name: &str, text: impl AsRef<[u8]>, options: &Options) -> Result<String,
 }
 
 fn notes(text: &str) -> String {
-    read_pairs("-", text.as_bytes(), &Options::default()).unwrap().1.join("|")
+    read_pairs("-", text.as_bytes(), &ImportOptions::default()).unwrap().1.join("|")
 }
 
 #[track_caller]
 fn assert_pairs(text: &str, expected: &str) {
     for text in [text.to_owned(), format!("\u{feff}{text}"), text.trim_end().to_owned()] {
-        assert_eq!(read("-", &text, &Options::default()).as_deref(), Ok(expected), "{text:?}");
+        assert_eq!(read("-", &text, &ImportOptions::default()).as_deref(), Ok(expected), "{text:?}");
     }
 }
 
 #[track_caller]
 fn assert_refused(name: &str, text: impl AsRef<[u8]>, message: &str) {
-    let why = read(name, text, &Options::default()).expect_err(message);
+    let why = read(name, text, &ImportOptions::default()).expect_err(message);
     assert!(why.contains(message), "{why}");
 }
 
@@ -78,8 +78,8 @@ fn extra_csv_columns_are_skipped_with_a_note() {
 fn column_flags_select_the_key_and_value_columns_of_a_csv_file() {
     let table = |columns: Option<(&str, &str)>, no_header, text| {
         let (key_column, value_column) = columns.map(|(key, value)| (key.into(), value.into())).unzip();
-        let layout = csv::TableLayout { key_column, value_column, no_header, delimiter: None };
-        read("-", text, &Options { layout, ..Options::default() }).unwrap_or_else(|why| why)
+        let layout = csv::CsvLayoutArgs { key_column, value_column, no_header, delimiter: None };
+        read("-", text, &ImportOptions { layout, ..ImportOptions::default() }).unwrap_or_else(|why| why)
     };
     assert_eq!(table(Some(("E-Mail", "role")), false, "id;role;e-mail;ttl\n1;admin;a@b;5\n"), "a@b=admin");
     assert_eq!(table(None, true, "a\t1\nb\t2,5\n"), "a=1|b=2,5");
@@ -192,7 +192,7 @@ fn an_env_line_on_which_dotenv_parsers_disagree_is_refused_with_advice_that_work
         let file = |line| format!("FIRST=1\n{line}\n");
         assert_refused("-", file(line), "line 2: ");
         assert_refused("-", file(line), message);
-        read("-", file(corrected), &Options::default()).expect(corrected);
+        read("-", file(corrected), &ImportOptions::default()).expect(corrected);
     }
     assert_refused(".env", b"A=1\n# gr\xf6\xdfe\n", "line 2: is not UTF-8");
     assert_refused(".env", b"\xff\xfeA\0=\0x\0\n\0B\0=\0\x3d\xd8", "line 2: is not UTF-8");
@@ -200,10 +200,11 @@ fn an_env_line_on_which_dotenv_parsers_disagree_is_refused_with_advice_that_work
 
 #[test]
 fn a_properties_file_is_read_by_java_rules_and_not_by_dotenv_rules() {
-    let found = read("a.properties", "! c\ncolor = #f00 # red\nname: \"x\" ${y}\n", &Options::default());
+    let found =
+        read("a.properties", "! c\ncolor = #f00 # red\nname: \"x\" ${y}\n", &ImportOptions::default());
     assert_eq!(found.as_deref(), Ok("color=#f00 # red|name=\"x\" ${y}"));
     let (pairs, notes) =
-        read_pairs("a.properties", b"a\\=b=C\\:\\\\My\\ App\nb=\"x\"\n", &Options::default()).unwrap();
+        read_pairs("a.properties", b"a\\=b=C\\:\\\\My\\ App\nb=\"x\"\n", &ImportOptions::default()).unwrap();
     assert_eq!((&pairs[0].key[..], &pairs[0].value[..]), (&b"a=b"[..], &b"C:\\My App"[..]));
     assert!(notes[0].contains("first in line 2"), "{notes:?}");
     assert_refused("a.properties", "a=1\ndir=C:\\temp\n", "line 2: has a backslash");
@@ -213,7 +214,11 @@ fn a_properties_file_is_read_by_java_rules_and_not_by_dotenv_rules() {
 #[test]
 fn key_value_lines_are_read_despite_a_misleading_file_name_or_first_key() {
     for name in ["a.ini", "a.yaml", "a.toml", ".env.properties"] {
-        assert_eq!(read(name, "A=1\nb = \"x\"\n", &Options::default()).as_deref(), Ok("A=1|b=x"), "{name}");
+        assert_eq!(
+            read(name, "A=1\nb = \"x\"\n", &ImportOptions::default()).as_deref(),
+            Ok("A=1|b=x"),
+            "{name}"
+        );
     }
     assert_pairs("REDIS00_HOST=db\n", "REDIS00_HOST=db");
 }
@@ -274,7 +279,10 @@ fn exports_of_etcd_and_consul_are_decoded() {
     assert_refused("-", r#"[{"key":"a","value":"eA=="}]"#, "whether its value is base64");
     for text in [etcd(r#","value":"","lease":7587"#, ""), r#"[{"key":"a","flags":42,"value":null}]"#.into()] {
         assert_refused("-", &text, "--lossy");
-        assert_eq!(read("-", text, &Options { lossy: true, ..Options::default() }).as_deref(), Ok("a="));
+        assert_eq!(
+            read("-", text, &ImportOptions { lossy: true, ..ImportOptions::default() }).as_deref(),
+            Ok("a=")
+        );
     }
 }
 
@@ -292,18 +300,18 @@ fn export_shapes(pairs: [&str; 2]) -> [String; 3] {
 fn a_keys_only_etcd_export_is_refused_unless_empty_values_are_allowed() {
     let (a, b) = (r#"{"key":"YQ==","mod_revision":2}"#, r#"{"key":"Yg==","mod_revision":3}"#);
     let full = r#"{"key":"Yg==","mod_revision":3,"value":"eA=="}"#;
-    let lenient = Options { partial: true, lossy: true, ..Options::default() };
+    let lenient = ImportOptions { partial: true, lossy: true, ..ImportOptions::default() };
     for text in export_shapes([a, b]) {
         assert!(read("-", &text, &lenient).unwrap_err().contains("--keys-only"), "{text}");
         assert_eq!(
-            read("-", text, &Options { empty_values: true, ..lenient.clone() }).as_deref(),
+            read("-", text, &ImportOptions { empty_values: true, ..lenient.clone() }).as_deref(),
             Ok("a=|b=")
         );
     }
     for text in export_shapes([a, full]) {
         assert_eq!(read("-", text, &lenient).as_deref(), Ok("a=|b=x"));
     }
-    assert!(may_have_only_keys(a.as_bytes()) && !may_have_only_keys(full.as_bytes()));
+    assert!(may_be_export_without_values(a.as_bytes()) && !may_be_export_without_values(full.as_bytes()));
 }
 
 #[test]
@@ -314,14 +322,14 @@ fn a_consul_export_with_several_namespaces_is_refused_unless_lossy() {
     let [_, list, lines] = export_shapes([folder, r#"{"key":"b","flags":0,"value":"eA=="}"#]);
     for text in [list, lines] {
         assert_refused("-", &text, "`default/default`, and the first pair in `eu/team`");
-        let lenient = Options { partial: true, lossy: true, ..Options::default() };
+        let lenient = ImportOptions { partial: true, lossy: true, ..ImportOptions::default() };
         assert_eq!(read("-", text, &lenient).as_deref(), Ok("a/=|b=x"));
     }
 }
 
 #[test]
 fn an_oversized_record_is_refused_in_every_import_format() {
-    let long = "x".repeat(RECORD_BYTES_MAX + (1 << 20));
+    let long = "x".repeat(IMPORT_RECORD_BYTES_MAX + (1 << 20));
     for begins in ["key,value\na,\"", "A=\"", "{\"a\":\"", "{\"key\":\""] {
         assert_refused("-", format!("{begins}{long}"), "longer than");
     }
