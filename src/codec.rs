@@ -19,10 +19,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 use thiserror::Error;
 
 /// No message is longer than this many bytes, whatever limit the caller gives: 64 MiB.
-pub(crate) const MESSAGE_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The initial buffer capacity. Most messages fit, which avoids repeated reallocation.
-const INITIAL_CAPACITY: usize = 128;
+const ENCODE_BUFFER_CAPACITY: usize = 128;
 
 /// Why encoding or decoding failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -59,7 +59,7 @@ pub enum CodecError {
 
 /// Encodes `value` in at most `limit` bytes.
 pub(crate) fn encode<T: Serialize>(value: &T, limit: usize) -> Result<Vec<u8>, CodecError> {
-    let mut out = Vec::with_capacity(INITIAL_CAPACITY);
+    let mut out = Vec::with_capacity(ENCODE_BUFFER_CAPACITY);
     encode_into(value, &mut out, limit)?;
     Ok(out)
 }
@@ -72,7 +72,7 @@ pub(crate) fn encode_into<T: Serialize>(
 ) -> Result<(), CodecError> {
     let start = out.len();
     let written = bincode::serde::encode_into_std_write(value, out, config::standard());
-    let limit = limit.min(MESSAGE_MAX);
+    let limit = limit.min(MESSAGE_BYTES_MAX);
     let outcome = match written {
         Ok(length) if length > limit => Err(CodecError::TooLong { length, limit }),
         Ok(_) => Ok(()),
@@ -94,14 +94,14 @@ pub(crate) fn length<T: Serialize>(value: &T) -> usize {
 
 /// A checksum of the encoding of `value`, computed without buffering it.
 pub(crate) fn checksum<T: Serialize>(value: &T) -> u32 {
-    let mut checksum = Checksum(crc32fast::Hasher::new());
+    let mut checksum = ChecksumWriter(crc32fast::Hasher::new());
     let _encodable = bincode::serde::encode_into_writer(value, &mut checksum, config::standard());
     checksum.0.finalize()
 }
 
-struct Checksum(crc32fast::Hasher);
+struct ChecksumWriter(crc32fast::Hasher);
 
-impl Writer for Checksum {
+impl Writer for ChecksumWriter {
     fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
         self.0.update(bytes);
         Ok(())
@@ -123,7 +123,7 @@ pub(crate) fn decode_non_canonical<'de, T: Deserialize<'de>>(
     bytes: &'de [u8],
     limit: usize,
 ) -> Result<T, CodecError> {
-    let (length, limit) = (bytes.len(), limit.min(MESSAGE_MAX));
+    let (length, limit) = (bytes.len(), limit.min(MESSAGE_BYTES_MAX));
     if length > limit {
         return Err(CodecError::TooLong { length, limit });
     }
@@ -132,7 +132,7 @@ pub(crate) fn decode_non_canonical<'de, T: Deserialize<'de>>(
     match length {
         0..=0xFFF => decode_with_memory_limit::<T, 0x1_0000>(bytes),
         0x1000..=0xF_FFFF => decode_with_memory_limit::<T, 0x100_0000>(bytes),
-        _ => decode_with_memory_limit::<T, { 16 * MESSAGE_MAX }>(bytes),
+        _ => decode_with_memory_limit::<T, { 16 * MESSAGE_BYTES_MAX }>(bytes),
     }
 }
 
@@ -227,14 +227,14 @@ pub(crate) mod named_numbers {
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<BTreeMap<String, u64>, D::Error> {
-        let pairs: Vec<(&'de str, u64)> = super::at_most::<NAMES_MAX, _, _>(deserializer)?;
+        let pairs: Vec<(&'de str, u64)> = super::deserialize_at_most::<NAMES_MAX, _, _>(deserializer)?;
         Ok(pairs.into_iter().map(|(name, number)| (name.to_owned(), number)).collect())
     }
 }
 
-/// For `#[serde(deserialize_with = "crate::codec::at_most::<MAX, _, _>")]` on a field of `Vec<T>`: refuses a list of more than
-/// `MAX` elements, and allocates only as elements are decoded.
-pub(crate) fn at_most<'de, const MAX: usize, T, D>(deserializer: D) -> Result<Vec<T>, D::Error>
+/// For `#[serde(deserialize_with = "crate::codec::deserialize_at_most::<MAX, _, _>")]` on a field of `Vec<T>`: refuses a list of
+/// more than `MAX` elements, and allocates only as elements are decoded.
+pub(crate) fn deserialize_at_most<'de, const MAX: usize, T, D>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     T: Deserialize<'de>,
     D: Deserializer<'de>,
@@ -312,7 +312,7 @@ impl<'a> Reader<'a> {
 
 /// Appends a varint, as [`Reader::number`] reads it.
 #[inline]
-pub(crate) fn put_number(out: &mut Vec<u8>, number: u64) {
+pub(crate) fn put_varint(out: &mut Vec<u8>, number: u64) {
     let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
     match number {
         ..=250 => out.push(a),
@@ -324,8 +324,8 @@ pub(crate) fn put_number(out: &mut Vec<u8>, number: u64) {
 
 /// Appends a byte string, as [`Reader::octets`] reads it.
 #[inline]
-pub(crate) fn put_octets(out: &mut Vec<u8>, octets: &[u8]) {
-    put_number(out, octets.len() as u64);
+pub(crate) fn put_length_prefixed(out: &mut Vec<u8>, octets: &[u8]) {
+    put_varint(out, octets.len() as u64);
     out.extend_from_slice(octets);
 }
 
@@ -405,14 +405,14 @@ mod tests {
         for length in [0, 0xF00, 0x1000, 0xF_FF00, 0x10_0000, 0x120_0000] {
             let sent =
                 SampleMessage { number: u64::MAX, body: Bytes::from(vec![9; length]), postscript: None };
-            let bytes = encode(&sent, MESSAGE_MAX).unwrap();
-            assert!(decode::<SampleMessage>(&bytes, MESSAGE_MAX) == Ok(sent), "{length}");
+            let bytes = encode(&sent, MESSAGE_BYTES_MAX).unwrap();
+            assert!(decode::<SampleMessage>(&bytes, MESSAGE_BYTES_MAX) == Ok(sent), "{length}");
         }
         // Small integers are where memory exceeds bytes most.
         for length in [0xF00, 0xF_F000] {
             let dense = vec![0_u128; length];
-            let bytes = encode(&dense, MESSAGE_MAX).unwrap();
-            assert!(decode::<Vec<u128>>(&bytes, MESSAGE_MAX) == Ok(dense), "{length}");
+            let bytes = encode(&dense, MESSAGE_BYTES_MAX).unwrap();
+            assert!(decode::<Vec<u128>>(&bytes, MESSAGE_BYTES_MAX) == Ok(dense), "{length}");
         }
     }
 
@@ -436,7 +436,7 @@ mod tests {
     struct Pages {
         #[serde(with = "text")]
         title: String,
-        #[serde(deserialize_with = "at_most::<3, _, _>")]
+        #[serde(deserialize_with = "deserialize_at_most::<3, _, _>")]
         numbers: Vec<u16>,
     }
 

@@ -70,13 +70,13 @@ impl Default for Timing {
 }
 
 /// The unit in which the Raft core counts the times in `Timing`.
-pub(crate) const TICK: Duration = Duration::from_millis(10);
+pub(crate) const RAFT_TICK: Duration = Duration::from_millis(10);
 /// The lowest size limit of the log: one small entry, a hard state and a no-op must fit.
 pub const MAX_RAFT_STATE_MIN: u64 = 1_000;
 /// The least memory that a member can be given. Its process needs more than that before it holds a key.
 pub(crate) const MEMBER_MEMORY_MIN: u64 = 16 << 20;
 /// The least memory that a private map can be given. A smaller number is meant as MiB or GiB.
-pub(crate) const PRIVATE_MEMORY_MIN: u64 = 1 << 20;
+pub(crate) const PRIVATE_MAP_MEMORY_MIN: u64 = 1 << 20;
 /// The default size limit of the log.
 pub const MAX_RAFT_STATE_DEFAULT: u64 = 64 << 20;
 
@@ -137,14 +137,14 @@ pub(crate) fn check_peer_ids(id: u64, peers: Vec<u64>) -> Result<(), ConfigError
 
 impl Timing {
     fn validate(&self) -> Result<(), ConfigError> {
-        if self.heartbeat < TICK {
-            return Err(ConfigError::HeartbeatTooShort { heartbeat: self.heartbeat, least: TICK });
+        if self.heartbeat < RAFT_TICK {
+            return Err(ConfigError::HeartbeatTooShort { heartbeat: self.heartbeat, least: RAFT_TICK });
         }
         let least = self.heartbeat.saturating_mul(4);
         if self.election_min < least {
             return Err(ConfigError::ElectionTooShort { election: self.election_min, least });
         }
-        if self.election_max < self.election_min.saturating_add(TICK) {
+        if self.election_max < self.election_min.saturating_add(RAFT_TICK) {
             return Err(ConfigError::ElectionRange { min: self.election_min, max: self.election_max });
         }
         Ok(())
@@ -152,13 +152,17 @@ impl Timing {
 
     /// The heartbeat interval and the shortest and longest election timeout, in ticks.
     pub(crate) fn ticks(&self) -> (u32, u32, u32) {
-        (ticks(self.heartbeat).max(1), ticks(self.election_min), ticks(self.election_max))
+        (
+            duration_to_ticks(self.heartbeat).max(1),
+            duration_to_ticks(self.election_min),
+            duration_to_ticks(self.election_max),
+        )
     }
 }
 
 /// Converts a duration to ticks, rounding down.
-pub(crate) fn ticks(time: Duration) -> u32 {
-    u32::try_from(time.as_millis() / TICK.as_millis()).unwrap_or(u32::MAX)
+pub(crate) fn duration_to_ticks(time: Duration) -> u32 {
+    u32::try_from(time.as_millis() / RAFT_TICK.as_millis()).unwrap_or(u32::MAX)
 }
 
 /// An invalid setting.
@@ -218,7 +222,7 @@ pub enum ConfigError {
     },
     /// The election timeouts leave no range to randomize in, so elections would collide.
     #[error(
-        "election timeouts from {min:?} to {max:?}: the longest must be at least {TICK:?} above the shortest"
+        "election timeouts from {min:?} to {max:?}: the longest must be at least {RAFT_TICK:?} above the shortest"
     )]
     ElectionRange {
         /// The shortest timeout.

@@ -265,4 +265,4 @@ pub mod settings {
 #[doc = include_str!("../docs/snapshots.md")]
 #[doc = include_str!("../docs/operations/backup-and-restore.md")]
 #[cfg_attr(feature = "json", doc = include_str!("../docs/typed.md"))]
-struct Manual;
+struct ManualDoctests;

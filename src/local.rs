@@ -15,7 +15,7 @@ use crate::node::stop::chain;
 use crate::node::{Node, StartError};
 
 /// How long [`local_cluster`] waits for each node.
-pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const LOCAL_CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
 ///
@@ -27,7 +27,7 @@ pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node
         cluster.push(Node::start(config).await?);
     }
     for node in &cluster {
-        node.wait_ready(READY_TIMEOUT).await.map_err(not_ready_error)?;
+        node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).await.map_err(not_ready_error)?;
     }
     Ok(cluster)
 }
@@ -57,14 +57,15 @@ pub fn free_addresses(nodes: u64) -> io::Result<BTreeMap<u64, SocketAddr>> {
 }
 
 /// Above the ports of most services, and below the ephemeral range.
-const PORTS: Range<u16> = 16_384..32_768;
+const LOCAL_CLUSTER_PORTS: Range<u16> = 16_384..32_768;
 
 fn free_address() -> io::Result<SocketAddr> {
     static NEXT: OnceLock<AtomicU16> = OnceLock::new();
     // Concurrent processes start at different ports.
     let next = NEXT.get_or_init(|| AtomicU16::new(RandomState::new().hash_one(()) as u16));
-    for _ in PORTS {
-        let port = PORTS.start + next.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start);
+    for _ in LOCAL_CLUSTER_PORTS {
+        let port = LOCAL_CLUSTER_PORTS.start
+            + next.fetch_add(1, Ordering::Relaxed) % (LOCAL_CLUSTER_PORTS.end - LOCAL_CLUSTER_PORTS.start);
         if let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) {
             return socket.local_addr();
         }

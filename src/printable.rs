@@ -20,20 +20,20 @@ fn is_display_control(character: char) -> bool {
 }
 
 /// Text of any number of lines: line feeds and tabs stay.
-pub fn text(text: &str) -> Cow<'_, str> {
+pub fn escape_controls(text: &str) -> Cow<'_, str> {
     escape_where(text, |character| is_display_control(character) && !matches!(character, '\n' | '\t'))
 }
 
 /// Text that must stay within one line or one cell.
-pub fn inline(text: &str) -> Cow<'_, str> {
+pub fn escape_to_one_line(text: &str) -> Cow<'_, str> {
     escape_where(text, is_display_control)
 }
 
-/// Like [`text`], with `\xHH` for each byte that is not UTF-8.
-pub fn bytes(bytes: &[u8]) -> String {
+/// Like [`escape_controls`], with `\xHH` for each byte that is not UTF-8.
+pub fn escape_bytes(bytes: &[u8]) -> String {
     let mut shown = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        shown.push_str(&text(chunk.valid()));
+        shown.push_str(&escape_controls(chunk.valid()));
         shown.extend(chunk.invalid().escape_ascii().map(char::from));
     }
     shown
@@ -59,18 +59,18 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped_and_non_latin_text_is_not() {
-        assert_eq!(text("a\u{1b}\u{9b}\u{7f}\r\n\tb"), "a\\u001b\\u009b\\u007f\\u000d\n\tb");
-        assert_eq!(text("\u{202e}\u{2066}\u{2028}\u{200b}"), "\\u202e\\u2066\\u2028\\u200b");
-        assert_eq!(inline("a\n\tb"), "a\\u000a\\u0009b");
-        assert_eq!(bytes(b"\x9b1m\xc2\x9b \xe2\x80"), "\\x9b1m\\u009b \\xe2\\x80");
+        assert_eq!(escape_controls("a\u{1b}\u{9b}\u{7f}\r\n\tb"), "a\\u001b\\u009b\\u007f\\u000d\n\tb");
+        assert_eq!(escape_controls("\u{202e}\u{2066}\u{2028}\u{200b}"), "\\u202e\\u2066\\u2028\\u200b");
+        assert_eq!(escape_to_one_line("a\n\tb"), "a\\u000a\\u0009b");
+        assert_eq!(escape_bytes(b"\x9b1m\xc2\x9b \xe2\x80"), "\\x9b1m\\u009b \\xe2\\x80");
         let ordinary = "grün 鍵 שלום می\u{200c}روم 👩\u{200d}💻 \\u202e";
-        assert_eq!(bytes(ordinary.as_bytes()), ordinary);
+        assert_eq!(escape_bytes(ordinary.as_bytes()), ordinary);
     }
 
     #[test]
     fn escaping_json_for_display_preserves_its_value() {
         let all = serde_json::Value::from(String::from_iter(char::MIN..='\u{10fff}'));
-        let shown = bytes(all.to_string().as_bytes());
+        let shown = escape_bytes(all.to_string().as_bytes());
         assert!(!shown.contains(is_display_control));
         assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).unwrap(), all);
     }

@@ -43,13 +43,13 @@ impl fmt::Display for Step {
 
 /// Passes progress to a caller's function, if there is one.
 #[derive(Clone, Default)]
-pub(crate) struct Reporter(Option<Arc<dyn Fn(Progress) + Send + Sync>>);
+pub(crate) struct ProgressReporter(Option<Arc<dyn Fn(Progress) + Send + Sync>>);
 
 // It has no state of its own.
-impl UnwindSafe for Reporter {}
-impl RefUnwindSafe for Reporter {}
+impl UnwindSafe for ProgressReporter {}
+impl RefUnwindSafe for ProgressReporter {}
 
-impl Reporter {
+impl ProgressReporter {
     pub(crate) fn to(report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(report)))
     }
@@ -79,7 +79,7 @@ impl Reporter {
     }
 }
 
-impl fmt::Debug for Reporter {
+impl fmt::Debug for ProgressReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Reporter")
     }

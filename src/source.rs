@@ -1,4 +1,4 @@
-//! Opens whatever was given as a backup. Its [`Kind`] is found out first: a plain backup is read in place, a pipe or a gzipped
+//! Opens whatever was given as a backup. Its [`PathKind`] is found out first: a plain backup is read in place, a pipe or a gzipped
 //! one through an unnamed temporary file, and anything else is named.
 //!
 //! What a stream can make this write is bounded twice: by the free space, and by its checksums, which are verified as it arrives.
@@ -7,12 +7,12 @@ use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
-use raftmap_storage::Kind;
+use raftmap_storage::PathKind;
 use raftmap_storage::fs::{Fs, write_all_at};
 use raftmap_storage::os::{OsFile, OsFs, open_stream, unnamed_file};
-use raftmap_storage::snapshot::{Arriving, Reader, SnapshotError};
+use raftmap_storage::snapshot::{IncrementalSnapshotVerifier, SnapshotError, SnapshotFileReader};
 
-use crate::progress::{Reporter, Step};
+use crate::progress::{ProgressReporter, Step};
 
 /// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
 const UNVERIFIED_BYTES_MAX: u64 = 16 << 20;
@@ -31,7 +31,7 @@ pub enum SourceError {
         /// The source.
         path: PathBuf,
         /// What it is.
-        kind: Kind,
+        kind: PathKind,
         /// `kind` is that of the content after decompression.
         gzipped: bool,
     },
@@ -84,44 +84,48 @@ pub(crate) enum OpenSourceError {
 }
 
 /// What a source turned out to be.
-pub(crate) enum IdentifiedSource {
+pub(crate) enum BackupOrDataDirectory {
     /// A backup file, a directory that may hold a log, or nothing: the caller opens it by its path.
-    InPlace(Option<Kind>),
+    InPlace(Option<PathKind>),
     /// The backup in a stream, complete and verified.
-    Received(Box<Reader>),
+    Received(Box<SnapshotFileReader>),
 }
 
 /// Finds out what `path` is, and receives it if it is a stream.
-pub(crate) fn identify(
+pub(crate) fn identify_restore_source(
     fs: &impl Fs,
     path: &Path,
-    progress: &Reporter,
-) -> Result<IdentifiedSource, OpenSourceError> {
+    progress: &ProgressReporter,
+) -> Result<BackupOrDataDirectory, OpenSourceError> {
     match fs.identify(path).map_err(|source| read_error(path, source))? {
-        kind @ (None | Some(Kind::Backup | Kind::Snapshot | Kind::DataDirectory | Kind::Directory)) => {
-            Ok(IdentifiedSource::InPlace(kind))
+        kind @ (None
+        | Some(
+            PathKind::Backup | PathKind::Snapshot | PathKind::DataDirectory | PathKind::Directory,
+        )) => Ok(BackupOrDataDirectory::InPlace(kind)),
+        Some(PathKind::Stream | PathKind::Gzip) => {
+            Ok(BackupOrDataDirectory::Received(receive_stream(path, progress)?.into()))
         }
-        Some(Kind::Stream | Kind::Gzip) => {
-            Ok(IdentifiedSource::Received(receive_stream(path, progress)?.into()))
-        }
-        Some(kind) => Err(other_kind_error(path, kind, false)),
+        Some(kind) => Err(wrong_file_kind_error(path, kind, false)),
     }
 }
 
 /// Opens and verifies a backup.
-pub(crate) fn open_backup(path: &Path, progress: &Reporter) -> Result<Reader, OpenSourceError> {
-    match identify(&OsFs, path, progress)? {
-        IdentifiedSource::InPlace(Some(kind)) if kind.is_directory() => {
-            Err(other_kind_error(path, kind, false))
+pub(crate) fn open_backup(
+    path: &Path,
+    progress: &ProgressReporter,
+) -> Result<SnapshotFileReader, OpenSourceError> {
+    match identify_restore_source(&OsFs, path, progress)? {
+        BackupOrDataDirectory::InPlace(Some(kind)) if kind.is_directory() => {
+            Err(wrong_file_kind_error(path, kind, false))
         }
-        IdentifiedSource::InPlace(_) => {
-            Ok(Reader::open_file_with_progress(&OsFs, path, progress.verification_callback())?)
+        BackupOrDataDirectory::InPlace(_) => {
+            Ok(SnapshotFileReader::open_file_with_progress(&OsFs, path, progress.verification_callback())?)
         }
-        IdentifiedSource::Received(reader) => Ok(*reader),
+        BackupOrDataDirectory::Received(reader) => Ok(*reader),
     }
 }
 
-fn receive_stream(path: &Path, progress: &Reporter) -> Result<Reader, OpenSourceError> {
+fn receive_stream(path: &Path, progress: &ProgressReporter) -> Result<SnapshotFileReader, OpenSourceError> {
     let input = open_stream(path).map_err(|source| read_error(path, source))?;
     if input.is_terminal() {
         return Err(SourceError::Terminal { path: path.into() }.into());
@@ -129,11 +133,11 @@ fn receive_stream(path: &Path, progress: &Reporter) -> Result<Reader, OpenSource
     let dir = std::env::temp_dir();
     // A tenth is left to the other programs that need the directory.
     let room = OsFs.available_space(&dir).map_or(u64::MAX, |free| free - free / 10);
-    SourceStream::new(path, input)?.spool_to_temp_file(&dir, room, progress)
+    BackupInputStream::new(path, input)?.spool_to_temp_file(&dir, room, progress)
 }
 
 /// A source that is read in order, and decompressed if need be.
-struct SourceStream<'a> {
+struct BackupInputStream<'a> {
     path: &'a Path,
     input: Box<dyn Read + 'a>,
     gzipped: bool,
@@ -141,12 +145,12 @@ struct SourceStream<'a> {
     piece: Vec<u8>,
 }
 
-impl<'a> SourceStream<'a> {
+impl<'a> BackupInputStream<'a> {
     /// Reads the first piece.
     fn new(path: &'a Path, input: impl Read + 'a) -> Result<Self, OpenSourceError> {
         let mut stream = Self { path, input: Box::new(input), gzipped: false, piece: Vec::new() };
         stream.read_piece()?;
-        if Kind::of_head(&stream.piece) == Kind::Gzip {
+        if PathKind::of_head(&stream.piece) == PathKind::Gzip {
             let input = Box::new(MultiGzDecoder::new(io::Cursor::new(stream.piece).chain(stream.input)));
             stream = Self { path, input, gzipped: true, piece: Vec::new() };
             stream.read_piece()?;
@@ -156,7 +160,7 @@ impl<'a> SourceStream<'a> {
 
     fn read_piece(&mut self) -> Result<(), SourceError> {
         self.piece.clear();
-        match self.input.by_ref().take(Kind::HEAD as u64).read_to_end(&mut self.piece) {
+        match self.input.by_ref().take(PathKind::HEAD as u64).read_to_end(&mut self.piece) {
             Ok(_) => Ok(()),
             Err(source) if self.gzipped && source.raw_os_error().is_none() => {
                 Err(SourceError::Gzip { path: self.path.into(), source })
@@ -170,17 +174,17 @@ impl<'a> SourceStream<'a> {
         mut self,
         dir: &Path,
         room: u64,
-        progress: &Reporter,
-    ) -> Result<Reader, OpenSourceError> {
+        progress: &ProgressReporter,
+    ) -> Result<SnapshotFileReader, OpenSourceError> {
         let (path, gzipped) = (self.path, self.gzipped);
         let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
-        let begins_as = Kind::of_head(&self.piece);
+        let begins_as = PathKind::of_head(&self.piece);
         // The start of a backup may be damaged.
-        if !matches!(begins_as, Kind::Backup | Kind::Unknown) {
-            return Err(other_kind_error(path, begins_as, gzipped));
+        if !matches!(begins_as, PathKind::Backup | PathKind::Unknown) {
+            return Err(wrong_file_kind_error(path, begins_as, gzipped));
         }
         let file: OsFile = unnamed_file(dir).map_err(no_room)?;
-        let (mut arriving, mut length) = (Arriving::new(path), 0);
+        let (mut arriving, mut length) = (IncrementalSnapshotVerifier::new(path), 0);
         while !self.piece.is_empty() {
             let end = length + self.piece.len() as u64;
             if end > room {
@@ -190,21 +194,23 @@ impl<'a> SourceStream<'a> {
             length = end;
             progress.report(Step::Receiving, length, None);
             match arriving.verify_up_to(&file, length.saturating_sub(UNVERIFIED_BYTES_MAX)) {
-                Err(_) if begins_as == Kind::Unknown => {
-                    return Err(other_kind_error(path, begins_as, gzipped));
+                Err(_) if begins_as == PathKind::Unknown => {
+                    return Err(wrong_file_kind_error(path, begins_as, gzipped));
                 }
                 verified => verified?,
             }
             self.read_piece()?;
         }
-        match Kind::of_file(&file).map_err(no_room)? {
-            Kind::Backup => Ok(Reader::of_file_with_progress(file, path, progress.verification_callback())?),
-            kind => Err(other_kind_error(path, kind, gzipped)),
+        match PathKind::of_file(&file).map_err(no_room)? {
+            PathKind::Backup => {
+                Ok(SnapshotFileReader::of_file_with_progress(file, path, progress.verification_callback())?)
+            }
+            kind => Err(wrong_file_kind_error(path, kind, gzipped)),
         }
     }
 }
 
-fn other_kind_error(path: &Path, kind: Kind, gzipped: bool) -> OpenSourceError {
+fn wrong_file_kind_error(path: &Path, kind: PathKind, gzipped: bool) -> OpenSourceError {
     SourceError::OtherKind { path: path.into(), kind, gzipped }.into()
 }
 
@@ -214,7 +220,7 @@ fn read_error(path: &Path, source: io::Error) -> SourceError {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::snapshot::{Header, Writer, file_name};
+    use raftmap_storage::snapshot::{Header, SnapshotFileWriter, file_name};
     use raftmap_storage::types::{ClusterId, Membership, Position};
 
     use super::*;
@@ -222,7 +228,7 @@ mod tests {
     fn backup(dir: &Path, content: u64) -> Vec<u8> {
         let position = Position::new(content, 1);
         let header = Header { position, cluster: ClusterId([1; 16]), membership: Membership::default() };
-        let mut writer = Writer::create(OsFs, dir, header).unwrap();
+        let mut writer = SnapshotFileWriter::create(OsFs, dir, header).unwrap();
         writer.write(&vec![7; content as usize]).unwrap();
         writer.publish().unwrap();
         std::fs::read(dir.join(file_name(position))).unwrap()
@@ -233,7 +239,11 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let (dir, path) = (temp.path(), Path::new("pipe"));
         let spool = |input: &mut dyn Read, room| {
-            SourceStream::new(path, input).unwrap().spool_to_temp_file(dir, room, &Reporter::default())
+            BackupInputStream::new(path, input).unwrap().spool_to_temp_file(
+                dir,
+                room,
+                &ProgressReporter::default(),
+            )
         };
         let long = backup(dir, UNVERIFIED_BYTES_MAX + 500_000);
         let room = UNVERIFIED_BYTES_MAX + (1 << 20);

@@ -17,7 +17,7 @@ use crate::wire::report::NodeReport;
 
 /// One server's responses, or the error.
 #[derive(Debug)]
-pub struct Row {
+pub struct NodeStatusRow {
     /// The address as given.
     pub server: Address,
     /// The resolved address, or the name itself if it does not resolve.
@@ -36,7 +36,7 @@ pub struct Row {
     pub is_refused: bool,
 }
 
-impl Row {
+impl NodeStatusRow {
     pub fn silent(server: Address, why: String) -> Self {
         let (counters, members, about, info) = Default::default();
         Self {
@@ -125,25 +125,25 @@ impl Row {
     }
 }
 
-pub fn answered(rows: &[Row]) -> impl Iterator<Item = &NodeStatus> {
+pub fn responding_nodes(rows: &[NodeStatusRow]) -> impl Iterator<Item = &NodeStatus> {
     rows.iter().filter_map(|row| row.answer.as_ref().ok())
 }
 
 /// The node that reports itself as leader in the highest term. A deposed leader may not know yet that its term is over.
-pub fn leader<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Option<&'a NodeStatus> {
+pub fn find_leader<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Option<&'a NodeStatus> {
     nodes.into_iter().filter(|node| node.leader == Some(node.id)).max_by_key(|node| node.term)
 }
 
 /// Entries of the leader's log that are not on the node's disk yet. A leader is never behind itself, even while it syncs.
-pub fn lag(node: &NodeStatus, leader: Option<&NodeStatus>) -> Option<u64> {
+pub fn entries_behind_leader(node: &NodeStatus, leader: Option<&NodeStatus>) -> Option<u64> {
     leader.map(|leader| if leader == node { 0 } else { leader.last.0.saturating_sub(node.durable.0) })
 }
 
 /// The membership according to the leader, or else to the node with the latest configuration. A deposed leader may not know yet
 /// that its term is over, so the highest term decides between two leaders.
-pub fn members(rows: &[Row]) -> &Members {
+pub fn newest_members(rows: &[NodeStatusRow]) -> &Members {
     static EMPTY: LazyLock<Members> = LazyLock::new(Members::default);
-    let rank = |Row { members, answer, .. }: &&Row| {
+    let rank = |NodeStatusRow { members, answer, .. }: &&NodeStatusRow| {
         let leads = members.tolerates.is_some();
         let term = answer.as_ref().ok().filter(|_| leads).map(|node| node.term);
         (leads, members.era, term, members.index)
@@ -153,13 +153,13 @@ pub fn members(rows: &[Row]) -> &Members {
 }
 
 /// The cluster version according to the node that reported `members`. Before 0.3.0, its level is its cluster version.
-pub fn cluster_version(rows: &[Row], members: &Members) -> u64 {
+pub fn cluster_version(rows: &[NodeStatusRow], members: &Members) -> u64 {
     let row = rows.iter().find(|row| row.members == *members);
     row.and_then(|row| row.counters.get("raft_cluster_version")).copied().unwrap_or(members.level.into())
 }
 
 /// The servers, grouped by the cluster id that they report.
-pub fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
+pub fn servers_by_cluster_id(rows: &[NodeStatusRow]) -> BTreeMap<ClusterUuid, Vec<&str>> {
     let mut clusters = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
         if let Some(id) = row.cluster_id() {
@@ -170,20 +170,20 @@ pub fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
 }
 
 /// The node with the latest map: the leader, or else the one that has applied the most.
-pub fn most_up_to_date(rows: &[Row]) -> Option<&NodeStatus> {
-    leader(answered(rows))
-        .or_else(|| answered(rows).filter(|node| node.applied.0 > 0).max_by_key(|node| node.applied))
+pub fn most_up_to_date(rows: &[NodeStatusRow]) -> Option<&NodeStatus> {
+    find_leader(responding_nodes(rows))
+        .or_else(|| responding_nodes(rows).filter(|node| node.applied.0 > 0).max_by_key(|node| node.applied))
 }
 
 /// The map's size and its quota, according to the [`most_up_to_date`] node. Releases before 0.3.0 do not report them.
-pub fn usage(rows: &[Row]) -> Option<(u64, Option<u64>)> {
+pub fn map_bytes_and_quota(rows: &[NodeStatusRow]) -> Option<(u64, Option<u64>)> {
     let node = most_up_to_date(rows)?;
     let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(node))?.counters;
     Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
 }
 
 /// The addresses that any node has found wrong, once each.
-pub fn wrong_addresses(rows: &[Row]) -> Vec<&WrongAddress> {
+pub fn wrong_addresses(rows: &[NodeStatusRow]) -> Vec<&WrongAddress> {
     let mut all: Vec<_> = rows.iter().flat_map(|row| &row.wrong_addresses).collect();
     all.sort_by_key(|wrong| (wrong.node, &wrong.address, !wrong.is_advertised));
     all.dedup_by_key(|wrong| (wrong.node, wrong.address.clone()));
@@ -191,8 +191,8 @@ pub fn wrong_addresses(rows: &[Row]) -> Vec<&WrongAddress> {
 }
 
 /// What determines the quota, from the leader's metrics.
-pub fn quota_source(rows: &[Row]) -> Option<QuotaSource> {
-    let leader = leader(answered(rows))?;
+pub fn quota_source(rows: &[NodeStatusRow]) -> Option<QuotaSource> {
+    let leader = find_leader(responding_nodes(rows))?;
     QuotaSource::from_counters(&rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters)
 }
 
@@ -215,7 +215,11 @@ pub fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static 
 }
 
 /// A node's role in the configuration. `out`: not a member. `retired`: its id belongs to another incarnation. `None`: unknown.
-pub fn seat(row: &Row, node: &NodeStatus, members: &Members) -> Option<&'static str> {
+pub fn role_in_configuration(
+    row: &NodeStatusRow,
+    node: &NodeStatus,
+    members: &Members,
+) -> Option<&'static str> {
     // The node has no configuration yet: a member with its id is another incarnation, or is not usable yet.
     if row.members.level > 0 && row.members.members.is_empty() {
         return Some(if row.install_progress().is_some() { "filling" } else { "waiting" });
@@ -224,12 +228,12 @@ pub fn seat(row: &Row, node: &NodeStatus, members: &Members) -> Option<&'static 
     (!members.members.is_empty()).then(|| match members.get(node.id.0) {
         None => "out",
         Some(member) if member.disk.is_some_and(is_anothers) => "retired",
-        Some(member) => role(member),
+        Some(member) => role_name(member),
     })
 }
 
-pub fn object(rows: &[Row]) -> Value {
-    let (leader, members) = (leader(answered(rows)), members(rows));
+pub fn status_json(rows: &[NodeStatusRow]) -> Value {
+    let (leader, members) = (find_leader(responding_nodes(rows)), newest_members(rows));
     let level = Some(members.level).filter(|level| *level > 0);
     let nodes: Vec<Value> = rows
         .iter()
@@ -238,7 +242,7 @@ pub fn object(rows: &[Row]) -> Value {
             Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.seconds_since_heard(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
         })
         .collect();
-    let ids: Vec<String> = clusters(rows).keys().map(ToString::to_string).collect();
+    let ids: Vec<String> = servers_by_cluster_id(rows).keys().map(ToString::to_string).collect();
     let wrong = |wrong: &WrongAddress| json!({ "id": wrong.node, "address": wrong.address, "why": wrong.to_string() });
     json!({
         "wrong_addresses": Vec::from_iter(wrong_addresses(rows).into_iter().map(wrong)),
@@ -253,15 +257,15 @@ pub fn object(rows: &[Row]) -> Value {
         "waits_for": members.waits_for,
         "change": membership_change_json(members),
         "usage_from": most_up_to_date(rows).map(|node| node.id.0),
-        "revoked": revoked_anywhere(rows),
-        "used_bytes": usage(rows).map(|(used, _)| used),
-        "quota_bytes": usage(rows).and_then(|(_, quota)| quota),
+        "revoked": keys_revoked_on_any_node(rows),
+        "used_bytes": map_bytes_and_quota(rows).map(|(used, _)| used),
+        "quota_bytes": map_bytes_and_quota(rows).and_then(|(_, quota)| quota),
         "quota_set_by": quota_source(rows).map(|source| source.to_string()),
     })
 }
 
 /// The keys that any of the nodes refuses. `None`: no node has told.
-fn revoked_anywhere(rows: &[Row]) -> Option<BTreeSet<String>> {
+fn keys_revoked_on_any_node(rows: &[NodeStatusRow]) -> Option<BTreeSet<String>> {
     let mut reported = rows.iter().filter_map(|row| row.about.as_ref()).peekable();
     reported.peek()?;
     Some(reported.flat_map(|about| &about.revoked).map(|key| Fingerprint(*key).to_string()).collect())
@@ -277,7 +281,12 @@ fn membership_change_json(members: &Members) -> Option<Value> {
     Some(json!({ "joining": joining, "leaving": leaving, "waits_for": waits_for }))
 }
 
-pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Value {
+pub fn node_json(
+    row: &NodeStatusRow,
+    node: &NodeStatus,
+    leader: Option<&NodeStatus>,
+    members: &Members,
+) -> Value {
     let own = Some(&row.members).filter(|own| !own.members.is_empty());
     let (filled_bytes, fill_bytes) = row.install_progress().unzip();
     let (about, metrics) = (row.about.as_ref(), row.metrics());
@@ -287,7 +296,7 @@ pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, memb
         "cluster_id": row.cluster_id().map(|id| id.to_string()),
         "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state(info.state).0),
         "advises_join": row.info.as_ref().map(|info| info.advises_join),
-        "seat": seat(row, node, members),
+        "seat": role_in_configuration(row, node, members),
         "disk": about.map(|about| about.disk.to_string()),
         "version": row.version(),
         "boot": row.counters.get("node_boot"),
@@ -322,7 +331,7 @@ pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, memb
         "pairs": node.pairs,
         "sessions": node.sessions,
         "no_space": node.no_space,
-        "lag": lag(node, leader),
+        "lag": entries_behind_leader(node, leader),
         "counters": row.counters,
     });
     object["disk_spare_bytes"] = metrics.disk_spare_bytes().into();
@@ -333,7 +342,7 @@ pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, memb
     object
 }
 
-pub fn role(member: &MemberStatus) -> &'static str {
+pub fn role_name(member: &MemberStatus) -> &'static str {
     match member.role {
         MemberRole::Voter => "voter",
         MemberRole::Learner => "learner",

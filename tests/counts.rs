@@ -7,7 +7,7 @@ use std::alloc::System;
 use std::collections::BTreeMap;
 
 use raftmap::{Clerk, Node};
-use raftmap_storage::model::{ModelFs, Op, Step};
+use raftmap_storage::model::{FsOperation, ModelFs, TracedFsCall};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use support::{Member, Nodes};
 use tokio::sync::Mutex;
@@ -63,8 +63,9 @@ async fn one_fdatasync_makes_a_batch_durable() {
     let before = summed_counters(&nodes).await;
     disk.keep_trace();
     put_all(&nodes[nodes.leader().await], ROUNDS * CLIENTS).await;
-    let syncs_a_segment =
-        |step: &&Step| step.op == Op::SyncData && step.path.extension().is_some_and(|ending| ending == "wal");
+    let syncs_a_segment = |step: &&TracedFsCall| {
+        step.op == FsOperation::SyncData && step.path.extension().is_some_and(|ending| ending == "wal")
+    };
     let syncs = disk.trace().iter().filter(syncs_a_segment).count() as u64;
     assert!(syncs >= 2 * ROUNDS, "{syncs} syncs: a quorum syncs each of a client's puts");
     // A log publishes its counters after the sync.

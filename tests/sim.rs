@@ -335,7 +335,7 @@ fn a_seed_gives_the_same_simulation_in_two_processes() {
 fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
     let read = |calls: &[RecordedCall]| {
         let text: String = json_lines(calls).map(|line| line + "\n").collect();
-        check(&lines::read(text.as_bytes()).expect("our own lines"))
+        check(&lines::read_history(text.as_bytes()).expect("our own lines"))
     };
     let mut world = World::new(Setup::draw_with_static_members(7));
     let report = world.try_run_to_end().expect("nothing is wrong");

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use divan::Bencher;
 use raftmap::kv::{Limits, Proposal};
-use raftmap::raft::{Append, Body, Message, entry};
+use raftmap::raft::{Append, Message, MessageBody, entry};
 use raftmap::storage::types::{Entry, Index, Position, Term};
-use raftmap::wire::client::{RequestBody, Request, decode_request, encode_request};
+use raftmap::wire::client::{Request, RequestBody, decode_request, encode_request};
 use raftmap::wire::peer;
 
 fn main() {
@@ -39,10 +39,10 @@ fn proposal_in(bencher: Bencher<'_, '_>) {
 
 fn append() -> Message {
     let entries = (1..=100).map(|index| {
-        Entry::new(Position::new(index, 1), entry::command(&raftmap_units::entry(index, index)))
+        Entry::new(Position::new(index, 1), entry::command_payload(&raftmap_units::entry(index, index)))
     });
     let append = Append { number: 1, prev: Position::ZERO, commit: Index(0), entries: entries.collect() };
-    Message { term: Term(1), body: Body::Append(append) }
+    Message { term: Term(1), body: MessageBody::Append(append) }
 }
 
 #[divan::bench]

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use divan::Bencher;
 use raftmap::raft::Version;
-use raftmap::raft::entry::{Bootstrap, command};
+use raftmap::raft::entry::{BootstrapEntry, command_payload};
 use raftmap::raft::membership::configuration::ANY_DISK;
-use raftmap::raft::{Config, EvictedEntries, Raft, ReadError, Restored, RoleKind, Incarnation};
+use raftmap::raft::{EvictedEntries, Incarnation, PersistedRaftState, Raft, RaftConfig, ReadError, RoleKind};
 use raftmap::storage::types::{ClusterId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Term};
 
 fn main() {
@@ -19,7 +19,7 @@ fn main() {
 #[divan::bench(args = [1, 64])]
 fn committed(bencher: Bencher<'_, '_>, entries: usize) {
     let mut members = Members::new();
-    let payload = command(&[7; 300]);
+    let payload = command_payload(&[7; 300]);
     while !members.leads(0) {
         members.0[0].tick();
         members.settle();
@@ -48,11 +48,14 @@ struct Members(Vec<Raft>);
 impl Members {
     fn new() -> Self {
         let membership = Membership { voters: (1..=3).map(NodeId).collect() };
-        let bootstrap =
-            Bootstrap { cluster: ClusterId([9; 16]), voters: membership.voters.clone(), limits: Bytes::new() };
+        let bootstrap = BootstrapEntry {
+            cluster: ClusterId([9; 16]),
+            voters: membership.voters.clone(),
+            limits: Bytes::new(),
+        };
         let first = bootstrap.entry().expect("it is small");
         let meta = EntryMeta { term: Term(1), payload_len: first.payload.len() as u32 };
-        let restored = || Restored {
+        let restored = || PersistedRaftState {
             hard_state: HardState { term: Term(1), vote: None },
             snapshot: None,
             membership: membership.clone(),
@@ -87,8 +90,8 @@ impl Members {
     }
 }
 
-fn config(id: u64) -> Config {
-    Config {
+fn config(id: u64) -> RaftConfig {
+    RaftConfig {
         start: raftmap::raft::Start::default(),
         id: NodeId(id),
         disk: ANY_DISK,

@@ -1,7 +1,9 @@
 //! What the measurements share: writes of a key of 16 bytes and a value of 256, and a map of them.
 
 use bytes::Bytes;
-use raftmap::kv::{RequestId, Command, Limits, LogTime, SessionOwner, Proposal, Request, SessionId, StateMachine, Write};
+use raftmap::kv::{
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
+};
 use raftmap::storage::types::Position;
 
 /// Counts allocations.
@@ -13,7 +15,8 @@ pub const OWNER: SessionOwner = SessionOwner([7; 16]);
 
 /// The write under this number, whose predecessors are acknowledged.
 pub fn write(sequence: u64, key: u64) -> Write {
-    let command = Command::Put { key: Bytes::from(format!("key-{key:012}")), value: Bytes::from(vec![7; 256]) };
+    let command =
+        Command::Put { key: Bytes::from(format!("key-{key:012}")), value: Bytes::from(vec![7; 256]) };
     Write { id: RequestId { session: SessionId(1), sequence, acked_below: sequence }, command }
 }
 

@@ -15,12 +15,12 @@ use crate::frame::{Frame, HELLO, REPLY, REQUEST};
 use crate::identity::{Identity, OutOfReach, SERVER_NAME};
 use crate::is_loopback;
 use crate::limits::Limits;
-use crate::queue::{Bounds, Rejected, SendQueue};
-use crate::server::HELLO_MAX;
+use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
+use crate::server::CLIENT_HELLO_BYTES_MAX;
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
-use crate::supervise::{Tasks, lock};
+use crate::supervise::{TaskSupervisor, lock};
 use crate::tls::{self, AdmitError, Alpn, TlsError};
-use crate::trust::{DROPPED, REVOKED};
+use crate::trust::{CA_DROPPED_CLOSE_REASON, REVOKED_CLOSE_REASON};
 
 /// Receives the replies of one connection. Runs on a transport task, so its methods must not block.
 pub trait ReplyHandler: Send + 'static {
@@ -83,7 +83,9 @@ impl ConnectError {
         match self {
             Self::Stranger { .. } | Self::OutOfReach(_) => true,
             Self::Refused { reason, .. } => {
-                [REVOKED, DROPPED, tls::FOREIGN_PREFIX].iter().any(|it| reason.contains(it))
+                [REVOKED_CLOSE_REASON, CA_DROPPED_CLOSE_REASON, tls::FOREIGN_CLUSTER_ERROR_PREFIX]
+                    .iter()
+                    .any(|it| reason.contains(it))
             }
             Self::Timeout { .. } | Self::Socket { .. } | Self::Dead => false,
         }
@@ -91,7 +93,7 @@ impl ConnectError {
 
     /// Whether the node says that this identity's key is revoked, which holds for its whole cluster.
     pub fn is_revoked(&self) -> bool {
-        matches!(self, Self::Refused { reason, .. } if reason.contains(REVOKED))
+        matches!(self, Self::Refused { reason, .. } if reason.contains(REVOKED_CLOSE_REASON))
     }
 }
 
@@ -119,28 +121,28 @@ pub enum SendError {
     Busy,
 }
 
-impl From<Rejected> for SendError {
-    fn from(rejected: Rejected) -> Self {
+impl From<EnqueueError> for SendError {
+    fn from(rejected: EnqueueError) -> Self {
         match rejected {
-            Rejected::Closed => Self::Closed,
-            Rejected::Full => Self::Busy,
+            EnqueueError::Closed => Self::Closed,
+            EnqueueError::Full => Self::Busy,
         }
     }
 }
 
 /// The QUIC endpoint that connects a client process to nodes. Cheap to clone; dropping the last clone closes its connections.
 #[derive(Clone, Debug)]
-pub struct ClientEndpoint(Arc<Inner>);
+pub struct ClientEndpoint(Arc<ClientEndpointState>);
 
 #[derive(Debug)]
-struct Inner {
+struct ClientEndpointState {
     /// The initial identity. A renewed identity has the same name and is valid for the same addresses.
     identity: Identity,
     limits: Limits,
-    configs: Mutex<Configs>,
+    configs: Mutex<QuicClientConfigs>,
     /// Each change closes the connections that were begun before it.
     closing: watch::Sender<()>,
-    tasks: Tasks,
+    tasks: TaskSupervisor,
     dead: Arc<AtomicBool>,
     /// One socket per address family, opened on first use.
     v4: Mutex<Option<Endpoint>>,
@@ -149,12 +151,12 @@ struct Inner {
 
 /// QUIC settings for loopback and for remote addresses.
 #[derive(Debug)]
-struct Configs {
+struct QuicClientConfigs {
     local: ClientConfig,
     remote: ClientConfig,
 }
 
-impl Configs {
+impl QuicClientConfigs {
     fn new(identity: &Identity, limits: &Limits) -> Result<Self, TlsError> {
         let config = |local| tls::client_config(identity, Alpn::Client, limits, local);
         Ok(Self { local: config(true)?, remote: config(false)? })
@@ -177,12 +179,12 @@ impl ClientEndpoint {
             let dead = dead.clone();
             Box::new(move |_| dead.store(true, Ordering::SeqCst))
         };
-        Ok(ClientEndpoint(Arc::new(Inner {
-            configs: Mutex::new(Configs::new(&identity, &limits)?),
+        Ok(ClientEndpoint(Arc::new(ClientEndpointState {
+            configs: Mutex::new(QuicClientConfigs::new(&identity, &limits)?),
             closing: watch::Sender::new(()),
             identity,
             limits,
-            tasks: Tasks::new(runtime.clone(), on_dead),
+            tasks: TaskSupervisor::new(runtime.clone(), on_dead),
             dead,
             v4: Mutex::new(None),
             v6: Mutex::new(None),
@@ -200,7 +202,7 @@ impl ClientEndpoint {
     /// # Errors
     /// [`TlsError`] if its certificate, key and CAs do not match; nothing is changed.
     pub fn renew(&self, identity: &Identity) -> Result<(), TlsError> {
-        *lock(&self.0.configs) = Configs::new(identity, &self.0.limits)?;
+        *lock(&self.0.configs) = QuicClientConfigs::new(identity, &self.0.limits)?;
         Ok(())
     }
 
@@ -246,20 +248,21 @@ impl ClientEndpoint {
                 None if error == ConnectionError::TimedOut => {
                     ConnectError::Timeout { addr, timeout: self.0.limits.idle }
                 }
-                None => refused(stream::reason(&error)),
+                None => refused(stream::describe_connection_error(&error)),
             })?;
         // Closes the connection on every early return, and when the hello exchange is cancelled.
-        let guard = CloseGuard(Some(connection.clone()));
-        let node = tls::admit(&connection, &self.0.identity)
+        let guard = CloseConnectionOnDrop(Some(connection.clone()));
+        let node = tls::admit_connection(&connection, &self.0.identity)
             .and_then(|(_, certified)| tls::require_node(&certified, None))
             .map_err(|refusal| ConnectError::Stranger { addr, refusal })?;
         let lost = |error: StreamError| match connection.close_reason() {
-            Some(reason) => refused(stream::reason(&reason)),
+            Some(reason) => refused(stream::describe_connection_error(&reason)),
             None => refused(error.to_string()),
         };
-        let (mut send, recv) = connection.open_bi().await.map_err(|error| refused(stream::reason(&error)))?;
+        let (mut send, recv) =
+            connection.open_bi().await.map_err(|error| refused(stream::describe_connection_error(&error)))?;
         write_frame(&mut send, HELLO, hello).await.map_err(lost)?;
-        let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
+        let mut frames = FrameReader::new(recv, HELLO..=HELLO, CLIENT_HELLO_BYTES_MAX);
         let Frame { payload: hello_response, .. } = frames.next().await.map_err(lost)?;
         frames.accept(REPLY..=REPLY, self.0.limits.reply_frame);
         guard.keep();
@@ -275,15 +278,15 @@ struct AcceptedHello {
     hello_response: Bytes,
 }
 
-struct CloseGuard(Option<quinn::Connection>);
+struct CloseConnectionOnDrop(Option<quinn::Connection>);
 
-impl CloseGuard {
+impl CloseConnectionOnDrop {
     fn keep(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for CloseGuard {
+impl Drop for CloseConnectionOnDrop {
     fn drop(&mut self) {
         if let Some(connection) = &self.0 {
             stream::close(connection, CloseCode::Done, "given up");
@@ -291,7 +294,7 @@ impl Drop for CloseGuard {
     }
 }
 
-impl Inner {
+impl ClientEndpointState {
     fn endpoint_for(&self, addr: SocketAddr) -> Result<Endpoint, ConnectError> {
         if self.dead.load(Ordering::SeqCst) {
             return Err(ConnectError::Dead);
@@ -305,7 +308,9 @@ impl Inner {
             return Ok(endpoint.clone());
         }
         let opened = BoundSocket::bind_blocking(any, self.limits.socket_buffer)
-            .and_then(|bound| endpoint::open(bound, &self.identity, None, &self.limits, &self.tasks))
+            .and_then(|bound| {
+                endpoint::open_quic_endpoint(bound, &self.identity, None, &self.limits, &self.tasks)
+            })
             .map_err(|source| ConnectError::Socket { addr, source })?;
         Ok(slot.insert(opened).clone())
     }
@@ -317,7 +322,7 @@ impl Inner {
         mut closing: watch::Receiver<()>,
     ) -> ClientConnection {
         let AcceptedHello { connection, mut send, mut frames, node, hello_response } = greeted;
-        let queue = Arc::new(SendQueue::new(Bounds {
+        let queue = Arc::new(SendQueue::new(SendQueueLimits {
             queue: self.limits.request_queue,
             frame: self.limits.request_frame,
         }));
@@ -334,17 +339,17 @@ impl Inner {
         self.tasks.spawn("reply reader", async move {
             let closed = handler.connection.clone();
             tokio::select! {
-                error = read(&mut frames, handler.handler.as_mut()) => handler.close_after_error(&error),
+                error = read_replies(&mut frames, handler.handler.as_mut()) => handler.close_after_error(&error),
                 _ = closed.closed() => {}
                 Ok(()) = closing.changed() => {}
             }
             writer.abort();
         });
-        ClientConnection(Arc::new(Open { connection, queue, node, hello_response }))
+        ClientConnection(Arc::new(OpenClientConnection { connection, queue, node, hello_response }))
     }
 }
 
-async fn read(frames: &mut FrameReader, handler: &mut dyn ReplyHandler) -> StreamError {
+async fn read_replies(frames: &mut FrameReader, handler: &mut dyn ReplyHandler) -> StreamError {
     loop {
         match frames.next().await {
             Ok(Frame { payload, .. }) => handler.reply(payload),
@@ -378,17 +383,21 @@ impl Drop for ClosedNotifier {
     fn drop(&mut self) {
         self.queue.close();
         stream::close(&self.connection, CloseCode::Done, "done");
-        let reason = self.connection.close_reason().map(|error| stream::reason(&error)).unwrap_or_default();
+        let reason = self
+            .connection
+            .close_reason()
+            .map(|error| stream::describe_connection_error(&error))
+            .unwrap_or_default();
         self.handler.closed(reason);
     }
 }
 
 /// A connection to one node. Cheap to clone; the last clone dropped closes it.
 #[derive(Clone, Debug)]
-pub struct ClientConnection(Arc<Open>);
+pub struct ClientConnection(Arc<OpenClientConnection>);
 
 #[derive(Debug)]
-struct Open {
+struct OpenClientConnection {
     connection: quinn::Connection,
     queue: Arc<SendQueue>,
     node: u64,
@@ -435,13 +444,13 @@ impl ClientConnection {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenClientConnection {
     fn drop(&mut self) {
         stream::close(&self.connection, CloseCode::Done, "done");
     }
 }
 
-impl Drop for Inner {
+impl Drop for ClientEndpointState {
     fn drop(&mut self) {
         for slot in [&self.v4, &self.v6] {
             if let Some(endpoint) = &*lock(slot) {

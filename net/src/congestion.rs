@@ -11,20 +11,20 @@ use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
 /// On a shorter round trip CUBIC recovers quickly, and every loss counts.
-const LONG_RTT: Duration = Duration::from_millis(5);
+const LONG_PATH_RTT_MIN: Duration = Duration::from_millis(5);
 /// A queue stands once no packet has been quick for this many round trips. Jitter delays only some packets.
-const QUEUE_RTTS: u32 = 4;
+const QUEUEING_RTT_FACTOR: u32 = 4;
 /// The share of lost bytes above which loss counts as congestion.
 const LOSS_PERCENT_MAX: u64 = 3;
 /// The loss rate is taken over about this many of the latest bytes.
-const SAMPLE_BYTES: u64 = 1 << 20;
+const LOSS_SAMPLE_BYTES: u64 = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) struct LossTolerantCubic;
 
 impl ControllerFactory for LossTolerantCubic {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(FilteredCubic {
+        Box::new(LossFilteringCubic {
             cubic: Arc::new(CubicConfig::default()).build(now, mtu),
             path: PathStats::default(),
         })
@@ -43,11 +43,11 @@ struct PathStats {
 impl PathStats {
     /// `rtt` is this packet's own round trip.
     fn on_ack(&mut self, now: Instant, bytes: u64, rtt: Duration, rtt_min: Duration) {
-        if rtt_min >= LONG_RTT && rtt <= rtt_min + rtt_min / 4 {
-            self.unqueued_until = Some(now + rtt_min * QUEUE_RTTS);
+        if rtt_min >= LONG_PATH_RTT_MIN && rtt <= rtt_min + rtt_min / 4 {
+            self.unqueued_until = Some(now + rtt_min * QUEUEING_RTT_FACTOR);
         }
         self.acked = self.acked.saturating_add(bytes);
-        if self.acked > SAMPLE_BYTES {
+        if self.acked > LOSS_SAMPLE_BYTES {
             (self.acked, self.lost) = (self.acked / 2, self.lost / 2);
         }
     }
@@ -56,17 +56,17 @@ impl PathStats {
     fn on_loss(&mut self, now: Instant, bytes: u64) -> bool {
         self.lost = self.lost.saturating_add(bytes);
         // A new connection's first losses say little about the rate.
-        let is_heavy = self.lost > self.acked.max(SAMPLE_BYTES / 8) * LOSS_PERCENT_MAX / 100;
+        let is_heavy = self.lost > self.acked.max(LOSS_SAMPLE_BYTES / 8) * LOSS_PERCENT_MAX / 100;
         bytes == 0 || is_heavy || self.unqueued_until.is_none_or(|until| until < now)
     }
 }
 
-struct FilteredCubic {
+struct LossFilteringCubic {
     cubic: Box<dyn Controller>,
     path: PathStats,
 }
 
-impl Controller for FilteredCubic {
+impl Controller for LossFilteringCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.path.on_ack(now, bytes, now.saturating_duration_since(sent), rtt.min());
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);

@@ -11,13 +11,13 @@ use crate::identity::Identity;
 use crate::limits::Limits;
 use crate::quic;
 use crate::socket::NoSocket;
-use crate::supervise::{SupervisedRuntime, Tasks};
+use crate::supervise::{SupervisedRuntime, TaskSupervisor};
 
 /// How long to wait for an address that a stopping transport of this process may still hold.
 const BIND_TIMEOUT: Duration = Duration::from_millis(1000);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Limit on the stale packets to drop: more than a socket buffer holds.
-const STALE_MAX: usize = 65_536;
+const STALE_PACKETS_MAX: usize = 65_536;
 
 /// A bound socket, with its actual buffer size if that is smaller than requested.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct BoundSocket {
 
 impl BoundSocket {
     fn new(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
-        quic::bind(addr, buffer).map(|(socket, short)| Self { socket, short })
+        quic::bind_udp_socket(addr, buffer).map(|(socket, short)| Self { socket, short })
     }
 
     /// Binds, blocking the thread for up to a second while the address is in use.
@@ -75,7 +75,8 @@ impl BoundSocket {
         self.socket.set_nonblocking(true)?;
         let mut byte = [0; 1];
         // An error means an empty buffer, or that an earlier packet bounced. A broken socket fails again later.
-        let _dropped = (0..STALE_MAX).take_while(|_| self.socket.recv_from(&mut byte).is_ok()).count();
+        let _dropped =
+            (0..STALE_PACKETS_MAX).take_while(|_| self.socket.recv_from(&mut byte).is_ok()).count();
         Ok(())
     }
 
@@ -85,12 +86,12 @@ impl BoundSocket {
 }
 
 /// Opens an endpoint; with a server configuration it also accepts.
-pub(crate) fn open(
+pub(crate) fn open_quic_endpoint(
     bound: BoundSocket,
     identity: &Identity,
     server: Option<ServerConfig>,
     limits: &Limits,
-    tasks: &Tasks,
+    tasks: &TaskSupervisor,
 ) -> io::Result<Endpoint> {
     if let (Some(got), Some(_)) = (bound.short, &server) {
         let wanted = limits.socket_buffer;
@@ -110,7 +111,7 @@ pub(crate) fn open(
 }
 
 /// Opens an endpoint that has no socket, and so never has a connection.
-pub(crate) fn open_offline(identity: &Identity, tasks: &Tasks) -> io::Result<Endpoint> {
+pub(crate) fn open_offline_endpoint(identity: &Identity, tasks: &TaskSupervisor) -> io::Result<Endpoint> {
     let (_context, runtime) = (tasks.handle().enter(), Arc::new(SupervisedRuntime(tasks.clone())));
     Endpoint::new_with_abstract_socket(quic::endpoint_config(identity), None, Arc::new(NoSocket), runtime)
 }

@@ -30,8 +30,8 @@ pub(crate) const SNAPSHOT_ACCEPT: u8 = 5;
 pub(crate) const SNAPSHOT_REFUSE: u8 = 6;
 pub(crate) const SNAPSHOT_DONE: u8 = 7;
 
-const MAGIC: [u8; 4] = *b"rmap";
-const VERSION: u8 = 1;
+const FRAME_MAGIC: [u8; 4] = *b"rmap";
+const FRAME_VERSION: u8 = 1;
 
 /// Why a frame is malformed. The only remedy is to close its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,7 +41,7 @@ pub enum FrameError {
     Magic([u8; 4]),
     /// The frame version is not supported by this side.
     #[error(
-        "frame has version {0}, this side supports {VERSION}: run compatible raftmap versions on both sides"
+        "frame has version {0}, this side supports {FRAME_VERSION}: run compatible raftmap versions on both sides"
     )]
     Version(u8),
     /// The frame kind is not allowed on this stream.
@@ -91,8 +91,8 @@ pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
     let length: usize = parts.iter().map(Bytes::len).sum();
     let mut header = [0; HEADER_LEN];
     let (checked, crc_field) = header.split_at_mut(12);
-    checked[..4].copy_from_slice(&MAGIC);
-    checked[4] = VERSION;
+    checked[..4].copy_from_slice(&FRAME_MAGIC);
+    checked[4] = FRAME_VERSION;
     checked[5] = kind;
     checked[8..].copy_from_slice(&u32::try_from(length).ok()?.to_le_bytes());
     let mut crc = crc32fast::Hasher::new();
@@ -113,7 +113,7 @@ pub struct Decoder {
 }
 
 /// A header that passed every check which needs no payload.
-struct CheckedHeader {
+struct CheckedFrameHeader {
     kind: u8,
     length: usize,
     crc: u32,
@@ -181,13 +181,13 @@ impl Decoder {
         if self.buffer.is_empty() { Ok(()) } else { Err(FrameError::Truncated(self.buffer.len())) }
     }
 
-    fn check_header(&self) -> Result<Option<CheckedHeader>, FrameError> {
+    fn check_header(&self) -> Result<Option<CheckedFrameHeader>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_LEN>() else { return Ok(None) };
         let [m0, m1, m2, m3, version, kind, r0, r1, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
-        if [m0, m1, m2, m3] != MAGIC {
+        if [m0, m1, m2, m3] != FRAME_MAGIC {
             return Err(FrameError::Magic([m0, m1, m2, m3]));
         }
-        if version != VERSION {
+        if version != FRAME_VERSION {
             return Err(FrameError::Version(version));
         }
         if !self.kinds.contains(&kind) {
@@ -200,7 +200,11 @@ impl Decoder {
         if length as usize > self.limit {
             return Err(FrameError::Length { kind, length, limit: self.limit });
         }
-        Ok(Some(CheckedHeader { kind, length: length as usize, crc: u32::from_le_bytes([c0, c1, c2, c3]) }))
+        Ok(Some(CheckedFrameHeader {
+            kind,
+            length: length as usize,
+            crc: u32::from_le_bytes([c0, c1, c2, c3]),
+        }))
     }
 }
 

@@ -47,9 +47,13 @@ pub use identity::{
     dev_identity, dev_identity_beside, is_loopback, issue_client, issue_node, new_cluster,
 };
 pub use limits::{Limits, LimitsError};
+#[doc(hidden)]
+pub use peers::PeerProcess as Rival;
+#[doc(hidden)]
+pub use peers::TrafficClass as Class;
 pub use peers::{
-    Class, Event, PeerConfig, PeerHandler, Peers, Port, RenewError, Rival, SnapshotAccept, SnapshotBody,
-    SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter, StartError,
+    Event, PeerConfig, PeerHandler, PeerProcess, Peers, Port, RenewError, SnapshotAccept, SnapshotBody,
+    SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter, StartError, TrafficClass,
 };
 pub use queue::PACK_BYTES_MAX;
 pub use server::{ClientService, ClientSession, ReplySender};

@@ -15,9 +15,9 @@ pub struct Limits {
     pub backoff_min: Duration,
     /// Maximum backoff before dialling again.
     pub backoff_max: Duration,
-    /// Bytes queued to one peer as [`Class::Urgent`](crate::Class); a frame that does not fit is dropped and counted.
+    /// Bytes queued to one peer as [`Class::Urgent`](crate::TrafficClass); a frame that does not fit is dropped and counted.
     pub urgent_queue: usize,
-    /// Bytes queued to one peer as [`Class::Log`](crate::Class); a frame that does not fit is dropped and counted.
+    /// Bytes queued to one peer as [`Class::Log`](crate::TrafficClass); a frame that does not fit is dropped and counted.
     pub log_queue: usize,
     /// Largest payload of an urgent frame. At most `urgent_queue` with its header.
     pub urgent_frame: usize,

@@ -13,17 +13,17 @@ use crate::frame::{self, HEADER_LEN};
 use crate::supervise::lock;
 
 /// Parts up to this size are copied: the copy costs less than a chunk of their own would.
-const COPY_MAX: usize = 4 * 1024;
+const COPIED_PART_BYTES_MAX: usize = 4 * 1024;
 
 /// After this many messages that came alone, a writer waits for others only once in as many.
-const GATHER_TRIES: u32 = 16;
+const COALESCE_ATTEMPTS: u32 = 16;
 
 /// Limit on the payload of a frame that small messages share.
 pub const PACK_BYTES_MAX: usize = 48 * 1024;
 
 /// Why a frame was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rejected {
+pub(crate) enum EnqueueError {
     /// The queue is closed: there is no connection.
     Closed,
     /// The frame would exceed the queue's byte limit or the frame size limit.
@@ -31,7 +31,7 @@ pub(crate) enum Rejected {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct SendQueueLimits {
     /// Limit on the bytes of all queued frames, including headers.
     pub(crate) queue: usize,
     /// Limit on the payload bytes of one frame.
@@ -41,13 +41,13 @@ pub(crate) struct Bounds {
 /// A FIFO queue of encoded frames.
 #[derive(Debug)]
 pub(crate) struct SendQueue {
-    bounds: Bounds,
-    state: Mutex<State>,
+    bounds: SendQueueLimits,
+    state: Mutex<SendQueueState>,
     ready: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SendQueueState {
     open: bool,
     /// Bytes in `chunks` and `tail`, and of the frame in `pack`.
     queued: usize,
@@ -63,18 +63,18 @@ struct State {
 
 impl SendQueue {
     /// Creates a closed queue.
-    pub(crate) fn new(bounds: Bounds) -> Self {
+    pub(crate) fn new(bounds: SendQueueLimits) -> Self {
         SendQueue { bounds, state: Mutex::default(), ready: Notify::new() }
     }
 
     /// Opens the queue for a new stream, discarding frames left from the previous stream.
     pub(crate) fn open(&self) {
-        *lock(&self.state) = State { open: true, ..State::default() };
+        *lock(&self.state) = SendQueueState { open: true, ..SendQueueState::default() };
     }
 
     /// Rejects frames from now on, and discards the queued ones.
     pub(crate) fn close(&self) {
-        *lock(&self.state) = State::default();
+        *lock(&self.state) = SendQueueState::default();
     }
 
     pub(crate) fn limit(&self) -> usize {
@@ -82,17 +82,17 @@ impl SendQueue {
     }
 
     /// Adds one frame whose payload is the concatenation of `parts`.
-    pub(crate) fn push(&self, kind: u8, parts: &[Bytes]) -> Result<(), Rejected> {
+    pub(crate) fn push(&self, kind: u8, parts: &[Bytes]) -> Result<(), EnqueueError> {
         self.push_reserving(0, kind, parts)
     }
 
     /// As `push`, but only if `spare` bytes stay free afterwards. An empty queue ignores `spare`.
-    pub(crate) fn push_reserving(&self, spare: usize, kind: u8, parts: &[Bytes]) -> Result<(), Rejected> {
+    pub(crate) fn push_reserving(&self, spare: usize, kind: u8, parts: &[Bytes]) -> Result<(), EnqueueError> {
         let length: usize = parts.iter().map(Bytes::len).sum();
         if length > self.bounds.frame {
-            return Err(Rejected::Full);
+            return Err(EnqueueError::Full);
         }
-        let header = frame::header(kind, parts).ok_or(Rejected::Full)?;
+        let header = frame::header(kind, parts).ok_or(EnqueueError::Full)?;
         self.enqueue(
             spare,
             |_| HEADER_LEN + length,
@@ -111,15 +111,16 @@ impl SendQueue {
         kind: u8,
         start: &[u8],
         message: &[u8],
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), EnqueueError> {
         let most = PACK_BYTES_MAX.min(self.bounds.frame);
         if start.len() + message.len() > most {
-            return Err(Rejected::Full);
+            return Err(EnqueueError::Full);
         }
-        let joins = |State { pack: (open, pack), .. }: &State| {
+        let joins = |SendQueueState { pack: (open, pack), .. }: &SendQueueState| {
             !pack.is_empty() && *open == kind && pack.len() + message.len() <= most
         };
-        let bytes = |state: &State| message.len() + if joins(state) { 0 } else { HEADER_LEN + start.len() };
+        let bytes =
+            |state: &SendQueueState| message.len() + if joins(state) { 0 } else { HEADER_LEN + start.len() };
         self.enqueue(spare, bytes, |state| {
             if !joins(state) {
                 state.close_pack();
@@ -133,17 +134,17 @@ impl SendQueue {
     fn enqueue(
         &self,
         spare: usize,
-        bytes: impl FnOnce(&State) -> usize,
-        add: impl FnOnce(&mut State),
-    ) -> Result<(), Rejected> {
+        bytes: impl FnOnce(&SendQueueState) -> usize,
+        add: impl FnOnce(&mut SendQueueState),
+    ) -> Result<(), EnqueueError> {
         let mut state = lock(&self.state);
         if !state.open {
-            return Err(Rejected::Closed);
+            return Err(EnqueueError::Closed);
         }
         let (waiting, bytes) = (state.queued + state.taken, bytes(&state));
         let spare = if waiting == 0 { 0 } else { spare };
         if waiting + bytes > self.bounds.queue.saturating_sub(spare) {
-            return Err(Rejected::Full);
+            return Err(EnqueueError::Full);
         }
         let was_empty = state.queued == 0;
         state.queued += bytes;
@@ -173,7 +174,7 @@ impl SendQueue {
             }
             self.ready.notified().await;
         };
-        if in_vain < GATHER_TRIES || in_vain.is_multiple_of(GATHER_TRIES) {
+        if in_vain < COALESCE_ATTEMPTS || in_vain.is_multiple_of(COALESCE_ATTEMPTS) {
             tokio::task::yield_now().await;
         }
         {
@@ -195,11 +196,11 @@ impl SendQueue {
     }
 }
 
-impl State {
+impl SendQueueState {
     fn add(&mut self, header: &[u8], parts: &[Bytes]) {
         self.tail.extend_from_slice(header);
         for part in parts {
-            if part.len() <= COPY_MAX {
+            if part.len() <= COPIED_PART_BYTES_MAX {
                 self.tail.extend_from_slice(part);
             } else {
                 self.flush_tail();
@@ -251,7 +252,7 @@ mod tests {
     use crate::frame::{Decoder, Frame};
 
     fn open(limit: usize) -> SendQueue {
-        let queue = SendQueue::new(Bounds { queue: limit, frame: 1 << 20 });
+        let queue = SendQueue::new(SendQueueLimits { queue: limit, frame: 1 << 20 });
         queue.open();
         queue
     }
@@ -265,7 +266,7 @@ mod tests {
     #[tokio::test]
     async fn small_frames_are_coalesced_and_large_parts_are_not_copied() {
         let queue = open(1 << 20);
-        let large = Bytes::from(vec![9; COPY_MAX + 1]);
+        let large = Bytes::from(vec![9; COPIED_PART_BYTES_MAX + 1]);
         queue.push(16, &[Bytes::from_static(b"a"), Bytes::from_static(b"b")]).unwrap();
         queue.push(17, &[Bytes::from_static(b"c")]).unwrap();
         queue.push(18, &[Bytes::from_static(b"d"), large.clone()]).unwrap();
@@ -274,7 +275,7 @@ mod tests {
         assert_eq!(chunks.len(), 3);
         assert_eq!(chunks[1].as_ptr(), large.as_ptr(), "large parts are not copied");
         let seen: Vec<_> = frames(&chunks).iter().map(|frame| (frame.kind, frame.payload.len())).collect();
-        assert_eq!(seen, [(16, 2), (17, 1), (18, COPY_MAX + 2), (19, 0)]);
+        assert_eq!(seen, [(16, 2), (17, 1), (18, COPIED_PART_BYTES_MAX + 2), (19, 0)]);
     }
 
     #[tokio::test]
@@ -309,7 +310,7 @@ mod tests {
         queue.push(16, &[Bytes::from_static(b"c")]).unwrap();
         queue.push_packed(0, 16, b">", b"d").unwrap();
         queue.push_packed(0, 16, b">", &[0; PACK_BYTES_MAX - 1]).unwrap();
-        assert_eq!(queue.push_packed(0, 16, b">", &[0; PACK_BYTES_MAX]), Err(Rejected::Full));
+        assert_eq!(queue.push_packed(0, 16, b">", &[0; PACK_BYTES_MAX]), Err(EnqueueError::Full));
         let seen: Vec<_> =
             frames(&queue.take_coalesced().await).into_iter().map(|frame| frame.payload).collect();
         assert_eq!(seen[..3], [&b">ab"[..], b"c", b">d"]);
@@ -322,21 +323,21 @@ mod tests {
         let payload = [Bytes::from_static(&[0; 34])];
         assert_eq!(queue.push(16, &payload), Ok(()));
         assert_eq!(queue.push(16, &payload), Ok(()));
-        assert_eq!(queue.push(16, &payload), Err(Rejected::Full));
+        assert_eq!(queue.push(16, &payload), Err(EnqueueError::Full));
         queue.take().await;
-        assert_eq!(queue.push(16, &payload), Err(Rejected::Full), "the writer may still hold them");
+        assert_eq!(queue.push(16, &payload), Err(EnqueueError::Full), "the writer may still hold them");
         assert!(lock(&queue.state).take(usize::MAX).is_none());
         assert_eq!(queue.push(16, &payload), Ok(()), "the writer came back, so they are written");
     }
 
     #[tokio::test]
     async fn a_partial_take_frees_queue_space_part_by_part() {
-        let queue = open(4 * (COPY_MAX + 100));
-        let payload = |byte| [Bytes::from(vec![byte; COPY_MAX + 1])];
+        let queue = open(4 * (COPIED_PART_BYTES_MAX + 100));
+        let payload = |byte| [Bytes::from(vec![byte; COPIED_PART_BYTES_MAX + 1])];
         (0..4).for_each(|byte| queue.push(16, &payload(byte)).unwrap());
         let mut chunks = queue.take_up_to(5_000).await;
         assert_eq!(chunks.concat().len(), 5_000);
-        assert_eq!(queue.push(16, &payload(4)), Err(Rejected::Full));
+        assert_eq!(queue.push(16, &payload(4)), Err(EnqueueError::Full));
         chunks.extend(queue.take_up_to(1).await);
         assert_eq!(queue.push(16, &payload(4)), Ok(()), "the first part is written");
         chunks.extend(queue.take().await);
@@ -349,7 +350,7 @@ mod tests {
         let queue = open(100);
         let payload = [Bytes::from_static(&[0; 34])];
         assert_eq!(queue.push_reserving(99, 16, &payload), Ok(()), "the queue was empty");
-        assert_eq!(queue.push_reserving(25, 16, &payload), Err(Rejected::Full));
+        assert_eq!(queue.push_reserving(25, 16, &payload), Err(EnqueueError::Full));
         assert_eq!(queue.push(16, &payload), Ok(()));
     }
 
@@ -358,7 +359,7 @@ mod tests {
         let queue = open(1000);
         queue.push(16, &[Bytes::from_static(b"old")]).unwrap();
         queue.close();
-        assert_eq!(queue.push(16, &[]), Err(Rejected::Closed));
+        assert_eq!(queue.push(16, &[]), Err(EnqueueError::Closed));
         queue.open();
         assert!(
             lock(&queue.state).take(usize::MAX).is_none(),
@@ -368,9 +369,9 @@ mod tests {
 
     #[test]
     fn a_frame_over_the_frame_size_limit_is_refused() {
-        let queue = SendQueue::new(Bounds { queue: 1000, frame: 3 });
+        let queue = SendQueue::new(SendQueueLimits { queue: 1000, frame: 3 });
         queue.open();
-        assert_eq!(queue.push(16, &[Bytes::from_static(b"1234")]), Err(Rejected::Full));
+        assert_eq!(queue.push(16, &[Bytes::from_static(b"1234")]), Err(EnqueueError::Full));
         assert_eq!(queue.push(16, &[Bytes::from_static(b"123")]), Ok(()));
     }
 }

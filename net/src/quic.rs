@@ -13,8 +13,8 @@ use crate::identity::Identity;
 use crate::limits::Limits;
 
 /// At most this many packets go to the kernel in one call (quinn's number), and one call carries at most 64 KiB.
-const SEGMENTS: u16 = 10;
-const MTU_LOCAL: u16 = 65_000 / SEGMENTS;
+const GSO_SEGMENTS_MAX: u16 = 10;
+const MTU_LOCAL: u16 = 65_000 / GSO_SEGMENTS_MAX;
 const MTU_REMOTE: u16 = 1452;
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The send window of every connection, and the receive window of the side that dials, until it is known to be a peer's.
@@ -23,28 +23,28 @@ const CONNECTION_WINDOW: u32 = 2 * 1024 * 1024;
 /// of a partial request besides.
 pub(crate) const INITIAL_RECEIVE_WINDOW: u32 = 64 * 1024;
 /// Streams of each kind that a peer may open.
-const PEER_STREAMS: u32 = 4;
+const STREAMS_PER_PEER_MAX: u32 = 4;
 const PEER_RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
 const PEER_SEND_WINDOW: u64 = 8 * 1024 * 1024;
 
 /// Gives a peer's connection larger windows and more streams than a client's.
-pub(crate) fn widen_for_peer(connection: &quinn::Connection) {
+pub(crate) fn widen_windows_for_peer(connection: &quinn::Connection) {
     connection.set_receive_window(VarInt::from_u32(PEER_RECEIVE_WINDOW));
     connection.set_send_window(PEER_SEND_WINDOW);
-    connection.set_max_concurrent_bi_streams(VarInt::from_u32(PEER_STREAMS));
-    connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS));
+    connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_PER_PEER_MAX));
+    connection.set_max_concurrent_uni_streams(VarInt::from_u32(STREAMS_PER_PEER_MAX));
 }
 
 /// Sets the receive window of a client's connection.
-pub(crate) fn set_window(connection: &quinn::Connection, size: usize) {
+pub(crate) fn set_receive_window(connection: &quinn::Connection, size: usize) {
     connection.set_receive_window(VarInt::from_u32(u32::try_from(size).unwrap_or(u32::MAX)));
 }
 
 /// Lets a request of this length come as fast as it can, and no more than that: a smaller window takes back nothing that was
 /// granted, but grants nothing new until as much was read.
-pub(crate) fn widen_for_request(connection: &quinn::Connection, window: usize, length: usize) {
-    set_window(connection, window.saturating_add(length));
-    set_window(connection, window);
+pub(crate) fn widen_window_for_request(connection: &quinn::Connection, window: usize, length: usize) {
+    set_receive_window(connection, window.saturating_add(length));
+    set_receive_window(connection, window);
 }
 
 pub(crate) fn transport_config(
@@ -90,7 +90,7 @@ fn ack_frequency() -> AckFrequencyConfig {
 /// The endpoint's settings. A stateless reset key that survives restarts lets peers detect a restart immediately.
 pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let mut config =
-        EndpointConfig::new(Arc::new(ResetKey(identity.derived_secret("raftmap stateless reset"))));
+        EndpointConfig::new(Arc::new(StatelessResetKey(identity.derived_secret("raftmap stateless reset"))));
     // Connection ids without a checksum: ids from before a restart must not look invalid, or they would get no stateless reset.
     config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
     // Cannot fail: `MTU_LOCAL` is a constant above the minimum of 1200.
@@ -99,9 +99,9 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
 }
 
 /// Makes and checks reset tokens.
-struct ResetKey([u8; 32]);
+struct StatelessResetKey([u8; 32]);
 
-impl HmacKey for ResetKey {
+impl HmacKey for StatelessResetKey {
     fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
         let signature = blake3::keyed_hash(&self.0, data);
         signature_out.iter_mut().zip(signature.as_bytes()).for_each(|(out, byte)| *out = *byte);
@@ -119,7 +119,10 @@ impl HmacKey for ResetKey {
 }
 
 /// Binds a socket with buffers large enough for a burst. Also returns the smaller buffer size if it is below `wanted`.
-pub(crate) fn bind(addr: SocketAddr, wanted: usize) -> std::io::Result<(UdpSocket, Option<usize>)> {
+pub(crate) fn bind_udp_socket(
+    addr: SocketAddr,
+    wanted: usize,
+) -> std::io::Result<(UdpSocket, Option<usize>)> {
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
     if addr.is_ipv6() {
         socket.set_only_v6(false)?;

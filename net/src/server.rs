@@ -10,8 +10,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::client::SendError;
 use crate::frame::{Frame, HEADER_LEN, HELLO, REPLY, REQUEST};
 use crate::identity::Certified;
-use crate::peers::Shared;
-use crate::queue::{Bounds, Rejected, SendQueue};
+use crate::peers::PeerTransportState;
+use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
 use crate::quic;
 use crate::stats::Counters;
 use crate::stream::{
@@ -20,10 +20,10 @@ use crate::stream::{
 use crate::window::ReceiveWindow;
 
 /// Size limit in bytes of a client's hello and of the response to it.
-pub(crate) const HELLO_MAX: usize = 16 * 1024;
+pub(crate) const CLIENT_HELLO_BYTES_MAX: usize = 16 * 1024;
 
 /// Requests up to this size do not count against `large_requests`: a connection has only one partial request.
-const SMALL_REQUEST: usize = 64 * 1024;
+const SMALL_REQUEST_BYTES: usize = 64 * 1024;
 
 /// The callback that a node implements to accept clients.
 pub trait ClientService: Send + Sync + 'static {
@@ -49,13 +49,13 @@ pub trait ClientSession: Send {
 
 /// Sends replies to one client, in any order and from any thread. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct ReplySender(Arc<Replies>);
+pub struct ReplySender(Arc<ReplyQueue>);
 
 #[derive(Debug)]
-struct Replies {
+struct ReplyQueue {
     queue: SendQueue,
     connection: Connection,
-    shared: std::sync::Weak<Shared>,
+    shared: std::sync::Weak<PeerTransportState>,
 }
 
 impl ReplySender {
@@ -66,8 +66,8 @@ impl ReplySender {
     pub fn send(&self, parts: &[Bytes]) -> bool {
         match self.0.queue.push(REPLY, parts) {
             Ok(()) => true,
-            Err(Rejected::Closed) => false,
-            Err(Rejected::Full) => {
+            Err(EnqueueError::Closed) => false,
+            Err(EnqueueError::Full) => {
                 self.0.queue.close();
                 if self
                     .0
@@ -119,8 +119,8 @@ pub(crate) struct AcceptedHello {
 }
 
 /// Admits a client, or closes its connection with the reason.
-pub(crate) async fn greet(
-    shared: &Arc<Shared>,
+pub(crate) async fn greet_client(
+    shared: &Arc<PeerTransportState>,
     connection: Connection,
     client: Certified,
 ) -> Option<AcceptedHello> {
@@ -145,16 +145,19 @@ pub(crate) async fn greet(
 }
 
 async fn exchange_hello(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeerTransportState>,
     connection: &Connection,
     client: Certified,
     slot: OwnedSemaphorePermit,
 ) -> Result<AcceptedHello, String> {
     let (mut send, recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
-    let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
+    let mut frames = FrameReader::new(recv, HELLO..=HELLO, CLIENT_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await.map_err(|error| error.to_string())?;
-    let queue = SendQueue::new(Bounds { queue: shared.limits.reply_queue, frame: shared.limits.reply_frame });
-    let replies = ReplySender(Arc::new(Replies {
+    let queue = SendQueue::new(SendQueueLimits {
+        queue: shared.limits.reply_queue,
+        frame: shared.limits.reply_frame,
+    });
+    let replies = ReplySender(Arc::new(ReplyQueue {
         queue,
         connection: connection.clone(),
         shared: Arc::downgrade(shared),
@@ -168,7 +171,7 @@ async fn exchange_hello(
 }
 
 /// Serves requests and replies until the connection closes.
-pub(crate) async fn serve(shared: &Arc<Shared>, greeted: AcceptedHello) {
+pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: AcceptedHello) {
     let AcceptedHello { connection, mut send, mut frames, mut session, replies, _slot } = greeted;
     // Writer and reader are separate tasks, so that a burst on one does not delay the other.
     let writer = tokio::spawn(shared.tasks.guard("reply writer", {
@@ -176,7 +179,7 @@ pub(crate) async fn serve(shared: &Arc<Shared>, greeted: AcceptedHello) {
         async move { write_queue(&mut send, &replies.0.queue).await }
     }));
     let error = tokio::select! {
-        error = read(shared, &connection, &mut frames, session.as_mut()) => error,
+        error = read_client_requests(shared, &connection, &mut frames, session.as_mut()) => error,
         _ = connection.closed() => StreamError::Ended,
         distrust = shared.trust.wait_until_untrusted(&connection) => {
             tracing::info!(addr = %connection.remote_address(), %distrust, "client disconnected");
@@ -189,8 +192,8 @@ pub(crate) async fn serve(shared: &Arc<Shared>, greeted: AcceptedHello) {
     writer.abort();
 }
 
-async fn read(
-    shared: &Shared,
+async fn read_client_requests(
+    shared: &PeerTransportState,
     connection: &Connection,
     frames: &mut FrameReader,
     session: &mut dyn ClientSession,
@@ -200,18 +203,20 @@ async fn read(
     let min_rate = MinimumRate {
         timeout: limits.request_patience,
         bytes_per_second: limits.request_pace,
-        small: SMALL_REQUEST,
+        small: SMALL_REQUEST_BYTES,
     };
     let mut window =
         ReceiveWindow::new(Instant::now(), shared.windows_share.clone(), shared.requests_credit.clone());
     loop {
-        let widen = |length| quic::widen_for_request(connection, window.size(), window.grant_for(length));
+        let widen = |length| {
+            quic::widen_window_for_request(connection, window.size(), window.extra_window_for_request(length))
+        };
         match frames.next_with_min_rate(min_rate, &shared.large_requests, widen).await {
             Ok(Frame { payload, .. }) => {
                 if let Some(size) =
                     window.read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()))
                 {
-                    quic::set_window(connection, size);
+                    quic::set_receive_window(connection, size);
                 }
                 let credit = Credit::take(&room, Some(&shared.requests_credit), payload.len()).await;
                 session.request(payload, credit);

@@ -25,7 +25,7 @@ pub(crate) enum CloseCode {
 }
 
 /// Byte limit of a close reason: enough for all of raftmap's reasons, and too small for a peer to flood the log.
-const REASON_MAX: usize = 300;
+const CLOSE_REASON_BYTES_MAX: usize = 300;
 
 /// Closes a connection unless it is already closed, so that the first reason is the one reported.
 pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
@@ -33,7 +33,8 @@ pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &st
         return;
     }
     // The receiver decodes lossily, so a cut inside a character is harmless.
-    connection.close(VarInt::from_u32(code as u32), &reason.as_bytes()[..reason.len().min(REASON_MAX)]);
+    connection
+        .close(VarInt::from_u32(code as u32), &reason.as_bytes()[..reason.len().min(CLOSE_REASON_BYTES_MAX)]);
 }
 
 /// Whether the other side closed the connection in favour of a newer one from the same node.
@@ -45,11 +46,14 @@ pub(crate) fn was_replaced(connection: &quinn::Connection) -> bool {
 /// Formats a close reason received from the other side, escaped and truncated.
 pub(crate) fn format_close_reason(reason: &[u8]) -> String {
     let text = String::from_utf8_lossy(reason);
-    format!("closed by the other side: {}", text.escape_debug().take(REASON_MAX).collect::<String>())
+    format!(
+        "closed by the other side: {}",
+        text.escape_debug().take(CLOSE_REASON_BYTES_MAX).collect::<String>()
+    )
 }
 
 /// Describes a connection error as text that is safe to log.
-pub(crate) fn reason(error: &ConnectionError) -> String {
+pub(crate) fn describe_connection_error(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) => format_close_reason(&close.reason),
         ConnectionError::TimedOut => "the connection timed out: is the node up, and does UDP pass?".into(),

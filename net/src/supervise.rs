@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::socket::CountingSocket;
-use crate::timer::Timer;
+use crate::timer::QuicTimer;
 
 /// Called once, with the reason, when the transport has failed.
 pub type OnDead = Box<dyn FnOnce(String) + Send>;
@@ -26,9 +26,9 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Spawns tasks, reports their panics, and signals them to stop. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Tasks(Arc<Inner>);
+pub(crate) struct TaskSupervisor(Arc<SupervisorState>);
 
-struct Inner {
+struct SupervisorState {
     handle: Handle,
     on_dead: Mutex<Option<OnDead>>,
     stopping: watch::Sender<bool>,
@@ -37,15 +37,15 @@ struct Inner {
     datagrams_sent: Arc<AtomicU64>,
 }
 
-impl fmt::Debug for Tasks {
+impl fmt::Debug for TaskSupervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tasks").field("running", &self.0.running).finish_non_exhaustive()
     }
 }
 
-impl Tasks {
+impl TaskSupervisor {
     pub(crate) fn new(handle: Handle, on_dead: OnDead) -> Self {
-        Tasks(Arc::new(Inner {
+        TaskSupervisor(Arc::new(SupervisorState {
             handle,
             on_dead: Mutex::new(Some(on_dead)),
             stopping: watch::Sender::new(false),
@@ -62,7 +62,7 @@ impl Tasks {
     /// Runs `future` on the runtime; [`stopped`](Self::stopped) waits for its end.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         self.0.running.fetch_add(1, Ordering::SeqCst);
-        let counted = RunningGuard(self.0.clone());
+        let counted = RunningTaskGuard(self.0.clone());
         let guarded = self.guard(name, future);
         self.0.handle.spawn(async move {
             let _counted = counted;
@@ -120,7 +120,7 @@ impl Tasks {
     }
 }
 
-impl Inner {
+impl SupervisorState {
     fn report(&self, reason: String) {
         let on_dead = lock(&self.on_dead).take();
         if let Some(on_dead) = on_dead {
@@ -130,9 +130,9 @@ impl Inner {
     }
 }
 
-struct RunningGuard(Arc<Inner>);
+struct RunningTaskGuard(Arc<SupervisorState>);
 
-impl Drop for RunningGuard {
+impl Drop for RunningTaskGuard {
     fn drop(&mut self) {
         self.0.running.fetch_sub(1, Ordering::SeqCst);
         self.0.changed.send_replace(());
@@ -142,7 +142,7 @@ impl Drop for RunningGuard {
 /// A guard held inside a task, which reports a panic that unwinds through it.
 pub(crate) struct PanicReporter {
     name: &'static str,
-    inner: Arc<Inner>,
+    inner: Arc<SupervisorState>,
 }
 
 impl Drop for PanicReporter {
@@ -155,11 +155,11 @@ impl Drop for PanicReporter {
 
 /// The tokio runtime adapter for quinn. It also reports panics in quinn's own tasks, which one hostile packet may cause.
 #[derive(Debug)]
-pub(crate) struct SupervisedRuntime(pub(crate) Tasks);
+pub(crate) struct SupervisedRuntime(pub(crate) TaskSupervisor);
 
 impl Runtime for SupervisedRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        Box::pin(Timer::new(at))
+        Box::pin(QuicTimer::new(at))
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
@@ -182,9 +182,9 @@ mod tests {
 
     use super::*;
 
-    fn tasks() -> (Tasks, mpsc::Receiver<String>) {
+    fn tasks() -> (TaskSupervisor, mpsc::Receiver<String>) {
         let (dead, reports) = mpsc::channel();
-        (Tasks::new(Handle::current(), Box::new(move |reason| dead.send(reason).unwrap())), reports)
+        (TaskSupervisor::new(Handle::current(), Box::new(move |reason| dead.send(reason).unwrap())), reports)
     }
 
     #[tokio::test]

@@ -12,44 +12,47 @@ use quinn::AsyncTimer;
 use tokio::time::{Sleep, sleep_until};
 
 /// A connection is busy while this many resets take less than this time. Heartbeats alone cause far fewer.
-const BUSY_THRESHOLD: (u32, Duration) = (64, Duration::from_millis(100));
+const FREQUENT_RESETS_THRESHOLD: (u32, Duration) = (64, Duration::from_millis(100));
 
 /// Wakes its thread only at its latest deadline, unless its connection is busy. Must be created and reset within a runtime.
 #[derive(Debug)]
-pub(crate) struct Timer {
+pub(crate) struct QuicTimer {
     sleep: Pin<Box<Sleep>>,
-    reset_rate: ResetRate,
+    reset_rate: TimerResetRate,
 }
 
 /// How often a timer is reset.
 #[derive(Debug)]
-struct ResetRate {
+struct TimerResetRate {
     since: Instant,
     resets: u32,
     is_busy: bool,
 }
 
-impl ResetRate {
+impl TimerResetRate {
     /// Counts a reset. Returns whether the connection is busy.
     fn count(&mut self, now: impl FnOnce() -> Instant) -> bool {
         self.resets += 1;
-        if self.resets == BUSY_THRESHOLD.0 {
+        if self.resets == FREQUENT_RESETS_THRESHOLD.0 {
             let now = now();
-            *self =
-                Self { since: now, resets: 0, is_busy: now.duration_since(self.since) < BUSY_THRESHOLD.1 };
+            *self = Self {
+                since: now,
+                resets: 0,
+                is_busy: now.duration_since(self.since) < FREQUENT_RESETS_THRESHOLD.1,
+            };
         }
         self.is_busy
     }
 }
 
-impl Timer {
+impl QuicTimer {
     pub(crate) fn new(deadline: Instant) -> Self {
-        let reset_rate = ResetRate { since: Instant::now(), resets: 0, is_busy: false };
+        let reset_rate = TimerResetRate { since: Instant::now(), resets: 0, is_busy: false };
         Self { sleep: Box::pin(sleep_until(deadline.into())), reset_rate }
     }
 }
 
-impl AsyncTimer for Timer {
+impl AsyncTimer for QuicTimer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
         match self.reset_rate.count(Instant::now) {
             true => self.sleep.as_mut().reset(deadline.into()),
@@ -73,13 +76,13 @@ mod tests {
     #[test]
     fn a_connection_counts_as_busy_only_while_its_timer_is_reset_often() {
         let mut now = Instant::now();
-        let mut reset_rate = ResetRate { since: now, resets: 0, is_busy: false };
+        let mut reset_rate = TimerResetRate { since: now, resets: 0, is_busy: false };
         let mut busy_after = |gap_us| {
             let reset = |_| {
                 now += Duration::from_micros(gap_us);
                 reset_rate.count(|| now)
             };
-            (0..BUSY_THRESHOLD.0).map(reset).fold(false, |_, is_busy| is_busy)
+            (0..FREQUENT_RESETS_THRESHOLD.0).map(reset).fold(false, |_, is_busy| is_busy)
         };
         assert_eq!([10_000, 200, 200, 10_000].map(&mut busy_after), [false, true, true, false]);
     }
@@ -94,7 +97,7 @@ mod tests {
         // Both deadlines lie in the first 64 ms of the runtime: Tokio wakes on the way to later ones.
         let begun = Instant::now();
         runtime.build().unwrap().block_on(async {
-            let mut timer = Timer::new(begun + STEP);
+            let mut timer = QuicTimer::new(begun + STEP);
             let _registered = poll_fn(|context| Poll::Ready(Pin::new(&mut timer).poll(context))).await;
             Pin::new(&mut timer).reset(begun + 2 * STEP);
             poll_fn(|context| Pin::new(&mut timer).poll(context)).await;

@@ -1,7 +1,7 @@
 //! The mTLS (TLS 1.3) configuration of servers and clients.
 //!
-//! The handshake proves that both certificates come from the cluster's CA and that the server is a node. [`admit`] checks the
-//! rest of the certificate right after the handshake, before any stream data is read.
+//! The handshake proves that both certificates come from the cluster's CA and that the server is a node. [`admit_connection`]
+//! checks the rest of the certificate right after the handshake, before any stream data is read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use rustls::{
 };
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::identity::rights::USAGE_DER;
+use crate::identity::rights::RESTRICTED_KEY_USAGE_DER;
 use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME, is_restricted};
 use crate::limits::Limits;
 use crate::quic::{INITIAL_RECEIVE_WINDOW, transport_config};
@@ -99,7 +99,7 @@ pub enum AdmitError {
 }
 
 /// The protocol and the name of the other side of an established connection.
-pub(crate) fn admit(
+pub(crate) fn admit_connection(
     connection: &quinn::Connection,
     ours: &Identity,
 ) -> Result<(Alpn, Certified), AdmitError> {
@@ -169,12 +169,12 @@ pub(crate) fn client_config(
 }
 
 /// Checks that the certificate, key and CAs match.
-pub(crate) fn check(identity: &Identity) -> Result<(), TlsError> {
+pub(crate) fn check_identity_for_tls(identity: &Identity) -> Result<(), TlsError> {
     rustls_client(identity, Alpn::Client).map(|_| ())
 }
 
 /// Checks that peers trusting the same CAs will accept this node certificate, both as a server and as a client.
-pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
+pub(crate) fn check_node_certificate(identity: &Identity) -> Result<(), String> {
     let verifiers = || {
         let (roots, provider) = (root_store(identity)?, crypto_provider());
         let dialling =
@@ -204,8 +204,9 @@ pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
 /// Whether `identity` trusts a CA of `chain`, which was already verified in its handshake.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
     let Some((certificate, vouching)) = chain.split_first() else { return false };
-    ClocklessVerifier::of(identity)
-        .is_ok_and(|verifier| verifier.verify_client_cert(certificate, vouching, FIXED_TIME).is_ok())
+    ClocklessVerifier::of(identity).is_ok_and(|verifier| {
+        verifier.verify_client_cert(certificate, vouching, FIXED_VALIDATION_TIME).is_ok()
+    })
 }
 
 fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> {
@@ -230,7 +231,7 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
     let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(NamingVerifier(verifier)))
+        .with_custom_certificate_verifier(Arc::new(ClusterNamingVerifier(verifier)))
         .with_client_auth_cert(identity.chain(), identity.key())?;
     config.alpn_protocols = alpn.offered();
     config.resumption = Resumption::disabled();
@@ -241,9 +242,9 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
 /// The standard server verifier, except that an unknown-issuer error includes the node's name. Such a node belongs to another
 /// cluster, most often another user's.
 #[derive(Debug)]
-struct NamingVerifier(Arc<WebPkiServerVerifier>);
+struct ClusterNamingVerifier(Arc<WebPkiServerVerifier>);
 
-impl ServerCertVerifier for NamingVerifier {
+impl ServerCertVerifier for ClusterNamingVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -259,7 +260,7 @@ impl ServerCertVerifier for NamingVerifier {
         };
         let Ok(Certified { name, .. }) = Certified::read(end_entity) else { return verified };
         // The name is unverified: use it only in error messages.
-        Err(rustls::Error::General(format!("{FOREIGN_PREFIX}{name}")))
+        Err(rustls::Error::General(format!("{FOREIGN_CLUSTER_ERROR_PREFIX}{name}")))
     }
 
     fn verify_tls12_signature(
@@ -303,7 +304,7 @@ impl ClocklessVerifier {
     fn accepts_restricted(&self, leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> bool {
         let (algorithms, usage) = (
             crypto_provider().signature_verification_algorithms.all,
-            KeyUsage::required_if_present(USAGE_DER),
+            KeyUsage::required_if_present(RESTRICTED_KEY_USAGE_DER),
         );
         let is_valid = |parsed: EndEntityCert<'_>| {
             parsed
@@ -362,13 +363,13 @@ impl ClientCertVerifier for ClocklessVerifier {
     }
 }
 
-/// Precedes the node's name in the unknown-issuer error of [`NamingVerifier`].
-pub(crate) const FOREIGN_PREFIX: &str = "not signed by this side's CA: ";
+/// Precedes the node's name in the unknown-issuer error of [`ClusterNamingVerifier`].
+pub(crate) const FOREIGN_CLUSTER_ERROR_PREFIX: &str = "not signed by this side's CA: ";
 
 /// Detects a handshake that this side failed because of another cluster's certificate. QUIC carries the reason only as text.
 pub(crate) fn foreign_cluster_error(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {
     let quinn::ConnectionError::TransportError(error) = error else { return None };
-    let (_, name) = error.reason.split_once(FOREIGN_PREFIX)?;
+    let (_, name) = error.reason.split_once(FOREIGN_CLUSTER_ERROR_PREFIX)?;
     let (theirs, ours) = (name.parse::<Name>().ok()?.cluster, ours.cluster());
     (theirs != ours).then_some(AdmitError::Cluster { theirs, ours })
 }
@@ -385,20 +386,21 @@ pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
 
 /// A fixed time in January 2027, used instead of the clock: boards without a battery boot in 1970, and a cluster must not stop
 /// because a date has passed.
-const FIXED_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
+const FIXED_VALIDATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
-/// The time at which a certificate must be valid: [`FIXED_TIME`], or its `notBefore` if that is later.
+/// The time at which a certificate must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is later.
 fn validation_time(certificate: &CertificateDer<'_>) -> UnixTime {
-    FIXED_TIME.max(UnixTime::since_unix_epoch(Duration::from_secs(Certified::not_before(certificate))))
+    FIXED_VALIDATION_TIME
+        .max(UnixTime::since_unix_epoch(Duration::from_secs(Certified::not_before(certificate))))
 }
 
-/// A clock that always returns [`FIXED_TIME`].
+/// A clock that always returns [`FIXED_VALIDATION_TIME`].
 #[derive(Debug)]
 struct FixedClock;
 
 impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(FIXED_TIME)
+        Some(FIXED_VALIDATION_TIME)
     }
 }
 
@@ -427,8 +429,9 @@ mod tests {
         let verdicts = |authority: &crate::Authority, name: &str| {
             let client = authority.issue_for(ours.cluster(), &Role::Client(name.into())).unwrap();
             let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.0];
-            verifiers
-                .map(|verifier| verifier.verify_client_cert(client.certificate(), &[], FIXED_TIME).is_ok())
+            verifiers.map(|verifier| {
+                verifier.verify_client_cert(client.certificate(), &[], FIXED_VALIDATION_TIME).is_ok()
+            })
         };
         assert_eq!(verdicts(&ours, "app"), [true, true]);
         assert_eq!(verdicts(&ours, "app?v=1&read="), [true, false]);

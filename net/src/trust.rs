@@ -14,8 +14,8 @@ use crate::identity::{Certified, Fingerprint, Identity, Role};
 use crate::tls;
 
 /// Parts of the reasons with which a node of any release refuses a certificate. Clients recognize them, so they must stay.
-pub(crate) const REVOKED: &str = " is revoked";
-pub(crate) const DROPPED: &str = " was dropped";
+pub(crate) const REVOKED_CLOSE_REASON: &str = " is revoked";
+pub(crate) const CA_DROPPED_CLOSE_REASON: &str = " was dropped";
 
 /// Why the other side is not trusted although its handshake succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub(crate) enum TrustError {
 
 /// The trust state, watched by all connections of a node.
 #[derive(Debug)]
-pub(crate) struct Trust(watch::Sender<TrustState>);
+pub(crate) struct CertificateTrust(watch::Sender<TrustState>);
 
 #[derive(Clone, Debug)]
 struct TrustState {
@@ -40,7 +40,7 @@ struct TrustState {
     revoked: Arc<BTreeSet<[u8; 32]>>,
 }
 
-impl Trust {
+impl CertificateTrust {
     pub(crate) fn new(identity: Identity) -> Self {
         Self(watch::Sender::new(TrustState { identity, revoked: Arc::default() }))
     }
@@ -95,22 +95,22 @@ impl Trust {
 
 impl TrustState {
     fn check(&self, connection: &Connection) -> Result<(), TrustError> {
-        let Certified { name, fingerprint } = certified(connection).ok_or(TrustError::Unnamed)?;
+        let Certified { name, fingerprint } = peer_certificate_of(connection).ok_or(TrustError::Unnamed)?;
         if self.revoked.contains(&fingerprint) {
             return Err(TrustError::Revoked(name.role));
         }
-        check(&self.identity, connection)
+        check_peer_is_trusted(&self.identity, connection)
     }
 }
 
 /// Checks that `identity` trusts a CA in the other side's chain.
-pub(crate) fn check(identity: &Identity, connection: &Connection) -> Result<(), TrustError> {
+pub(crate) fn check_peer_is_trusted(identity: &Identity, connection: &Connection) -> Result<(), TrustError> {
     let chain = tls::peer_chain(connection).ok_or(TrustError::Unnamed)?;
-    let certified = certified(connection).ok_or(TrustError::Unnamed)?;
+    let certified = peer_certificate_of(connection).ok_or(TrustError::Unnamed)?;
     if tls::is_trusted(identity, &chain) { Ok(()) } else { Err(TrustError::Authority(certified.name.role)) }
 }
 
 /// The name and fingerprint in the other side's certificate.
-pub(crate) fn certified(connection: &Connection) -> Option<Certified> {
+pub(crate) fn peer_certificate_of(connection: &Connection) -> Option<Certified> {
     Certified::read(tls::peer_chain(connection)?.first()?).ok()
 }

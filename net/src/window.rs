@@ -13,13 +13,13 @@ use crate::limits::Limits;
 use crate::quic::{INITIAL_RECEIVE_WINDOW, STREAM_WINDOW};
 use crate::stream::Credit;
 
-const WINDOW_MIN: usize = INITIAL_RECEIVE_WINDOW as usize;
-const WINDOW_MAX: usize = STREAM_WINDOW as usize;
-const GROWTH: usize = 4;
+const RECEIVE_WINDOW_MIN: usize = INITIAL_RECEIVE_WINDOW as usize;
+const RECEIVE_WINDOW_MAX: usize = STREAM_WINDOW as usize;
+const WINDOW_GROWTH_FACTOR: usize = 4;
 /// On a shorter round trip the narrow window carries more than a node can write.
-const LONG_RTT: Duration = Duration::from_millis(1);
+const WINDOW_WIDENING_RTT_MIN: Duration = Duration::from_millis(1);
 /// How long a client must send little before its window narrows.
-const NARROWING_DELAY: Duration = Duration::from_secs(1);
+const WINDOW_NARROWING_DELAY: Duration = Duration::from_secs(1);
 
 /// The part of the requests' credit that windows may hold. It leaves enough for any one connection's requests.
 pub(crate) fn window_budget(limits: &Limits) -> usize {
@@ -29,11 +29,11 @@ pub(crate) fn window_budget(limits: &Limits) -> usize {
 /// One connection's window. Dropping it returns its credit.
 #[derive(Debug)]
 pub(crate) struct ReceiveWindow {
-    /// In bytes, from [`WINDOW_MIN`] to [`WINDOW_MAX`].
+    /// In bytes, from [`RECEIVE_WINDOW_MIN`] to [`RECEIVE_WINDOW_MAX`].
     size: usize,
     /// Bytes that the client may still send beyond `size`, since the window has narrowed.
     excess: usize,
-    /// Covers all of `size + excess` above [`WINDOW_MIN`].
+    /// Covers all of `size + excess` above [`RECEIVE_WINDOW_MIN`].
     credit: Vec<Credit>,
     /// The start of the current measurement, and the bytes read in it.
     since: Instant,
@@ -45,7 +45,15 @@ pub(crate) struct ReceiveWindow {
 impl ReceiveWindow {
     /// A narrow window, which grows on credit from both semaphores.
     pub(crate) fn new(now: Instant, share: Arc<Semaphore>, requests_credit: Arc<Semaphore>) -> Self {
-        Self { size: WINDOW_MIN, excess: 0, credit: Vec::new(), since: now, read: 0, share, requests_credit }
+        Self {
+            size: RECEIVE_WINDOW_MIN,
+            excess: 0,
+            credit: Vec::new(),
+            since: now,
+            read: 0,
+            share,
+            requests_credit,
+        }
     }
 
     pub(crate) fn size(&self) -> usize {
@@ -53,7 +61,7 @@ impl ReceiveWindow {
     }
 
     /// How many bytes to grant once, for a large request of this length. It uses up the excess first.
-    pub(crate) fn grant_for(&self, length: usize) -> usize {
+    pub(crate) fn extra_window_for_request(&self, length: usize) -> usize {
         length.saturating_sub(self.excess)
     }
 
@@ -71,20 +79,20 @@ impl ReceiveWindow {
             }
         }
         self.read += bytes;
-        if self.read < WINDOW_MIN / 2 {
+        if self.read < RECEIVE_WINDOW_MIN / 2 {
             return None;
         }
         let (now, rtt) = clock();
         let elapsed = now.saturating_duration_since(self.since);
-        let is_calm = elapsed >= NARROWING_DELAY;
+        let is_calm = elapsed >= WINDOW_NARROWING_DELAY;
         if self.read < self.size / 2 && !is_calm {
             return None;
         }
         let per_round_trip = self.read as u128 * rtt.as_micros() / elapsed.as_micros().max(1);
         (self.since, self.read) = (now, 0);
-        if rtt >= LONG_RTT && per_round_trip >= self.size as u128 / 4 {
+        if rtt >= WINDOW_WIDENING_RTT_MIN && per_round_trip >= self.size as u128 / 4 {
             self.widen()
-        } else if is_calm && per_round_trip < WINDOW_MIN as u128 / 8 {
+        } else if is_calm && per_round_trip < RECEIVE_WINDOW_MIN as u128 / 8 {
             self.narrow()
         } else {
             None
@@ -92,7 +100,7 @@ impl ReceiveWindow {
     }
 
     fn widen(&mut self) -> Option<usize> {
-        let wider = Some((self.size * GROWTH).min(WINDOW_MAX))
+        let wider = Some((self.size * WINDOW_GROWTH_FACTOR).min(RECEIVE_WINDOW_MAX))
             .filter(|wider| *wider > self.size && self.excess == 0)?;
         self.credit.push(Credit::try_take(&self.share, &self.requests_credit, wider - self.size)?);
         self.size = wider;
@@ -100,9 +108,9 @@ impl ReceiveWindow {
     }
 
     fn narrow(&mut self) -> Option<usize> {
-        (self.size > WINDOW_MIN).then(|| {
-            (self.excess, self.size) = (self.size - WINDOW_MIN, WINDOW_MIN);
-            WINDOW_MIN
+        (self.size > RECEIVE_WINDOW_MIN).then(|| {
+            (self.excess, self.size) = (self.size - RECEIVE_WINDOW_MIN, RECEIVE_WINDOW_MIN);
+            RECEIVE_WINDOW_MIN
         })
     }
 }
@@ -144,41 +152,45 @@ mod tests {
     #[test]
     fn a_receive_window_grows_only_if_it_limits_a_client_on_a_high_latency_link() {
         let size = |rtt, bytes| {
-            SimulatedLink::new(&credit(WINDOW_MAX), &credit(WINDOW_MAX)).send_round_trips(4, rtt, bytes)
+            SimulatedLink::new(&credit(RECEIVE_WINDOW_MAX), &credit(RECEIVE_WINDOW_MAX))
+                .send_round_trips(4, rtt, bytes)
         };
-        assert_eq!(size(RTT, usize::MAX), WINDOW_MAX);
-        assert_eq!(size(50 * RTT, usize::MAX), WINDOW_MAX);
-        assert_eq!(size(RTT, 2 * FRAME), WINDOW_MIN);
-        assert_eq!(size(RTT / 20, usize::MAX), WINDOW_MIN);
+        assert_eq!(size(RTT, usize::MAX), RECEIVE_WINDOW_MAX);
+        assert_eq!(size(50 * RTT, usize::MAX), RECEIVE_WINDOW_MAX);
+        assert_eq!(size(RTT, 2 * FRAME), RECEIVE_WINDOW_MIN);
+        assert_eq!(size(RTT / 20, usize::MAX), RECEIVE_WINDOW_MIN);
     }
 
     #[test]
     fn all_receive_windows_together_stay_within_their_memory_budget() {
-        let (share, all) = (credit(2 * WINDOW_MAX), credit(4 * WINDOW_MAX));
+        let (share, all) = (credit(2 * RECEIVE_WINDOW_MAX), credit(4 * RECEIVE_WINDOW_MAX));
         let mut links: Vec<_> = (0..4).map(|_| SimulatedLink::new(&share, &all)).collect();
         let sizes: Vec<_> = links.iter_mut().map(|link| link.send_round_trips(9, RTT, usize::MAX)).collect();
-        assert_eq!(sizes, [WINDOW_MAX, WINDOW_MAX, WINDOW_MIN, WINDOW_MIN]);
-        assert_eq!(all.available_permits(), 4 * WINDOW_MAX - 2 * (WINDOW_MAX - WINDOW_MIN));
+        assert_eq!(sizes, [RECEIVE_WINDOW_MAX, RECEIVE_WINDOW_MAX, RECEIVE_WINDOW_MIN, RECEIVE_WINDOW_MIN]);
+        assert_eq!(
+            all.available_permits(),
+            4 * RECEIVE_WINDOW_MAX - 2 * (RECEIVE_WINDOW_MAX - RECEIVE_WINDOW_MIN)
+        );
         links.remove(0);
         assert_eq!(
             links[2].send_round_trips(9, RTT, usize::MAX),
-            WINDOW_MAX,
+            RECEIVE_WINDOW_MAX,
             "a closed connection returns its credit"
         );
     }
 
     #[test]
     fn a_shrinking_receive_window_keeps_its_credit_until_the_excess_is_read() {
-        let (share, all) = (credit(WINDOW_MAX), credit(WINDOW_MAX));
+        let (share, all) = (credit(RECEIVE_WINDOW_MAX), credit(RECEIVE_WINDOW_MAX));
         let mut link = SimulatedLink::new(&share, &all);
         link.send_round_trips(9, RTT, usize::MAX);
-        assert!((0..1_000).any(|_| link.send_round_trips(1, RTT, FRAME) == WINDOW_MIN));
-        assert_eq!(link.window.grant_for(WINDOW_MAX), WINDOW_MIN);
-        link.send_round_trips((WINDOW_MAX - WINDOW_MIN) / FRAME - 1, RTT, FRAME);
-        assert_eq!(share.available_permits(), WINDOW_MIN);
+        assert!((0..1_000).any(|_| link.send_round_trips(1, RTT, FRAME) == RECEIVE_WINDOW_MIN));
+        assert_eq!(link.window.extra_window_for_request(RECEIVE_WINDOW_MAX), RECEIVE_WINDOW_MIN);
+        link.send_round_trips((RECEIVE_WINDOW_MAX - RECEIVE_WINDOW_MIN) / FRAME - 1, RTT, FRAME);
+        assert_eq!(share.available_permits(), RECEIVE_WINDOW_MIN);
         link.send_round_trips(1, RTT, FRAME);
-        assert_eq!([share.available_permits(), all.available_permits()], [WINDOW_MAX; 2]);
-        assert_eq!(link.send_round_trips(9, RTT, usize::MAX), WINDOW_MAX);
+        assert_eq!([share.available_permits(), all.available_permits()], [RECEIVE_WINDOW_MAX; 2]);
+        assert_eq!(link.send_round_trips(9, RTT, usize::MAX), RECEIVE_WINDOW_MAX);
     }
 
     #[test]

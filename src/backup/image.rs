@@ -18,15 +18,15 @@ use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::wire::client::{RequestBody, ResponseBody};
 
 /// Between two requests to a member that lags, or has too many backups in progress.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Attempts to find a member while the cluster id changes, which it does once on reaching cluster version 2.
-const ATTEMPTS_MAX: usize = 3;
+const BACKUP_ATTEMPTS_MAX: usize = 3;
 /// How long a server may take to report its status, at most: one that is down must not hold up a call without a deadline.
 const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The cluster that a client talks to, as its leader describes it.
 #[derive(Default)]
-struct TargetCluster {
+struct ClusterToBackUp {
     /// `None`: the cluster version is 1, and the leader runs version 0.2.0 or earlier or knows no id.
     id: Option<ClusterUuid>,
     /// The index of its newest configuration.
@@ -36,7 +36,7 @@ struct TargetCluster {
     leader: Option<SocketAddr>,
 }
 
-impl TargetCluster {
+impl ClusterToBackUp {
     async fn discover(clerk: &Clerk) -> Result<Self, Error> {
         let members = match clerk.members().await {
             // Version 0.1.0 cannot list the members.
@@ -79,8 +79,8 @@ pub(super) fn cluster_id_in(configuration: &[u8]) -> Option<ClusterUuid> {
 }
 
 /// A point-in-time image of the map that a member keeps for this backup.
-pub(super) struct HeldImage {
-    pub(super) member: ImageSource,
+pub(super) struct HeldBackupImage {
+    pub(super) member: BackupImageSource,
     /// The image's number on that member.
     pub(super) image: u64,
     pub(super) header: Header,
@@ -88,12 +88,12 @@ pub(super) struct HeldImage {
 }
 
 /// A connection to the member that provides the image.
-pub(super) enum ImageSource {
+pub(super) enum BackupImageSource {
     Remote(AdminConnection),
     InProcess(LocalNodeConnection),
 }
 
-impl ImageSource {
+impl BackupImageSource {
     async fn ask(&mut self, ask: RequestBody) -> Result<ResponseBody, Error> {
         match self {
             Self::Remote(member) => member.request(ask).await,
@@ -101,14 +101,16 @@ impl ImageSource {
         }
     }
 
-    async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<HeldImage, Error> {
+    async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<HeldBackupImage, Error> {
         match request_with_retries(&mut self, RequestBody::Image { at_least }, timeout).await? {
-            ResponseBody::Image { image, position, cluster, membership, configuration } => Ok(HeldImage {
-                member: self,
-                image,
-                header: Header { position, cluster, membership },
-                configuration,
-            }),
+            ResponseBody::Image { image, position, cluster, membership, configuration } => {
+                Ok(HeldBackupImage {
+                    member: self,
+                    image,
+                    header: Header { position, cluster, membership },
+                    configuration,
+                })
+            }
             other => Err(unexpected_response(&other)),
         }
     }
@@ -118,9 +120,12 @@ impl ImageSource {
 type EndpointFactory<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Error> + Sync);
 
 /// Gets an image from the node of `clerk`, once that has applied all acknowledged writes.
-pub(super) async fn hold_in_process(clerk: &Clerk, node: LocalNodeConnection) -> Result<HeldImage, Error> {
+pub(super) async fn hold_backup_image_in_process(
+    clerk: &Clerk,
+    node: LocalNodeConnection,
+) -> Result<HeldBackupImage, Error> {
     let at_least = Index(clerk.read_index().await?);
-    let held = ImageSource::InProcess(node).request_image(at_least, clerk.deadline()).await?;
+    let held = BackupImageSource::InProcess(node).request_image(at_least, clerk.deadline()).await?;
     match cluster_id_in(&held.configuration).zip(clerk.cluster_id()) {
         Some((own, used)) if own != used => Err(Error::ClusterChanged),
         Some(_) | None => Ok(held),
@@ -128,7 +133,7 @@ pub(super) async fn hold_in_process(clerk: &Clerk, node: LocalNodeConnection) ->
 }
 
 /// Gets an image from one of the servers that `clerk` knows.
-pub(super) async fn hold_remotely(clerk: &Clerk) -> Result<HeldImage, Error> {
+pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<HeldBackupImage, Error> {
     // Tells why no server can be reached, which the lookups would hide.
     clerk.read_index().await?;
     let ((names, endpoint), mut servers) = (clerk.remote_servers(), Vec::new());
@@ -136,25 +141,25 @@ pub(super) async fn hold_remotely(clerk: &Clerk) -> Result<HeldImage, Error> {
     for name in names {
         servers.extend(tokio::net::lookup_host(name.as_str()).await.into_iter().flatten());
     }
-    Ok(hold_in_cluster(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.deadline()).await?.0)
+    Ok(hold_backup_image_in_cluster(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.deadline()).await?.0)
 }
 
 /// Gets an image with all acknowledged writes of the cluster that `clerk` talks to, and that cluster's id.
-pub(super) async fn hold_in_cluster(
+pub(super) async fn hold_backup_image_in_cluster(
     clerk: &Clerk,
     servers: &[SocketAddr],
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
-) -> Result<(HeldImage, Option<ClusterUuid>), Error> {
-    for _ in 0..ATTEMPTS_MAX {
-        let target = TargetCluster::discover(clerk).await?;
+) -> Result<(HeldBackupImage, Option<ClusterUuid>), Error> {
+    for _ in 0..BACKUP_ATTEMPTS_MAX {
+        let target = ClusterToBackUp::discover(clerk).await?;
         let at_least = Index(clerk.read_index().await?.max(target.configured_at));
         // A read index is valid only in the cluster that returned it.
-        if TargetCluster::discover(clerk).await?.id != target.id {
+        if ClusterToBackUp::discover(clerk).await?.id != target.id {
             continue;
         }
-        match hold_on_first_member(&target, servers, endpoints, timeout, at_least).await {
-            Err(_) if TargetCluster::discover(clerk).await.is_ok_and(|now| now.id != target.id) => {}
+        match hold_backup_image_on_first_member(&target, servers, endpoints, timeout, at_least).await {
+            Err(_) if ClusterToBackUp::discover(clerk).await.is_ok_and(|now| now.id != target.id) => {}
             held => return Ok((held?, target.id)),
         }
     }
@@ -191,13 +196,13 @@ async fn rank_servers_followers_first(
 }
 
 /// Gets an image from the first member of `target` that provides one.
-async fn hold_on_first_member(
-    target: &TargetCluster,
+async fn hold_backup_image_on_first_member(
+    target: &ClusterToBackUp,
     servers: &[SocketAddr],
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
     at_least: Index,
-) -> Result<HeldImage, Error> {
+) -> Result<HeldBackupImage, Error> {
     let mut failed = Error::NoAnswer { deadline: timeout };
     for server in target.servers_in_order(rank_servers_followers_first(servers, endpoints, timeout).await?) {
         let begin = || async move { AdminConnection::connect(server, endpoints(server)?, timeout).await };
@@ -218,7 +223,7 @@ async fn hold_on_first_member(
             if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
                 return Err(foreign());
             }
-            let held = ImageSource::Remote(member).request_image(at_least, timeout).await?;
+            let held = BackupImageSource::Remote(member).request_image(at_least, timeout).await?;
             if target.is_origin_of(&held.configuration, reported) { Ok(held) } else { Err(foreign()) }
         };
         match held.await {
@@ -232,14 +237,14 @@ async fn hold_on_first_member(
 
 /// Retries the request while the member is busy or lags.
 pub(super) async fn request_with_retries(
-    member: &mut ImageSource,
+    member: &mut BackupImageSource,
     ask: RequestBody,
     timeout: Duration,
 ) -> Result<ResponseBody, Error> {
     let end = DeadlineCountdown::start(timeout);
     loop {
         match member.ask(ask.clone()).await {
-            Err(Error::Busy(_)) if !end.remaining().is_zero() => tokio::time::sleep(RETRY_DELAY).await,
+            Err(Error::Busy(_)) if !end.remaining().is_zero() => tokio::time::sleep(BACKUP_RETRY_DELAY).await,
             Err(Error::Busy(_)) => {
                 return Err(Error::Busy(
                     "other backups are running already, or the node is still catching up: try again",
@@ -275,7 +280,7 @@ mod tests {
         let options = ConnectOptions::default();
         let clerk = Clerk::connect(&servers[..1], &options).unwrap().with_deadline(timeout);
         let endpoint = |server: SocketAddr| Ok(options.new_endpoint(&[server.into()])?);
-        let (held, id) = hold_in_cluster(&clerk, &servers, &endpoint, timeout).await.unwrap();
+        let (held, id) = hold_backup_image_in_cluster(&clerk, &servers, &endpoint, timeout).await.unwrap();
         let expected = crate::admin::cluster_info(servers[0], &options, timeout).await.unwrap().cluster_id;
         assert!(expected.is_some());
         assert_eq!((id, cluster_id_in(&held.configuration)), (expected, expected));
@@ -301,7 +306,7 @@ mod tests {
             .unwrap()
         };
         let (known, unknown) =
-            (TargetCluster { id: Some(ours), ..TargetCluster::default() }, TargetCluster::default());
+            (ClusterToBackUp { id: Some(ours), ..ClusterToBackUp::default() }, ClusterToBackUp::default());
         assert!(
             known.is_origin_of(&configuration(ours), None)
                 && !known.is_origin_of(&configuration(theirs), None)
@@ -317,14 +322,14 @@ mod tests {
     #[test]
     fn without_a_cluster_id_a_backup_asks_only_servers_listed_as_members() {
         let [leader, follower, stranger] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let target = TargetCluster {
+        let target = ClusterToBackUp {
             members: vec![leader, follower],
             leader: Some(leader),
-            ..TargetCluster::default()
+            ..ClusterToBackUp::default()
         };
         assert_eq!(target.servers_in_order(vec![stranger, follower]), [follower]);
         assert_eq!(target.servers_in_order(vec![stranger]), [stranger], "a forwarded port");
-        let target = TargetCluster { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
+        let target = ClusterToBackUp { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
         assert_eq!(target.servers_in_order(vec![stranger, follower]), [stranger, follower, leader]);
     }
 }

@@ -16,21 +16,22 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
 
-use raftmap_storage::Kind;
+use raftmap_storage::PathKind;
 use raftmap_storage::os::OsFs;
-use raftmap_storage::snapshot::{SnapshotError, Writer, file_name};
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileWriter, file_name};
 
 use self::image::{
-    HeldImage, hold_in_cluster, hold_in_process, hold_remotely, request_with_retries, unexpected_response,
+    HeldBackupImage, hold_backup_image_in_cluster, hold_backup_image_in_process, hold_backup_image_remotely,
+    request_with_retries, unexpected_response,
 };
 use self::partial::PartialBackup;
 #[doc(hidden)]
-pub use self::read::Checked;
+pub use self::read::VerifiedBackup;
 pub use self::read::{Contents, check, check_with_progress};
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::kv::SnapshotDecodeError;
-use crate::progress::Reporter;
+use crate::progress::ProgressReporter;
 pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::source::{OpenSourceError, SourceError};
@@ -96,7 +97,7 @@ impl BackupError {
             Self::Damaged(_) | Self::Source(SourceError::Gzip { .. }) => true,
             Self::Content { source, .. } => !matches!(source, SnapshotDecodeError::Version { .. }),
             Self::Source(SourceError::OtherKind { kind, .. }) => {
-                matches!(kind, Kind::AlteredBackup | Kind::Empty | Kind::Text | Kind::Unknown)
+                matches!(kind, PathKind::AlteredBackup | PathKind::Empty | PathKind::Text | PathKind::Unknown)
             }
             Self::Cluster(_) | Self::Disk(_) | Self::Io { .. } | Self::Source(_) => false,
         }
@@ -144,7 +145,7 @@ pub async fn create(
     file: &Path,
     progress: impl FnMut(u64),
 ) -> Result<Backup, BackupError> {
-    create_from_servers(servers, options, timeout, file, progress, Reporter::default())
+    create_from_servers(servers, options, timeout, file, progress, ProgressReporter::default())
         .await
         .map(|(backup, _)| backup)
 }
@@ -158,7 +159,7 @@ pub async fn create_with_id(
     file: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
-    create_from_servers(servers, options, timeout, file, drop, Reporter::to(progress)).await
+    create_from_servers(servers, options, timeout, file, drop, ProgressReporter::to(progress)).await
 }
 
 async fn create_from_servers(
@@ -167,12 +168,12 @@ async fn create_from_servers(
     timeout: Duration,
     file: &Path,
     received: impl FnMut(u64),
-    progress: Reporter,
+    progress: ProgressReporter,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let output = PartialBackup::begin(file).await?;
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
     let endpoint = |server: SocketAddr| Ok(options.new_endpoint(&[server.into()])?);
-    let (held, cluster_id) = hold_in_cluster(&clerk, servers, &endpoint, timeout).await?;
+    let (held, cluster_id) = hold_backup_image_in_cluster(&clerk, servers, &endpoint, timeout).await?;
     Ok((download_image(held, output, timeout, received, progress).await?, cluster_id))
 }
 
@@ -201,7 +202,7 @@ impl Clerk {
     /// # Errors
     /// See [`BackupError`].
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
-        self.create_backup_boxed(file.as_ref().into(), Reporter::default()).await
+        self.create_backup_boxed(file.as_ref().into(), ProgressReporter::default()).await
     }
 
     /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
@@ -213,7 +214,7 @@ impl Clerk {
         file: impl AsRef<Path>,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Backup, BackupError> {
-        self.create_backup_boxed(file.as_ref().into(), Reporter::to(progress)).await
+        self.create_backup_boxed(file.as_ref().into(), ProgressReporter::to(progress)).await
     }
 
     /// Boxed, so that it is compiled in this crate.
@@ -221,14 +222,14 @@ impl Clerk {
     fn create_backup_boxed(
         &self,
         file: PathBuf,
-        progress: Reporter,
+        progress: ProgressReporter,
     ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
         Box::pin(async move {
             self.check_usable()?;
             let output = PartialBackup::begin(&file).await?;
             let held = match self.connect_to_local_node() {
-                Some(node) => hold_in_process(self, node).await?,
-                None => hold_remotely(self).await?,
+                Some(node) => hold_backup_image_in_process(self, node).await?,
+                None => hold_backup_image_remotely(self).await?,
             };
             download_image(held, output, self.deadline(), drop, progress).await
         })
@@ -237,13 +238,13 @@ impl Clerk {
 
 /// Writes the image to the file, part by part, and verifies it.
 async fn download_image(
-    HeldImage { mut member, image, header, configuration }: HeldImage,
+    HeldBackupImage { mut member, image, header, configuration }: HeldBackupImage,
     output: PartialBackup,
     timeout: Duration,
     mut received: impl FnMut(u64),
-    progress: Reporter,
+    progress: ProgressReporter,
 ) -> Result<Backup, BackupError> {
-    let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
+    let mut writer = SnapshotFileWriter::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
     let (mut offset, mut last) = (0, false);
     while !last {
         let answer = request_with_retries(&mut member, RequestBody::Part { image, offset }, timeout).await?;
@@ -259,7 +260,7 @@ async fn download_image(
     run_blocking_io(move || writer.publish()).await??;
     let published = output.folder.join(file_name(header.position));
     let checked = published.clone();
-    let backup = run_blocking_io(move || Checked::read(&checked, &progress)).await??.backup();
+    let backup = run_blocking_io(move || VerifiedBackup::read(&checked, &progress)).await??.backup();
     output.rename_to_target(&published)?;
     Ok(backup)
 }

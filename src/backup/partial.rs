@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use raftmap_storage::fs::{Claim, Fs, LOCK};
+use raftmap_storage::fs::{DirectoryLockMode, Fs, LOCK};
 use raftmap_storage::os::{OsFs, anchored};
 use raftmap_storage::snapshot::parse_file_name;
 
@@ -37,19 +37,19 @@ impl PartialBackup {
         }
         let file = anchored(&file);
         name.push(".part-");
-        remove_abandoned_folders(parent(&file), &name);
+        remove_abandoned_folders(parent_directory(&file), &name);
         let random = OsFs.entropy().map_err(|source| failed(&file, source))?;
         name.push(format!("{:032x}", u128::from_le_bytes(random)));
-        let folder = parent(&file).join(name);
+        let folder = parent_directory(&file).join(name);
         std::fs::create_dir(&folder).map_err(|source| failed(&folder, source))?;
-        let lock = OsFs.claim(&folder, Claim::Write).ok();
+        let lock = OsFs.claim(&folder, DirectoryLockMode::Write).ok();
         Ok(Self { file, folder, _lock: lock })
     }
 
     /// Renames the finished snapshot to the target file, and syncs the directory.
     pub(super) fn rename_to_target(&self, published: &Path) -> Result<(), BackupError> {
         let renamed = std::fs::rename(published, &self.file);
-        let synced = renamed.and_then(|()| std::fs::File::open(parent(&self.file))?.sync_all());
+        let synced = renamed.and_then(|()| std::fs::File::open(parent_directory(&self.file))?.sync_all());
         synced.map_err(|source| BackupError::Io { path: self.file.clone(), source })
     }
 }
@@ -60,7 +60,7 @@ impl Drop for PartialBackup {
     }
 }
 
-fn parent(file: &Path) -> &Path {
+fn parent_directory(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
@@ -71,7 +71,7 @@ fn remove_abandoned_folders(parent: &Path, prefix: &OsStr) {
         let is_random = |rest: &[u8]| rest.len() == 32 && rest.iter().all(u8::is_ascii_hexdigit);
         if entry.file_name().as_encoded_bytes().strip_prefix(prefix.as_encoded_bytes()).is_some_and(is_random)
             && folder.join(LOCK).exists()
-            && let Ok(_lock) = OsFs.claim(&folder, Claim::Look)
+            && let Ok(_lock) = OsFs.claim(&folder, DirectoryLockMode::Look)
         {
             remove_temp_folder(&folder);
         }

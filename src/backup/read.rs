@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap_storage::snapshot::Reader;
-use raftmap_storage::table::Record;
+use raftmap_storage::snapshot::SnapshotFileReader;
+use raftmap_storage::table::TableRecord;
 
 use super::image::cluster_id_in;
 use super::{Backup, BackupError};
 use crate::kv::{Page, Scan, SnapshotDecodeError, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
-use crate::progress::{Progress, Reporter, Step};
+use crate::progress::{Progress, ProgressReporter, Step};
 use crate::source;
 
 /// Verifies a whole backup, and returns its summary. It may be gzipped or a pipe, and then passes through an unnamed file in the
@@ -18,7 +18,7 @@ use crate::source;
 /// # Errors
 /// See [`BackupError`].
 pub fn check(file: &Path) -> Result<Backup, BackupError> {
-    Checked::read(file, &Reporter::default()).map(|checked| checked.backup())
+    VerifiedBackup::read(file, &ProgressReporter::default()).map(|checked| checked.backup())
 }
 
 /// As [`check`], and calls `progress` often.
@@ -29,19 +29,19 @@ pub fn check_with_progress(
     file: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Backup, BackupError> {
-    Checked::open(file, progress).map(|checked| checked.backup())
+    VerifiedBackup::open(file, progress).map(|checked| checked.backup())
 }
 
 /// A backup that was verified. Its pairs stay in the file.
 #[derive(Debug)]
 #[doc(hidden)]
-pub struct Checked {
+pub struct VerifiedBackup {
     path: PathBuf,
-    reader: Reader,
+    reader: SnapshotFileReader,
     outline: SnapshotWithoutPairs,
 }
 
-impl Checked {
+impl VerifiedBackup {
     /// Reads and checks a backup, as [`check`] does.
     ///
     /// # Errors
@@ -50,26 +50,28 @@ impl Checked {
         file: &Path,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Self, BackupError> {
-        Self::read(file, &Reporter::to(progress))
+        Self::read(file, &ProgressReporter::to(progress))
     }
 
-    pub(super) fn read(file: &Path, progress: &Reporter) -> Result<Self, BackupError> {
+    pub(super) fn read(file: &Path, progress: &ProgressReporter) -> Result<Self, BackupError> {
         let (reader, mut restore) = (source::open_backup(file, progress)?, SnapshotDecoder::for_tables());
         let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
         for chunk in reader.content() {
-            restore.feed(&chunk.inspect(|chunk| has_read(chunk.len()))?).map_err(content_error(file))?;
+            restore
+                .feed(&chunk.inspect(|chunk| has_read(chunk.len()))?)
+                .map_err(backup_content_error(file))?;
         }
-        let outline = restore.finish_without_pairs().map_err(content_error(file))?;
+        let outline = restore.finish_without_pairs().map_err(backup_content_error(file))?;
         let (checked, mut with_ttl) = (Self { path: file.into(), reader, outline }, 0);
         // The TTLs come after the pairs, so matching them takes a second pass.
         if checked.outline.ttl_count() > 0 {
-            let count = |_: Record<'_>, ttl: Option<Duration>| {
+            let count = |_: TableRecord<'_>, ttl: Option<Duration>| {
                 with_ttl += u64::from(ttl.is_some());
                 Ok::<_, std::convert::Infallible>(())
             };
             checked.visit_pairs(progress, count)?.unwrap_or_else(|never| match never {});
         }
-        checked.outline.check_ttls(with_ttl).map_err(content_error(file)).map(|()| checked)
+        checked.outline.check_ttls(with_ttl).map_err(backup_content_error(file)).map(|()| checked)
     }
 
     /// The backup's summary.
@@ -83,37 +85,37 @@ impl Checked {
     /// The file can no longer be read. The inner error is that of `visit`.
     pub fn for_each<E>(
         &self,
-        visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
+        visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        self.visit_pairs(&Reporter::default(), visit)
+        self.visit_pairs(&ProgressReporter::default(), visit)
     }
 
     fn visit_pairs<E>(
         &self,
-        progress: &Reporter,
-        mut visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
+        progress: &ProgressReporter,
+        mut visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
         let mut has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
         let (mut restore, mut visited) = (SnapshotDecoder::for_tables(), Ok(()));
         let mut chunks = self.reader.content();
         while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
-            let pass = |pair: Record<'_>| {
+            let pass = |pair: TableRecord<'_>| {
                 if visited.is_ok() {
                     visited = visit(pair, self.outline.ttl(pair.key));
                 }
             };
             let chunk = chunk.inspect(|chunk| has_read(chunk.len()))?;
-            restore.feed_and_pass_pairs(&chunk, pass).map_err(content_error(&self.path))?;
+            restore.feed_and_pass_pairs(&chunk, pass).map_err(backup_content_error(&self.path))?;
         }
         Ok(visited)
     }
 }
 
-fn content_error(file: &Path) -> impl Fn(SnapshotDecodeError) -> BackupError {
+fn backup_content_error(file: &Path) -> impl Fn(SnapshotDecodeError) -> BackupError {
     |source| BackupError::Content { path: file.to_path_buf(), source }
 }
 
-fn summarize(reader: &Reader, pairs: u64) -> Backup {
+fn summarize(reader: &SnapshotFileReader, pairs: u64) -> Backup {
     let (id, cluster_id) = (reader.id(), cluster_id_in(reader.roster()));
     Backup { index: id.position.index.0, pairs, bytes: id.length, cluster_id }
 }
@@ -131,12 +133,12 @@ impl Contents {
     /// # Errors
     /// See [`BackupError`].
     pub fn open(file: &Path) -> Result<Self, BackupError> {
-        let reader = source::open_backup(file, &Reporter::default())?;
+        let reader = source::open_backup(file, &ProgressReporter::default())?;
         let mut restore = SnapshotDecoder::new();
         for chunk in reader.content() {
-            restore.feed(&chunk?).map_err(content_error(file))?;
+            restore.feed(&chunk?).map_err(backup_content_error(file))?;
         }
-        let map = restore.finish().map_err(content_error(file))?;
+        let map = restore.finish().map_err(backup_content_error(file))?;
         Ok(Self { backup: summarize(&reader, map.len() as u64), map })
     }
 
@@ -160,7 +162,7 @@ impl Contents {
 #[cfg(test)]
 mod tests {
     use raftmap_storage::os::OsFs;
-    use raftmap_storage::snapshot::{Writer, file_name};
+    use raftmap_storage::snapshot::{SnapshotFileWriter, file_name};
 
     use super::*;
 
@@ -171,12 +173,13 @@ mod tests {
             (crate::Node::open(dir.path().join("map")).await.unwrap(), dir.path().join("backup"));
         map.put_for("key", "value", Duration::from_secs(3_600)).await.unwrap();
         map.backup(&file).await.unwrap();
-        let reader = Reader::open_file(&OsFs, &file).unwrap();
+        let reader = SnapshotFileReader::open_file(&OsFs, &file).unwrap();
         let mut content: Vec<u8> = reader.content().flat_map(Result::unwrap).collect();
         // The last record is the TTL, and ends with its key.
         *content.last_mut().unwrap() ^= 1;
         let mut writer =
-            Writer::with_roster(OsFs, dir.path(), reader.header().clone(), reader.roster()).unwrap();
+            SnapshotFileWriter::with_roster(OsFs, dir.path(), reader.header().clone(), reader.roster())
+                .unwrap();
         writer.write(&content).unwrap();
         let refused = check(&dir.path().join(file_name(writer.publish().unwrap().position))).unwrap_err();
         assert!(

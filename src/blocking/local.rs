@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::Map;
 use crate::errors::StartError;
-use crate::local::{READY_TIMEOUT, local_configs, not_ready_error};
+use crate::local::{LOCAL_CLUSTER_READY_TIMEOUT, local_configs, not_ready_error};
 
 /// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
 ///
@@ -28,6 +28,6 @@ pub fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Map>, Star
         local_configs(nodes, dir.as_ref())?.into_iter().map(Map::start).collect::<Result<_, _>>()?;
     maps.iter()
         .filter_map(Map::node)
-        .try_for_each(|node| node.wait_ready(READY_TIMEOUT).map_err(not_ready_error))?;
+        .try_for_each(|node| node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).map_err(not_ready_error))?;
     Ok(maps)
 }

@@ -4,25 +4,25 @@
 use std::ops::AddAssign;
 
 /// At most one in this many checks of a kind may run out of budget.
-const UNKNOWN_MAX: u64 = 1_000;
+const UNDECIDED_CHECKS_MAX: u64 = 1_000;
 
 /// Checks of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Budget {
+pub struct SearchBudgetUse {
     /// The total number of checks.
     pub checks: u64,
     /// Checks that ran out of budget, so that their result is unknown.
     pub unknown: u64,
 }
 
-impl Budget {
+impl SearchBudgetUse {
     /// Whether more than one in a thousand is unknown.
     pub fn is_exceeded(&self) -> bool {
-        self.unknown.saturating_mul(UNKNOWN_MAX) > self.checks
+        self.unknown.saturating_mul(UNDECIDED_CHECKS_MAX) > self.checks
     }
 }
 
-impl AddAssign for Budget {
+impl AddAssign for SearchBudgetUse {
     fn add_assign(&mut self, more: Self) {
         self.checks += more.checks;
         self.unknown += more.unknown;
@@ -31,16 +31,16 @@ impl AddAssign for Budget {
 
 /// The checks of all checkers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Checks {
+pub struct CheckCounts {
     /// Keys checked by the order that their values show; this check always finishes.
     pub ordered: u64,
     /// Responses with a log index, checked by witness.
-    pub answers: Budget,
+    pub answers: SearchBudgetUse,
     /// Windows of time, by search.
-    pub windows: Budget,
+    pub windows: SearchBudgetUse,
 }
 
-impl Checks {
+impl CheckCounts {
     /// The total number of checks.
     pub fn all(&self) -> u64 {
         self.ordered + self.answers.checks + self.windows.checks
@@ -57,7 +57,7 @@ impl Checks {
     }
 }
 
-impl AddAssign for Checks {
+impl AddAssign for CheckCounts {
     fn add_assign(&mut self, more: Self) {
         self.ordered += more.ordered;
         self.answers += more.answers;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::content::{Content, PrefixFingerprints};
-use super::history::{Call, History, Last, Operation, Reply};
+use super::content::{PrefixFingerprints, ValueFingerprint};
+use super::history::{Call, FinalValue, Operation, OperationHistory, Reply};
 
 /// The operations of one key.
 pub(super) struct KeyHistory<'a> {
@@ -12,11 +12,11 @@ pub(super) struct KeyHistory<'a> {
     /// In the order of the history.
     pub(super) operations: Vec<&'a Operation>,
     /// Its last get.
-    pub(super) last: Option<(&'a Operation, &'a Last)>,
+    pub(super) last: Option<(&'a Operation, &'a FinalValue)>,
 }
 
 /// All keys with their operations.
-pub(super) fn split_by_key(history: &History) -> Vec<KeyHistory<'_>> {
+pub(super) fn split_by_key(history: &OperationHistory) -> Vec<KeyHistory<'_>> {
     let mut key_histories: Vec<KeyHistory<'_>> = history
         .keys()
         .map(|key| KeyHistory {
@@ -60,13 +60,13 @@ impl KeyHistory<'_> {
 
 /// The values that a log can have had. A log only grows, so it has at most one value of each length; reads reveal some of them.
 pub(super) struct PossibleValues {
-    seen: BTreeMap<u32, Content>,
+    seen: BTreeMap<u32, ValueFingerprint>,
     prefixes: Option<PrefixFingerprints>,
 }
 
 impl PossibleValues {
     /// Whether the log can have had this value.
-    pub(super) fn is_possible(&self, value: Content) -> bool {
+    pub(super) fn is_possible(&self, value: ValueFingerprint) -> bool {
         let beginning = self.prefixes.as_ref().and_then(|prefixes| prefixes.to(value.length()));
         let seen = self.seen.get(&value.length());
         beginning.is_none_or(|beginning| beginning == value) && seen.is_none_or(|seen| *seen == value)

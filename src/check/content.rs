@@ -7,28 +7,28 @@
 use std::fmt;
 
 /// 2^61 - 1.
-const PRIME: u64 = (1 << 61) - 1;
-/// Any large number below [`PRIME`] will do.
-const BASE: u64 = 0x0B7E_1516_28AE_D2A7;
+const FINGERPRINT_PRIME: u64 = (1 << 61) - 1;
+/// Any large number below [`FINGERPRINT_PRIME`] will do.
+const FINGERPRINT_BASE: u64 = 0x0B7E_1516_28AE_D2A7;
 
 /// The length and fingerprint of a value, or of a part of one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Content {
+pub struct ValueFingerprint {
     length: u32,
     /// The fingerprint in two halves, so that the struct takes 12 bytes instead of 16.
     high: u32,
     low: u32,
 }
 
-impl Content {
+impl ValueFingerprint {
     /// The empty value.
     pub const EMPTY: Self = Self { length: 0, high: 0, low: 0 };
 
     /// The content of `bytes`. The length saturates at 4 GiB.
     pub fn of(bytes: &[u8]) -> Self {
-        let fingerprint = bytes
-            .iter()
-            .fold(0, |sum, byte| add_mod_prime(multiply_mod_prime(sum, BASE), u64::from(*byte) + 1));
+        let fingerprint = bytes.iter().fold(0, |sum, byte| {
+            add_mod_prime(multiply_mod_prime(sum, FINGERPRINT_BASE), u64::from(*byte) + 1)
+        });
         Self::new(u32::try_from(bytes.len()).unwrap_or(u32::MAX), fingerprint)
     }
 
@@ -43,7 +43,7 @@ impl Content {
     pub fn strip_prefix(self, front: Self) -> Option<Self> {
         let length = self.length.checked_sub(front.length)?;
         let shifted = multiply_mod_prime(front.fingerprint(), base_to_the_power(length));
-        Some(Self::new(length, add_mod_prime(self.fingerprint(), PRIME - shifted)))
+        Some(Self::new(length, add_mod_prime(self.fingerprint(), FINGERPRINT_PRIME - shifted)))
     }
 
     /// The length in bytes.
@@ -66,51 +66,51 @@ impl Content {
     }
 }
 
-impl fmt::Debug for Content {
+impl fmt::Debug for ValueFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes {:016x}", self.length, self.fingerprint())
     }
 }
 
 /// The fingerprints of all prefixes of a value, from which that of any substring can be computed.
-pub struct PrefixFingerprints(Vec<Content>);
+pub struct PrefixFingerprints(Vec<ValueFingerprint>);
 
 impl PrefixFingerprints {
     /// Computes the fingerprints of all prefixes of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         let mut all = Vec::with_capacity(bytes.len() + 1);
-        let mut so_far = Content::EMPTY;
+        let mut so_far = ValueFingerprint::EMPTY;
         all.push(so_far);
         for byte in bytes {
-            so_far = so_far.followed_by(Content::of(&[*byte]));
+            so_far = so_far.followed_by(ValueFingerprint::of(&[*byte]));
             all.push(so_far);
         }
         Self(all)
     }
 
     /// The first `length` bytes; `None` if out of bounds.
-    pub fn to(&self, length: u32) -> Option<Content> {
+    pub fn to(&self, length: u32) -> Option<ValueFingerprint> {
         self.0.get(length as usize).copied()
     }
 
     /// `length` bytes from `start`; `None` if out of bounds.
-    pub fn part(&self, start: u32, length: u32) -> Option<Content> {
+    pub fn part(&self, start: u32, length: u32) -> Option<ValueFingerprint> {
         self.to(start.checked_add(length)?)?.strip_prefix(self.to(start)?)
     }
 }
 
 fn add_mod_prime(a: u64, b: u64) -> u64 {
     let sum = a + b;
-    if sum >= PRIME { sum - PRIME } else { sum }
+    if sum >= FINGERPRINT_PRIME { sum - FINGERPRINT_PRIME } else { sum }
 }
 
 fn multiply_mod_prime(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
-    add_mod_prime((product as u64) & PRIME, (product >> 61) as u64)
+    add_mod_prime((product as u64) & FINGERPRINT_PRIME, (product >> 61) as u64)
 }
 
 fn base_to_the_power(mut exponent: u32) -> u64 {
-    let (mut result, mut square) = (1, BASE);
+    let (mut result, mut square) = (1, FINGERPRINT_BASE);
     while exponent > 0 {
         if exponent & 1 == 1 {
             result = multiply_mod_prime(result, square);
@@ -128,18 +128,18 @@ mod tests {
     #[test]
     fn fingerprints_of_two_parts_combine_to_the_fingerprint_of_the_whole() {
         let text: Vec<u8> = (0..=255).cycle().take(3_000).collect();
-        let whole = Content::of(&text);
+        let whole = ValueFingerprint::of(&text);
         let prefixes = PrefixFingerprints::of(&text);
         for cut in [0, 1, 2, 63, 64, 1_000, 2_999, 3_000] {
-            let (front, back) = (Content::of(&text[..cut]), Content::of(&text[cut..]));
+            let (front, back) = (ValueFingerprint::of(&text[..cut]), ValueFingerprint::of(&text[cut..]));
             assert_eq!(front.followed_by(back), whole, "cut at {cut}");
             assert_eq!(whole.strip_prefix(front), Some(back), "cut at {cut}");
             assert_eq!(prefixes.to(cut as u32), Some(front));
             assert_eq!(prefixes.part(cut as u32, 3_000 - cut as u32), Some(back));
         }
         assert_eq!(prefixes.to(3_001), None);
-        assert_eq!(Content::EMPTY.strip_prefix(whole), None);
-        assert_eq!(size_of::<Content>(), 12);
+        assert_eq!(ValueFingerprint::EMPTY.strip_prefix(whole), None);
+        assert_eq!(size_of::<ValueFingerprint>(), 12);
     }
 
     #[test]
@@ -147,16 +147,16 @@ mod tests {
         for (a, b) in
             [("ab", "ba"), ("a", ""), ("\0", ""), ("\0\0", "\0"), ("a;b;", "a;c;"), ("x\u{1}", "x\0")]
         {
-            assert_ne!(Content::of(a.as_bytes()), Content::of(b.as_bytes()), "{a:?} {b:?}");
+            assert_ne!(ValueFingerprint::of(a.as_bytes()), ValueFingerprint::of(b.as_bytes()), "{a:?} {b:?}");
         }
-        assert_eq!(Content::of(b""), Content::EMPTY);
-        assert!(Content::EMPTY.is_empty());
+        assert_eq!(ValueFingerprint::of(b""), ValueFingerprint::EMPTY);
+        assert!(ValueFingerprint::EMPTY.is_empty());
     }
 
     #[test]
     fn modular_sums_and_products_wrap_at_the_prime() {
-        assert_eq!(add_mod_prime(PRIME - 1, 1), 0);
-        assert_eq!(multiply_mod_prime(PRIME - 1, PRIME - 1), 1, "minus one squared");
+        assert_eq!(add_mod_prime(FINGERPRINT_PRIME - 1, 1), 0);
+        assert_eq!(multiply_mod_prime(FINGERPRINT_PRIME - 1, FINGERPRINT_PRIME - 1), 1, "minus one squared");
         assert_eq!(multiply_mod_prime(1 << 60, 2), 1, "2^61 is one more than the prime");
     }
 }

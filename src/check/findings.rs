@@ -3,11 +3,11 @@
 use std::ops::AddAssign;
 
 /// The maximum number of findings that are described.
-pub const EXAMPLES_MAX: usize = 20;
+pub const VIOLATION_EXAMPLES_MAX: usize = 20;
 
 /// Kinds of violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ViolationKind {
     /// An acknowledged write is missing.
     Lost,
     /// A write took effect twice.
@@ -26,7 +26,7 @@ pub enum Kind {
     NoOrder,
 }
 
-impl Kind {
+impl ViolationKind {
     const ALL: [(Self, &'static str); 8] = [
         (Self::Lost, "lost"),
         (Self::Doubled, "doubled"),
@@ -45,15 +45,15 @@ impl Kind {
 
 /// The violations that one or more checkers found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
-    counts: [u64; Kind::ALL.len()],
+pub struct Violations {
+    counts: [u64; ViolationKind::ALL.len()],
     /// Descriptions of the first findings.
     pub examples: Vec<String>,
 }
 
-impl Findings {
+impl Violations {
     /// The number of findings of this kind.
-    pub fn count(&self, kind: Kind) -> u64 {
+    pub fn count(&self, kind: ViolationKind) -> u64 {
         self.counts.get(kind as usize).copied().unwrap_or(0)
     }
 
@@ -69,25 +69,28 @@ impl Findings {
 
     /// The kinds that were found, by name, with their counts.
     pub fn kinds(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        Kind::ALL.iter().map(|(kind, name)| (*name, self.count(*kind))).filter(|(_, count)| *count > 0)
+        ViolationKind::ALL
+            .iter()
+            .map(|(kind, name)| (*name, self.count(*kind)))
+            .filter(|(_, count)| *count > 0)
     }
 
     /// Records a finding. `describe` is called only if the description is kept.
-    pub fn note(&mut self, kind: Kind, describe: impl FnOnce() -> String) {
+    pub fn note(&mut self, kind: ViolationKind, describe: impl FnOnce() -> String) {
         if let Some(count) = self.counts.get_mut(kind as usize) {
             *count += 1;
         }
-        if self.examples.len() < EXAMPLES_MAX {
+        if self.examples.len() < VIOLATION_EXAMPLES_MAX {
             self.examples.push(format!("{}: {}", kind.name(), describe()));
         }
     }
 }
 
-impl AddAssign for Findings {
+impl AddAssign for Violations {
     fn add_assign(&mut self, more: Self) {
         self.counts.iter_mut().zip(more.counts).for_each(|(count, more)| *count += more);
         self.examples.extend(more.examples);
-        self.examples.truncate(EXAMPLES_MAX);
+        self.examples.truncate(VIOLATION_EXAMPLES_MAX);
     }
 }
 
@@ -97,8 +100,8 @@ mod tests {
 
     #[test]
     fn each_kind_of_violation_is_counted_separately() {
-        for (kind, name) in Kind::ALL {
-            let mut findings = Findings::default();
+        for (kind, name) in ViolationKind::ALL {
+            let mut findings = Violations::default();
             assert!(findings.is_clean());
             findings.note(kind, || "here".into());
             assert_eq!(findings.kinds().collect::<Vec<_>>(), [(name, 1)]);
@@ -109,10 +112,13 @@ mod tests {
 
     #[test]
     fn violation_descriptions_are_capped_and_violation_counts_are_not() {
-        let mut findings = Findings::default();
-        (0..100).for_each(|number| findings.note(Kind::Lost, || number.to_string()));
-        assert_eq!((findings.total(), findings.examples.len()), (100, EXAMPLES_MAX));
+        let mut findings = Violations::default();
+        (0..100).for_each(|number| findings.note(ViolationKind::Lost, || number.to_string()));
+        assert_eq!((findings.total(), findings.examples.len()), (100, VIOLATION_EXAMPLES_MAX));
         findings += findings.clone();
-        assert_eq!((findings.count(Kind::Lost), findings.examples.len()), (200, EXAMPLES_MAX));
+        assert_eq!(
+            (findings.count(ViolationKind::Lost), findings.examples.len()),
+            (200, VIOLATION_EXAMPLES_MAX)
+        );
     }
 }

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::by_key::PossibleValues;
 use super::history::{Call, Operation, Reply};
-use super::model::{State, Version};
+use super::model::{ModelKeyState, ModelKeyVersion};
 
 /// The budget of model steps for one window of a history, which also bounds memory.
-pub(super) const STEPS_MAX: u64 = 300_000;
+pub(super) const SEARCH_STEPS_MAX: u64 = 300_000;
 
 /// An operation in flight.
 #[derive(Clone, Copy)]
@@ -36,33 +36,33 @@ pub(super) enum ResponseCheck {
 
 /// Maps (applied operations that have a response, resulting state) to the sets of indeterminate operations that lead there. No
 /// set contains another.
-type ReachableStates = BTreeMap<(u64, State), Vec<u64>>;
+type ReachableStates = BTreeMap<(u64, ModelKeyState), Vec<u64>>;
 
-pub(super) struct Frontier<'a> {
+pub(super) struct LinearizationFrontier<'a> {
     configurations: ReachableStates,
     /// For an append-only key: the values that it can have had.
     possible_values: Option<&'a PossibleValues>,
     steps_left: u64,
 }
 
-impl<'a> Frontier<'a> {
+impl<'a> LinearizationFrontier<'a> {
     /// A frontier with `state` as its only state.
-    pub(super) fn new(state: State, possible_values: Option<&'a PossibleValues>) -> Self {
-        Self { configurations: Self::single_state(state), possible_values, steps_left: STEPS_MAX }
+    pub(super) fn new(state: ModelKeyState, possible_values: Option<&'a PossibleValues>) -> Self {
+        Self { configurations: Self::single_state(state), possible_values, steps_left: SEARCH_STEPS_MAX }
     }
 
     /// Restarts from `state` alone, with no pending operation applied.
-    pub(super) fn restart(&mut self, state: State) {
+    pub(super) fn restart(&mut self, state: ModelKeyState) {
         self.configurations = Self::single_state(state);
     }
 
     /// Resets the budget for the next window.
     pub(super) fn reset_budget(&mut self) {
-        self.steps_left = STEPS_MAX;
+        self.steps_left = SEARCH_STEPS_MAX;
     }
 
     /// One of the states, for describing a finding.
-    pub(super) fn any_state(&self) -> Option<State> {
+    pub(super) fn any_state(&self) -> Option<ModelKeyState> {
         self.configurations.keys().next().map(|(_, state)| *state)
     }
 
@@ -81,7 +81,7 @@ impl<'a> Frontier<'a> {
         target: PendingOperation,
         others: &[PendingOperation],
     ) -> ResponseCheck {
-        let mut search = ResponseSearch {
+        let mut search = LinearizationSearch {
             target,
             others,
             alone: others.iter().all(|other| other.operation.reply().is_none()),
@@ -110,13 +110,13 @@ impl<'a> Frontier<'a> {
         ResponseCheck::Explained
     }
 
-    fn single_state(state: State) -> ReachableStates {
+    fn single_state(state: ModelKeyState) -> ReachableStates {
         BTreeMap::from([((0, state), vec![0])])
     }
 }
 
 /// The search for one response.
-struct ResponseSearch<'a> {
+struct LinearizationSearch<'a> {
     target: PendingOperation,
     others: &'a [PendingOperation],
     /// All other pending operations are indeterminate.
@@ -125,11 +125,11 @@ struct ResponseSearch<'a> {
     /// A longer append-only value cannot lead to the value that the target read.
     longest: u32,
     seen: ReachableStates,
-    queue: VecDeque<((u64, State), u64)>,
+    queue: VecDeque<((u64, ModelKeyState), u64)>,
     result: ReachableStates,
 }
 
-impl ResponseSearch<'_> {
+impl LinearizationSearch<'_> {
     /// `false`: out of budget.
     fn run(&mut self, steps_left: &mut u64) -> bool {
         while let Some(((known, state), unknown)) = self.queue.pop_front() {
@@ -152,28 +152,28 @@ impl ResponseSearch<'_> {
         true
     }
 
-    fn visit(&mut self, at: (u64, State), unknown: u64) {
+    fn visit(&mut self, at: (u64, ModelKeyState), unknown: u64) {
         if insert_unless_subsumed(&mut self.seen, at, unknown) {
             self.queue.push_back((at, unknown));
         }
     }
 
-    fn step(&self, state: State, operation: &Operation) -> Option<State> {
+    fn step(&self, state: ModelKeyState, operation: &Operation) -> Option<ModelKeyState> {
         state.step(operation).filter(|next| match (next, self.possible_values) {
-            (State::Present { value, .. }, Some(possible_values)) => {
+            (ModelKeyState::Present { value, .. }, Some(possible_values)) => {
                 value.length() <= self.longest && possible_values.is_possible(*value)
             }
-            (State::Any | State::Absent(_) | State::Present { .. }, _) => true,
+            (ModelKeyState::Any | ModelKeyState::Absent(_) | ModelKeyState::Present { .. }, _) => true,
         })
     }
 
     /// Whether the target, which is possible in this state, need not also be tried after other operations. True for a get of a
     /// known version: an earlier write would change the version, and a read may as well come later. True for a put if all other
     /// pending operations are indeterminate, so that none could have read the value that it overwrites.
-    fn needs_no_reordering(&self, state: State) -> bool {
+    fn needs_no_reordering(&self, state: ModelKeyState) -> bool {
         match (self.target.operation.call, self.target.operation.reply()) {
             (Call::Get, Some(Reply::Found { version: reported, .. })) => {
-                matches!(state, State::Present { version: Version::Known(version), .. } if version == reported)
+                matches!(state, ModelKeyState::Present { version: ModelKeyVersion::Known(version), .. } if version == reported)
             }
             (Call::Put(_), Some(Reply::Stored { version })) => self.alone && version != 0,
             (Call::Get | Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete, _) => false,
@@ -191,7 +191,11 @@ fn max_value_length(target: &Operation) -> u32 {
 }
 
 /// Inserts and returns `true`, unless a subset of `unknown` already leads to this state or to one at least as permissive.
-fn insert_unless_subsumed(configurations: &mut ReachableStates, at: (u64, State), unknown: u64) -> bool {
+fn insert_unless_subsumed(
+    configurations: &mut ReachableStates,
+    at: (u64, ModelKeyState),
+    unknown: u64,
+) -> bool {
     let (known, state) = at;
     let mut ways = configurations.range((known, state.with_lowest_version())..=at).flat_map(|(_, ways)| ways);
     if ways.any(|way| way & !unknown == 0) {

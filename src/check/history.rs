@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use super::content::Content;
+use super::content::ValueFingerprint;
 
 /// A key of one history, as a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -34,15 +34,15 @@ pub struct Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     /// Store this value.
-    Put(Content),
+    Put(ValueFingerprint),
     /// Append this to the value; an absent key counts as empty.
-    Append(Content),
+    Append(ValueFingerprint),
     /// Store this value if the key has this version; 0: only if it is absent.
     Compare {
         /// The version to replace.
         version: u64,
         /// The value.
-        value: Content,
+        value: ValueFingerprint,
     },
     /// Remove the key.
     Delete,
@@ -96,7 +96,7 @@ pub enum Reply {
         /// The key's version.
         version: u64,
         /// The key's value.
-        value: Content,
+        value: ValueFingerprint,
     },
 }
 
@@ -134,7 +134,7 @@ impl Operation {
     }
 
     /// The value that it tried to write.
-    pub fn written(&self) -> Option<Content> {
+    pub fn written(&self) -> Option<ValueFingerprint> {
         match self.call {
             Call::Put(value) | Call::Append(value) | Call::Compare { value, .. } => Some(value),
             Call::Delete | Call::Get => None,
@@ -151,7 +151,7 @@ impl fmt::Display for Operation {
 
 /// The last get of a key with the full value, which shows the order of all appends in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Last {
+pub struct FinalValue {
     /// The position of that get in the history.
     pub position: usize,
     /// Empty where the key is absent.
@@ -160,14 +160,14 @@ pub struct Last {
 
 /// Everything that clients did.
 #[derive(Clone, Debug, Default)]
-pub struct History {
+pub struct OperationHistory {
     names: Vec<Arc<[u8]>>,
     ids: BTreeMap<Arc<[u8]>, KeyId>,
     operations: Vec<Operation>,
-    last: BTreeMap<KeyId, Last>,
+    last: BTreeMap<KeyId, FinalValue>,
 }
 
-impl History {
+impl OperationHistory {
     /// The id of this key, assigned on first use.
     pub fn key(&mut self, name: &[u8]) -> KeyId {
         if let Some(id) = self.ids.get(name) {
@@ -220,12 +220,12 @@ impl History {
     /// Marks the get at `position` as the last of its key. `value` is what it read, empty if the key was absent.
     pub fn set_last(&mut self, position: usize, value: Vec<u8>) {
         if let Some(operation) = self.operations.get(position) {
-            self.last.insert(operation.key, Last { position, value });
+            self.last.insert(operation.key, FinalValue { position, value });
         }
     }
 
     /// The last get of a key, where there was one.
-    pub fn last(&self, key: KeyId) -> Option<&Last> {
+    pub fn last(&self, key: KeyId) -> Option<&FinalValue> {
         self.last.get(&key)
     }
 
@@ -237,7 +237,7 @@ impl History {
         self.operations.extend(
             other.operations.into_iter().map(|operation| Operation { key: here(operation.key), ..operation }),
         );
-        let shifted = |last: Last| Last { position: last.position + behind, ..last };
+        let shifted = |last: FinalValue| FinalValue { position: last.position + behind, ..last };
         self.last.extend(other.last.into_iter().map(|(key, last)| (here(key), shifted(last))));
     }
 }
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn merging_histories_translates_their_key_ids() {
-        let (mut one, mut other) = (History::default(), History::default());
+        let (mut one, mut other) = (OperationHistory::default(), OperationHistory::default());
         let (a, b) = (one.key(b"a"), one.key(b"b"));
         assert_eq!((a, one.key(b"a")), (KeyId(0), KeyId(0)));
         let there = other.key(b"b");
@@ -262,7 +262,7 @@ mod tests {
         other.set_last(position, b"x".to_vec());
         one.extend(other);
         assert_eq!(one.operations().iter().map(|found| found.key).collect::<Vec<_>>(), [a, b]);
-        assert_eq!(one.last(b), Some(&Last { position: 1, value: b"x".to_vec() }));
+        assert_eq!(one.last(b), Some(&FinalValue { position: 1, value: b"x".to_vec() }));
         assert_eq!(one.last(a), None);
         assert_eq!((one.name(b), one.len(), one.keys().count()), (&b"b"[..], 2, 2));
         assert_eq!(one.name(KeyId(9)), b"");
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn the_outcome_of_a_recorded_operation_can_be_set_later() {
-        let mut history = History::default();
+        let mut history = OperationHistory::default();
         let key = history.key(b"a");
         let position = history.push(get(key));
         assert_eq!(history.operations()[position].returned_ns(), None);

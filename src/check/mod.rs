@@ -21,8 +21,8 @@ mod tests;
 mod verdict;
 mod witness;
 
-pub use self::budget::{Budget, Checks};
-pub use self::content::Content;
-pub use self::findings::{Findings, Kind};
-pub use self::history::{Call, History, KeyId, Last, Operation, Outcome, Reply};
-pub use self::verdict::{Verdict, check};
+pub use self::budget::{CheckCounts, SearchBudgetUse};
+pub use self::content::ValueFingerprint;
+pub use self::findings::{ViolationKind, Violations};
+pub use self::history::{Call, FinalValue, KeyId, Operation, OperationHistory, Outcome, Reply};
+pub use self::verdict::{LinearizabilityVerdict, check};

@@ -1,31 +1,31 @@
 //! The sequential model of one key: the effect of each operation, and the responses that it may get.
 
-use super::content::Content;
+use super::content::ValueFingerprint;
 use super::history::{Call, Operation, Reply};
 
 /// A key at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum State {
+pub(super) enum ModelKeyState {
     /// Unknown, until a response reveals the state.
     Any,
     /// The key is absent; its last change had at least this version.
     Absent(u64),
     Present {
-        value: Content,
-        version: Version,
+        value: ValueFingerprint,
+        version: ModelKeyVersion,
     },
 }
 
 /// What is known of a version. Every change raises it, including a write without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Version {
+pub(super) enum ModelKeyVersion {
     /// Exactly this version.
     Known(u64),
     /// Some version above this one.
     Above(u64),
 }
 
-impl Version {
+impl ModelKeyVersion {
     fn lower_bound(self) -> u64 {
         match self {
             Self::Known(version) | Self::Above(version) => version,
@@ -46,7 +46,7 @@ impl Version {
     }
 }
 
-impl State {
+impl ModelKeyState {
     /// The initial state of a key.
     pub(super) const NEW: Self = Self::Absent(0);
 
@@ -86,11 +86,11 @@ impl State {
     /// same content, and allows every response that `self` allows.
     pub(super) fn with_lowest_version(self) -> Self {
         match self {
-            Self::Present { value, version: Version::Above(_) } => {
-                Self::Present { value, version: Version::Above(0) }
+            Self::Present { value, version: ModelKeyVersion::Above(_) } => {
+                Self::Present { value, version: ModelKeyVersion::Above(0) }
             }
             Self::Absent(_) => Self::Absent(0),
-            Self::Any | Self::Present { version: Version::Known(_), .. } => self,
+            Self::Any | Self::Present { version: ModelKeyVersion::Known(_), .. } => self,
         }
     }
 
@@ -102,17 +102,17 @@ impl State {
         };
         let least = before.least_version();
         (reported == 0 || reported > least)
-            .then(|| before.after_store(call, Version::Above(least).narrowed_to(reported)))
+            .then(|| before.after_store(call, ModelKeyVersion::Above(least).narrowed_to(reported)))
     }
 
     fn step_without_response(self, call: Call) -> Option<Self> {
         match call {
             Call::Put(_) | Call::Append(_) => {
-                Some(self.after_store(call, Version::Above(self.least_version())))
+                Some(self.after_store(call, ModelKeyVersion::Above(self.least_version())))
             }
             Call::Compare { version, .. } => {
                 let matched = self.narrowed_to_version(version)?;
-                Some(matched.after_store(call, Version::Above(matched.least_version())))
+                Some(matched.after_store(call, ModelKeyVersion::Above(matched.least_version())))
             }
             Call::Delete => self.after_delete(),
             Call::Get => None,
@@ -120,7 +120,7 @@ impl State {
     }
 
     /// The state after a write that stores something.
-    fn after_store(self, call: Call, version: Version) -> Self {
+    fn after_store(self, call: Call, version: ModelKeyVersion) -> Self {
         let value = match (call, self) {
             (Call::Put(value) | Call::Compare { value, .. }, _) => value,
             (Call::Append(_), Self::Any) => return Self::Any,
@@ -151,10 +151,10 @@ impl State {
     }
 
     /// This state narrowed to the result of a get, if possible; version 0 means not reported.
-    fn narrowed_to_read(self, reported: u64, found: Content) -> Option<Self> {
+    fn narrowed_to_read(self, reported: u64, found: ValueFingerprint) -> Option<Self> {
         match self {
             Self::Any => {
-                Some(Self::Present { value: found, version: Version::Above(0).narrowed_to(reported) })
+                Some(Self::Present { value: found, version: ModelKeyVersion::Above(0).narrowed_to(reported) })
             }
             Self::Absent(_) => None,
             Self::Present { value, version } => (value == found && version.may_be(reported))

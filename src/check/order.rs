@@ -6,56 +6,56 @@
 //! | a register: never appended to | the versions                                       |
 //!
 //! Either order gives an operation a *place*. An operation invoked after another had returned must not have an earlier place: see
-//! [`RealTimeFloor`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the other
-//! checkers.
+//! [`RealTimeLowerBound`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the
+//! other checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::by_key::KeyHistory;
-use super::content::{Content, PrefixFingerprints};
-use super::findings::{Findings, Kind};
+use super::content::{PrefixFingerprints, ValueFingerprint};
+use super::findings::{ViolationKind, Violations};
 use super::history::{Call, Operation, Outcome, Reply};
-use super::real_time::RealTimeFloor;
+use super::real_time::RealTimeLowerBound;
 
 /// Checks one key; `false` where it shows no order.
-pub(super) fn check(key_history: &KeyHistory<'_>, findings: &mut Findings) -> bool {
+pub(super) fn check_write_order(key_history: &KeyHistory<'_>, findings: &mut Violations) -> bool {
     let writes = || key_history.operations.iter().filter(|operation| operation.is_write());
-    let tokens: BTreeMap<Content, &Operation> =
+    let tokens: BTreeMap<ValueFingerprint, &Operation> =
         writes().filter_map(|write| Some((write.written()?, *write))).collect();
     let is_log = writes().all(|write| matches!(write.call, Call::Append(_)));
     let has_append = writes().any(|write| matches!(write.call, Call::Append(_)));
     let unique = tokens.len() == writes().filter(|write| write.written().is_some()).count();
-    if !unique || tokens.contains_key(&Content::EMPTY) || has_append && !is_log {
+    if !unique || tokens.contains_key(&ValueFingerprint::EMPTY) || has_append && !is_log {
         return false;
     }
     match has_append {
-        true => AppendOnlyValue::check(key_history, &tokens, findings),
+        true => AppendOnlyKeyChecker::check(key_history, &tokens, findings),
         false => {
-            check_register(key_history, &tokens, findings);
+            check_overwritten_key(key_history, &tokens, findings);
             true
         }
     }
 }
 
 /// A log's last value, split into tokens.
-struct AppendOnlyValue<'a> {
+struct AppendOnlyKeyChecker<'a> {
     key_history: &'a KeyHistory<'a>,
     last: &'a Operation,
     /// The first place of each token, counted from 1.
-    positions: BTreeMap<Content, u64>,
+    positions: BTreeMap<ValueFingerprint, u64>,
     /// At each place: the append, and the log's value right after it.
-    order: Vec<(&'a Operation, Content)>,
+    order: Vec<(&'a Operation, ValueFingerprint)>,
     /// The place whose append made this value of the log.
-    ends: BTreeMap<Content, u64>,
+    ends: BTreeMap<ValueFingerprint, u64>,
     /// By place: the earliest time at which a client can have read the log that far, which is when all its tokens had been sent.
     sent: Vec<u64>,
 }
 
-impl<'a> AppendOnlyValue<'a> {
+impl<'a> AppendOnlyKeyChecker<'a> {
     fn check(
         key_history: &'a KeyHistory<'a>,
-        tokens: &BTreeMap<Content, &'a Operation>,
-        findings: &mut Findings,
+        tokens: &BTreeMap<ValueFingerprint, &'a Operation>,
+        findings: &mut Violations,
     ) -> bool {
         let Some((operation, last)) = key_history.last else { return false };
         let mut log = Self {
@@ -63,7 +63,7 @@ impl<'a> AppendOnlyValue<'a> {
             last: operation,
             positions: BTreeMap::new(),
             order: Vec::new(),
-            ends: BTreeMap::from([(Content::EMPTY, 0)]),
+            ends: BTreeMap::from([(ValueFingerprint::EMPTY, 0)]),
             sent: vec![0],
         };
         if !log.split_into_tokens(&last.value, tokens, findings) {
@@ -79,8 +79,8 @@ impl<'a> AppendOnlyValue<'a> {
     fn split_into_tokens(
         &mut self,
         value: &[u8],
-        tokens: &BTreeMap<Content, &'a Operation>,
-        findings: &mut Findings,
+        tokens: &BTreeMap<ValueFingerprint, &'a Operation>,
+        findings: &mut Violations,
     ) -> bool {
         let prefixes = PrefixFingerprints::of(value);
         let lengths: BTreeSet<u32> = tokens.keys().map(|token| token.length()).collect();
@@ -91,7 +91,8 @@ impl<'a> AppendOnlyValue<'a> {
             let Some((token, append)) = found.next() else {
                 if !unknown_bytes {
                     let name = &self.key_history.name;
-                    findings.note(Kind::NeverSent, || format!("{name} has unsent data at byte {start}"));
+                    findings
+                        .note(ViolationKind::NeverSent, || format!("{name} has unsent data at byte {start}"));
                 }
                 (start, unknown_bytes) = (start + 1, true);
                 continue;
@@ -100,35 +101,43 @@ impl<'a> AppendOnlyValue<'a> {
                 return false;
             }
             (start, unknown_bytes) = (start + token.length(), false);
-            self.record_token(token, append, prefixes.to(start).unwrap_or(Content::EMPTY), findings);
+            self.record_token(token, append, prefixes.to(start).unwrap_or(ValueFingerprint::EMPTY), findings);
         }
         true
     }
 
-    fn record_token(&mut self, token: Content, append: &'a Operation, end: Content, findings: &mut Findings) {
+    fn record_token(
+        &mut self,
+        token: ValueFingerprint,
+        append: &'a Operation,
+        end: ValueFingerprint,
+        findings: &mut Violations,
+    ) {
         self.order.push((append, end));
         let position = self.order.len() as u64;
         self.ends.insert(end, position);
         let latest = self.sent.last().copied().unwrap_or(0);
         self.sent.push(latest.max(append.invoked_ns));
         if *self.positions.entry(token).or_insert(position) != position {
-            findings.note(Kind::Doubled, || format!("{append} appears in {} twice", self.key_history.name));
+            findings.note(ViolationKind::Doubled, || {
+                format!("{append} appears in {} twice", self.key_history.name)
+            });
         }
     }
 
     /// Every acknowledged token is in the last value, and no refused one.
-    fn check_tokens(&self, tokens: &BTreeMap<Content, &'a Operation>, findings: &mut Findings) {
+    fn check_tokens(&self, tokens: &BTreeMap<ValueFingerprint, &'a Operation>, findings: &mut Violations) {
         let name = &self.key_history.name;
         for (token, append) in tokens {
             let is_there = self.positions.contains_key(token);
             match append.outcome {
                 Outcome::Refused { .. } if is_there => {
-                    findings.note(Kind::NeverSent, || {
+                    findings.note(ViolationKind::NeverSent, || {
                         format!("{append} appears in {name} though it was refused")
                     });
                 }
                 Outcome::Done { returned_ns, .. } if !is_there && returned_ns < self.last.invoked_ns => {
-                    findings.note(Kind::Lost, || format!("{append} is not in {name}"));
+                    findings.note(ViolationKind::Lost, || format!("{append} is not in {name}"));
                 }
                 Outcome::Unknown | Outcome::Refused { .. } | Outcome::Done { .. } => {}
             }
@@ -136,7 +145,7 @@ impl<'a> AppendOnlyValue<'a> {
     }
 
     /// A token that was acknowledged before another one was sent has the earlier place, and versions rise with places.
-    fn check_order(&self, findings: &mut Findings) {
+    fn check_order(&self, findings: &mut Violations) {
         let (mut latest_invoked, mut highest_version) = (0, 0);
         for (position, (append, _)) in (1..).zip(&self.order) {
             if self.position_of(append) != Some(position) {
@@ -145,7 +154,8 @@ impl<'a> AppendOnlyValue<'a> {
             if let Outcome::Done { returned_ns, reply: Reply::Stored { version }, .. } = append.outcome {
                 if returned_ns < latest_invoked || version != 0 && version <= highest_version {
                     let name = &self.key_history.name;
-                    findings.note(Kind::Reordered, || format!("{append} at place {position} of {name}"));
+                    findings
+                        .note(ViolationKind::Reordered, || format!("{append} at place {position} of {name}"));
                 }
                 highest_version = highest_version.max(version);
             }
@@ -157,7 +167,7 @@ impl<'a> AppendOnlyValue<'a> {
         self.positions.get(&append.written()?).copied()
     }
 
-    fn check_reads(&self, tokens: &BTreeMap<Content, &'a Operation>, findings: &mut Findings) {
+    fn check_reads(&self, tokens: &BTreeMap<ValueFingerprint, &'a Operation>, findings: &mut Violations) {
         let acknowledged = tokens.values().filter(|append| append.reply().is_some());
         let mut steps: Vec<(u64, u64)> = acknowledged
             .filter_map(|append| Some((append.returned_ns()?, self.position_of(append)?)))
@@ -170,14 +180,14 @@ impl<'a> AppendOnlyValue<'a> {
                 Some(position) => placed.push((*read, returned_ns, version, *position)),
                 // A read concurrent with the last get may have seen a longer value.
                 None if returned_ns >= self.last.invoked_ns => {}
-                None => findings.note(Kind::TornRead, || {
+                None => findings.note(ViolationKind::TornRead, || {
                     let (length, name) = (value.length(), &self.key_history.name);
                     format!("{length} bytes of {name}, not a prefix of its last value, by {read}")
                 }),
             }
         }
         steps.extend(placed.iter().map(|(_, returned_ns, _, position)| (*returned_ns, *position)));
-        let floor = RealTimeFloor::new(steps);
+        let floor = RealTimeLowerBound::new(steps);
         for (read, returned_ns, version, position) in placed {
             self.check_read(read, returned_ns, (version, position), floor.at(read.invoked_ns), findings);
         }
@@ -189,18 +199,18 @@ impl<'a> AppendOnlyValue<'a> {
         returned_ns: u64,
         (version, position): (u64, u64),
         least: u64,
-        findings: &mut Findings,
+        findings: &mut Violations,
     ) {
         let name = &self.key_history.name;
         // `check_tokens` has counted what the last get lacks.
         let is_last = *read == *self.last;
         if position < least && !is_last {
-            findings.note(Kind::StaleRead, || {
+            findings.note(ViolationKind::StaleRead, || {
                 format!("{position} tokens of {name}, {least} were known before, by {read}")
             });
         }
         if self.sent.get(position as usize).is_some_and(|sent| *sent > returned_ns) {
-            findings.note(Kind::NeverSent, || {
+            findings.note(ViolationKind::NeverSent, || {
                 format!("{position} tokens of {name}, read before the last was sent, by {read}")
             });
         }
@@ -212,7 +222,7 @@ impl<'a> AppendOnlyValue<'a> {
             && named != 0
             && version != 0
         {
-            findings.note(Kind::TornRead, || {
+            findings.note(ViolationKind::TornRead, || {
                 format!("{name} at version {version}, acknowledged as {named}, by {read}")
             });
         }
@@ -220,9 +230,9 @@ impl<'a> AppendOnlyValue<'a> {
 }
 
 /// The version and value that a get returned; 0 and empty if the key was absent.
-fn read_result(reply: Reply) -> Option<(u64, Content)> {
+fn read_result(reply: Reply) -> Option<(u64, ValueFingerprint)> {
     match reply {
-        Reply::Absent => Some((0, Content::EMPTY)),
+        Reply::Absent => Some((0, ValueFingerprint::EMPTY)),
         Reply::Found { version, value } => Some((version, value)),
         Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. } => None,
     }
@@ -238,13 +248,13 @@ fn version_of(reply: Reply) -> Option<u64> {
     }
 }
 
-fn check_register(
+fn check_overwritten_key(
     key_history: &KeyHistory<'_>,
-    tokens: &BTreeMap<Content, &Operation>,
-    findings: &mut Findings,
+    tokens: &BTreeMap<ValueFingerprint, &Operation>,
+    findings: &mut Violations,
 ) {
     let name = &key_history.name;
-    let mut versions = TokenVersions::default();
+    let mut versions = VersionsOfWrittenValues::default();
     let mut steps = Vec::new();
     for operation in &key_history.operations {
         let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
@@ -254,7 +264,7 @@ fn check_register(
             versions.record_version(name, token, operation, version, findings);
         }
     }
-    let floor = RealTimeFloor::new(steps);
+    let floor = RealTimeLowerBound::new(steps);
     let removed = key_history.operations.iter().any(|operation| operation.call == Call::Delete);
     for operation in &key_history.operations {
         let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
@@ -263,7 +273,9 @@ fn check_register(
             Reply::Stored { version: 0 } | Reply::Deleted { .. } => continue,
             Reply::Stored { version } => {
                 if version <= least {
-                    findings.note(Kind::Reordered, || format!("{operation} as version {version} of {name}"));
+                    findings.note(ViolationKind::Reordered, || {
+                        format!("{operation} as version {version} of {name}")
+                    });
                 }
                 continue;
             }
@@ -273,13 +285,13 @@ fn check_register(
             Reply::Absent => 0,
             Reply::Found { version, value } => {
                 let read = ObservedRead { returned_ns, version, value };
-                check_value(name, tokens, &read, &mut versions, findings);
+                check_read_value(name, tokens, &read, &mut versions, findings);
                 version
             }
         };
         if version < least {
             let is_last = key_history.last.is_some_and(|(last, _)| last == *operation);
-            let kind = if is_last { Kind::Lost } else { Kind::StaleRead };
+            let kind = if is_last { ViolationKind::Lost } else { ViolationKind::StaleRead };
             findings.note(kind, || {
                 format!("{name} at version {version}, {least} was known before, by {operation}")
             });
@@ -290,26 +302,25 @@ fn check_register(
 struct ObservedRead {
     returned_ns: u64,
     version: u64,
-    value: Content,
+    value: ValueFingerprint,
 }
 
-fn check_value(
+fn check_read_value(
     name: &str,
-    tokens: &BTreeMap<Content, &Operation>,
+    tokens: &BTreeMap<ValueFingerprint, &Operation>,
     read: &ObservedRead,
-    versions: &mut TokenVersions,
-    findings: &mut Findings,
+    versions: &mut VersionsOfWrittenValues,
+    findings: &mut Violations,
 ) {
     match tokens.get(&read.value) {
-        None => {
-            findings.note(Kind::NeverSent, || format!("a value of {} bytes in {name}", read.value.length()))
-        }
+        None => findings
+            .note(ViolationKind::NeverSent, || format!("a value of {} bytes in {name}", read.value.length())),
         Some(write)
             if matches!(write.outcome, Outcome::Refused { .. })
                 || matches!(write.reply(), Some(Reply::Mismatch { .. }))
                 || write.invoked_ns > read.returned_ns =>
         {
-            findings.note(Kind::NeverSent, || format!("{write} in {name}, refused or not sent yet"));
+            findings.note(ViolationKind::NeverSent, || format!("{write} in {name}, refused or not sent yet"));
         }
         Some(write) => versions.record_version(name, read.value, write, read.version, findings),
     }
@@ -317,33 +328,35 @@ fn check_value(
 
 /// A token is put once, so it has one version, and a version has one token.
 #[derive(Default)]
-struct TokenVersions {
-    of: BTreeMap<Content, u64>,
-    owner: BTreeMap<u64, Content>,
-    reported: BTreeSet<Content>,
+struct VersionsOfWrittenValues {
+    of: BTreeMap<ValueFingerprint, u64>,
+    owner: BTreeMap<u64, ValueFingerprint>,
+    reported: BTreeSet<ValueFingerprint>,
 }
 
-impl TokenVersions {
+impl VersionsOfWrittenValues {
     fn record_version(
         &mut self,
         name: &str,
-        token: Content,
+        token: ValueFingerprint,
         write: &Operation,
         version: u64,
-        findings: &mut Findings,
+        findings: &mut Violations,
     ) {
         let known = *self.of.entry(token).or_insert(version);
         if known != version {
             // Many reads may see the same second version: it is one fault.
             if self.reported.insert(token) {
                 let description = || format!("{write} in {name} at version {version} and at version {known}");
-                findings.note(Kind::Doubled, description);
+                findings.note(ViolationKind::Doubled, description);
             }
             return;
         }
         let owner = *self.owner.entry(version).or_insert(token);
         if owner != token {
-            findings.note(Kind::TornRead, || format!("{name} at version {version} is {write} and another"));
+            findings.note(ViolationKind::TornRead, || {
+                format!("{name} at version {version} is {write} and another")
+            });
         }
     }
 }

@@ -1,39 +1,39 @@
 //! The search checker looks for any order that respects real time and explains the responses. It works key by key, in windows of
-//! time. A window ends when only operations that never get a response are pending, or after [`WINDOW_MAX`] operations. A window
-//! that runs out of budget is counted as unknown, and the search resumes after it from an unknown state.
+//! time. A window ends when only operations that never get a response are pending, or after [`SEARCH_WINDOW_MAX`] operations. A
+//! window that runs out of budget is counted as unknown, and the search resumes after it from an unknown state.
 //!
 //! This checker does not trust log indexes, and assumes only that versions increase. It is meant for few concurrent clients per
 //! key: eight clients with occasional indeterminate writes stay within the budget.
 
-use super::budget::Budget;
+use super::budget::SearchBudgetUse;
 use super::by_key::{KeyHistory, PossibleValues};
-use super::findings::{Findings, Kind};
-use super::frontier::{Frontier, PendingOperation, ResponseCheck};
+use super::findings::{ViolationKind, Violations};
+use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
 use super::history::{Call, Operation, Outcome};
-use super::model::State;
+use super::model::ModelKeyState;
 
 /// The maximum number of responses in a window.
-const WINDOW_MAX: u64 = 200;
+const SEARCH_WINDOW_MAX: u64 = 200;
 /// The maximum number of pending operations per key, including those that never get a response.
-const PENDING_MAX: usize = 64;
+const PENDING_OPERATIONS_MAX: usize = 64;
 /// Operations that a finding names at most.
-const NAMES_MAX: usize = 10;
+const DESCRIBED_OPERATIONS_MAX: usize = 10;
 
 /// Checks one key, up to the first response that no order explains.
-pub(super) fn check(
+pub(super) fn search_for_linearization(
     key_history: &KeyHistory<'_>,
     possible_values: Option<&PossibleValues>,
-    findings: &mut Findings,
-) -> Budget {
-    let mut search = Search {
+    findings: &mut Violations,
+) -> SearchBudgetUse {
+    let mut search = KeyLinearizabilityChecker {
         key_history,
-        frontier: Frontier::new(State::NEW, possible_values),
+        frontier: LinearizationFrontier::new(ModelKeyState::NEW, possible_values),
         pending: Vec::new(),
         free: u64::MAX,
         is_out_of_budget: false,
         has_too_many_pending: false,
         responses: 0,
-        windows: Budget::default(),
+        windows: SearchBudgetUse::default(),
     };
     for (_, is_end, operation) in invocations_and_returns(key_history) {
         match is_end {
@@ -64,9 +64,9 @@ fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, 
     events
 }
 
-struct Search<'a> {
+struct KeyLinearizabilityChecker<'a> {
     key_history: &'a KeyHistory<'a>,
-    frontier: Frontier<'a>,
+    frontier: LinearizationFrontier<'a>,
     pending: Vec<PendingOperation>,
     /// Bits not assigned to a pending operation.
     free: u64,
@@ -76,12 +76,12 @@ struct Search<'a> {
     has_too_many_pending: bool,
     /// Responses so far in this window.
     responses: u64,
-    windows: Budget,
+    windows: SearchBudgetUse,
 }
 
-impl Search<'_> {
+impl KeyLinearizabilityChecker<'_> {
     fn on_invocation(&mut self, operation: &Operation) {
-        if self.pending.len() == PENDING_MAX {
+        if self.pending.len() == PENDING_OPERATIONS_MAX {
             (self.is_out_of_budget, self.has_too_many_pending) = (true, true);
         }
         if !self.has_too_many_pending {
@@ -92,7 +92,7 @@ impl Search<'_> {
     }
 
     /// `false`: no order explains the response.
-    fn on_return(&mut self, operation: &Operation, findings: &mut Findings) -> bool {
+    fn on_return(&mut self, operation: &Operation, findings: &mut Violations) -> bool {
         self.responses += 1;
         let at = self.pending.iter().position(|pending| pending.operation == *operation);
         let Some(target) = at.map(|at| self.pending.swap_remove(at)) else { return true };
@@ -101,14 +101,14 @@ impl Search<'_> {
             match self.frontier.check_response(target, &self.pending) {
                 ResponseCheck::Explained => self.retire_applied(),
                 ResponseCheck::Impossible => {
-                    findings.note(Kind::NoOrder, || self.describe(operation));
+                    findings.note(ViolationKind::NoOrder, || self.describe(operation));
                     return false;
                 }
                 ResponseCheck::OutOfBudget => self.is_out_of_budget = true,
             }
         }
         let is_quiet = self.pending.iter().all(|pending| pending.operation.reply().is_none());
-        let is_full = self.responses >= WINDOW_MAX && !self.is_out_of_budget;
+        let is_full = self.responses >= SEARCH_WINDOW_MAX && !self.is_out_of_budget;
         if (is_quiet || is_full) && !self.has_too_many_pending {
             self.close_window();
         }
@@ -129,19 +129,23 @@ impl Search<'_> {
             return;
         }
         // A window that ran out of budget lasts until the key is quiet, and counts as all the windows that it spans.
-        let covered = self.responses.div_ceil(WINDOW_MAX);
+        let covered = self.responses.div_ceil(SEARCH_WINDOW_MAX);
         self.windows.checks += covered;
         if self.is_out_of_budget {
             self.windows.unknown += covered;
-            self.frontier.restart(State::Any);
+            self.frontier.restart(ModelKeyState::Any);
         }
         (self.responses, self.is_out_of_budget) = (0, false);
         self.frontier.reset_budget();
     }
 
     fn describe(&self, operation: &Operation) -> String {
-        let beside: Vec<String> =
-            self.pending.iter().take(NAMES_MAX).map(|pending| pending.operation.to_string()).collect();
+        let beside: Vec<String> = self
+            .pending
+            .iter()
+            .take(DESCRIBED_OPERATIONS_MAX)
+            .map(|pending| pending.operation.to_string())
+            .collect();
         format!(
             "no order explains the response to {operation} on {}; concurrent: [{}]; the state was {:?}",
             self.key_history.name,

@@ -3,44 +3,46 @@
 use std::fmt;
 use std::ops::AddAssign;
 
-use super::budget::Checks;
-use super::findings::Findings;
-use super::history::History;
+use super::budget::CheckCounts;
+use super::findings::Violations;
+use super::history::OperationHistory;
 use super::{by_key, order, search, witness};
 
 /// What the checkers found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct LinearizabilityVerdict {
     /// Operations in the history.
     pub operations: u64,
     /// Keys in it.
     pub keys: u64,
     /// Findings of the checker that orders operations by their values.
-    pub order: Findings,
+    pub order: Violations,
     /// Findings of the checker that orders operations by their reported log indexes.
-    pub witness: Findings,
+    pub witness: Violations,
     /// Findings of the search over all orders.
-    pub search: Findings,
+    pub search: Violations,
     /// How many checks each checker made.
-    pub checks: Checks,
+    pub checks: CheckCounts,
 }
 
 /// Runs all checkers on one history. Time and memory per operation are bounded.
-pub fn check(history: &History) -> Verdict {
-    let mut verdict = Verdict { operations: history.len() as u64, ..Verdict::default() };
+pub fn check(history: &OperationHistory) -> LinearizabilityVerdict {
+    let mut verdict =
+        LinearizabilityVerdict { operations: history.len() as u64, ..LinearizabilityVerdict::default() };
     witness::check_indexes(history, &mut verdict.witness);
     for key_history in by_key::split_by_key(history) {
         verdict.keys += 1;
-        verdict.checks.ordered += u64::from(order::check(&key_history, &mut verdict.order));
+        verdict.checks.ordered += u64::from(order::check_write_order(&key_history, &mut verdict.order));
         let possible_values = key_history.possible_values();
         verdict.checks.answers +=
-            witness::check(&key_history, possible_values.as_ref(), &mut verdict.witness);
-        verdict.checks.windows += search::check(&key_history, possible_values.as_ref(), &mut verdict.search);
+            witness::check_in_log_order(&key_history, possible_values.as_ref(), &mut verdict.witness);
+        verdict.checks.windows +=
+            search::search_for_linearization(&key_history, possible_values.as_ref(), &mut verdict.search);
     }
     verdict
 }
 
-impl Verdict {
+impl LinearizabilityVerdict {
     /// Whether there are no findings, and nearly every check finished within its budget.
     pub fn passed(&self) -> bool {
         self.is_clean() && !self.checks.too_many_unknown()
@@ -52,7 +54,7 @@ impl Verdict {
     }
 
     /// What each checker found, under its name.
-    pub fn findings(&self) -> [(&'static str, &Findings); 3] {
+    pub fn findings(&self) -> [(&'static str, &Violations); 3] {
         [("order", &self.order), ("witness", &self.witness), ("search", &self.search)]
     }
 
@@ -63,7 +65,7 @@ impl Verdict {
 }
 
 /// Combines the verdicts of two histories with disjoint keys.
-impl AddAssign for Verdict {
+impl AddAssign for LinearizabilityVerdict {
     fn add_assign(&mut self, more: Self) {
         self.operations += more.operations;
         self.keys += more.keys;
@@ -75,10 +77,10 @@ impl AddAssign for Verdict {
 }
 
 /// Prints counts, findings, and the overall result in the last line.
-impl fmt::Display for Verdict {
+impl fmt::Display for LinearizabilityVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { operations, keys, checks, .. } = self;
-        let Checks { ordered, answers, windows } = checks;
+        let CheckCounts { ordered, answers, windows } = checks;
         writeln!(f, "history     {operations} operations on {keys} keys")?;
         writeln!(
             f,

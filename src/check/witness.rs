@@ -1,30 +1,30 @@
 //! The witness checker uses the log index in each response. The indexes must agree with real time, and replaying a key's writes
 //! in index order must reproduce the responses. The other checkers do not trust the indexes.
 
-use super::budget::Budget;
+use super::budget::SearchBudgetUse;
 use super::by_key::{KeyHistory, PossibleValues};
-use super::findings::{Findings, Kind};
-use super::frontier::{Frontier, PendingOperation, ResponseCheck};
-use super::history::{Call, History, Operation, Outcome, Reply};
-use super::model::{State, Version};
-use super::real_time::RealTimeFloor;
+use super::findings::{ViolationKind, Violations};
+use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
+use super::history::{Call, Operation, OperationHistory, Outcome, Reply};
+use super::model::{ModelKeyState, ModelKeyVersion};
+use super::real_time::RealTimeLowerBound;
 
 /// The maximum number of indeterminate writes (those without a response) tracked per key. Each takes one bit of a mask, as does
 /// the operation being checked.
-const UNKNOWN_MAX: u32 = 63;
+const UNKNOWN_OUTCOMES_MAX: u32 = 63;
 
 /// An operation invoked after another had returned must have a higher index; a read may have the same. No two writes share an
 /// index, and a key's version is the index of its last change.
-pub(super) fn check_indexes(history: &History, findings: &mut Findings) {
+pub(super) fn check_indexes(history: &OperationHistory, findings: &mut Violations) {
     let operations = history.operations();
     let steps = operations.iter().filter_map(|done| Some((done.returned_ns()?, done.index()?))).collect();
-    let floor = RealTimeFloor::new(steps);
+    let floor = RealTimeLowerBound::new(steps);
     let mut writes = Vec::new();
     for operation in operations {
         let Some(index) = operation.index() else { continue };
         let least = floor.at(operation.invoked_ns) + u64::from(operation.is_write());
         if index < least {
-            let kind = if operation.is_write() { Kind::Reordered } else { Kind::StaleRead };
+            let kind = if operation.is_write() { ViolationKind::Reordered } else { ViolationKind::StaleRead };
             findings.note(kind, || format!("{operation} at index {index}, expected at least {least}"));
         }
         if operation.is_write() {
@@ -37,18 +37,20 @@ pub(super) fn check_indexes(history: &History, findings: &mut Findings) {
         if let [(index, one), (other, another)] = pair
             && index == other
         {
-            findings.note(Kind::Reordered, || format!("{one} and {another} both at index {index}"));
+            findings.note(ViolationKind::Reordered, || format!("{one} and {another} both at index {index}"));
         }
     }
 }
 
-fn check_version(operation: &Operation, index: u64, findings: &mut Findings) {
+fn check_version(operation: &Operation, index: u64, findings: &mut Violations) {
     match operation.reply() {
         Some(Reply::Stored { version }) if version != 0 && version != index => {
-            findings.note(Kind::Reordered, || format!("{operation} at index {index} as version {version}"));
+            findings.note(ViolationKind::Reordered, || {
+                format!("{operation} at index {index} as version {version}")
+            });
         }
         Some(Reply::Found { version, .. }) if version > index => {
-            findings.note(Kind::NeverSent, || {
+            findings.note(ViolationKind::NeverSent, || {
                 format!("{operation} saw version {version} in the state at index {index}")
             });
         }
@@ -64,29 +66,29 @@ fn check_version(operation: &Operation, index: u64, findings: &mut Findings) {
 }
 
 /// Replays one key in log order. Counts the responses that have an index.
-pub(super) fn check(
+pub(super) fn check_in_log_order(
     key_history: &KeyHistory<'_>,
     possible_values: Option<&PossibleValues>,
-    findings: &mut Findings,
-) -> Budget {
+    findings: &mut Violations,
+) -> SearchBudgetUse {
     let mut placed: Vec<(u64, &Operation)> =
         key_history.operations.iter().filter_map(|done| Some((done.index()?, *done))).collect();
     // A read at index n sees the write at n.
     placed.sort_by_key(|(index, operation)| (*index, !operation.is_write()));
     let checks = placed.len() as u64;
-    let mut replay = Replay::new(key_history, possible_values);
+    let mut replay = LogOrderReplay::new(key_history, possible_values);
     for (before, (index, operation)) in (0..).zip(placed) {
         if !replay.check_response(&with_version_at(operation, index), index, findings) {
             replay.unchecked_responses += checks - before;
             break;
         }
     }
-    Budget { checks, unknown: replay.unchecked_responses }
+    SearchBudgetUse { checks, unknown: replay.unchecked_responses }
 }
 
-struct Replay<'a> {
+struct LogOrderReplay<'a> {
     key_history: &'a KeyHistory<'a>,
-    frontier: Frontier<'a>,
+    frontier: LinearizationFrontier<'a>,
     /// Indeterminate writes not yet invoked, the earliest last.
     not_yet_invoked: Vec<Operation>,
     /// Indeterminate writes that may have taken effect by now.
@@ -95,7 +97,7 @@ struct Replay<'a> {
     unchecked_responses: u64,
 }
 
-impl<'a> Replay<'a> {
+impl<'a> LogOrderReplay<'a> {
     fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a PossibleValues>) -> Self {
         // A write whose response has no index counts as indeterminate.
         let unplaced = |operation: &Operation| {
@@ -106,18 +108,18 @@ impl<'a> Replay<'a> {
         let mut not_yet_invoked: Vec<Operation> =
             key_history.operations.iter().filter_map(|write| unplaced(write)).collect();
         not_yet_invoked.sort_by_key(|operation| std::cmp::Reverse(operation.invoked_ns));
-        let frontier = Frontier::new(State::NEW, possible_values);
-        let free = u64::MAX >> (u64::BITS - UNKNOWN_MAX);
+        let frontier = LinearizationFrontier::new(ModelKeyState::NEW, possible_values);
+        let free = u64::MAX >> (u64::BITS - UNKNOWN_OUTCOMES_MAX);
         Self { key_history, frontier, not_yet_invoked, unknown: Vec::new(), free, unchecked_responses: 0 }
     }
 
     /// `false`: the rest of the key cannot be checked, see [`track_invoked_writes`](Self::track_invoked_writes).
-    fn check_response(&mut self, operation: &Operation, index: u64, findings: &mut Findings) -> bool {
+    fn check_response(&mut self, operation: &Operation, index: u64, findings: &mut Violations) -> bool {
         if !self.track_invoked_writes(operation.returned_ns().unwrap_or(u64::MAX)) {
             return false;
         }
         self.frontier.reset_budget();
-        let target = PendingOperation { bit: 1 << UNKNOWN_MAX, operation: *operation };
+        let target = PendingOperation { bit: 1 << UNKNOWN_OUTCOMES_MAX, operation: *operation };
         match self.frontier.check_response(target, &self.unknown) {
             ResponseCheck::Explained => {
                 let bits = self.unknown.iter().fold(0, |bits, pending| bits | pending.bit);
@@ -126,7 +128,7 @@ impl<'a> Replay<'a> {
                 self.free |= done;
             }
             ResponseCheck::Impossible => {
-                let state = self.frontier.any_state().unwrap_or(State::Any);
+                let state = self.frontier.any_state().unwrap_or(ModelKeyState::Any);
                 findings
                     .note(classify_violation(state, operation), || self.describe(index, operation, state));
                 self.resume_after(operation);
@@ -154,10 +156,10 @@ impl<'a> Replay<'a> {
 
     /// Continues from the state that the response implies, even if it contradicts the previous state.
     fn resume_after(&mut self, operation: &Operation) {
-        self.frontier.restart(State::Any.step(operation).unwrap_or(State::Any));
+        self.frontier.restart(ModelKeyState::Any.step(operation).unwrap_or(ModelKeyState::Any));
     }
 
-    fn describe(&self, index: u64, operation: &Operation, state: State) -> String {
+    fn describe(&self, index: u64, operation: &Operation, state: ModelKeyState) -> String {
         let (name, reply) = (&self.key_history.name, operation.reply());
         let reported = reply.map_or(String::new(), |reply| format!("{reply:?}"));
         format!("{operation} at index {index} of {name} got {reported}, but the state was {state:?}")
@@ -176,16 +178,18 @@ fn with_version_at(operation: &Operation, index: u64) -> Operation {
 }
 
 /// Classifies a response that no order explains.
-fn classify_violation(state: State, operation: &Operation) -> Kind {
+fn classify_violation(state: ModelKeyState, operation: &Operation) -> ViolationKind {
     match (operation.call, operation.reply(), state) {
-        (Call::Put(_) | Call::Append(_), _, _) => Kind::Reordered,
-        (Call::Compare { .. } | Call::Delete, _, _) => Kind::Miscompared,
+        (Call::Put(_) | Call::Append(_), _, _) => ViolationKind::Reordered,
+        (Call::Compare { .. } | Call::Delete, _, _) => ViolationKind::Miscompared,
         (Call::Get, Some(Reply::Found { version, .. }), _) if version < state.least_version() => {
-            Kind::StaleRead
+            ViolationKind::StaleRead
         }
-        (Call::Get, Some(Reply::Absent), State::Present { version: Version::Known(_), .. }) => {
-            Kind::StaleRead
-        }
-        (Call::Get, _, _) => Kind::TornRead,
+        (
+            Call::Get,
+            Some(Reply::Absent),
+            ModelKeyState::Present { version: ModelKeyVersion::Known(_), .. },
+        ) => ViolationKind::StaleRead,
+        (Call::Get, _, _) => ViolationKind::TornRead,
     }
 }

@@ -163,7 +163,8 @@ fn ignore_empty_env_variables(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let Some(value) = arg.get_env().and_then(std::env::var_os) else { return arg };
         // The help shows the value, and clap prints the help itself.
-        let is_printable = value.to_str().is_some_and(|text| raftmap::printable::inline(text) == text);
+        let is_printable =
+            value.to_str().is_some_and(|text| raftmap::printable::escape_to_one_line(text) == text);
         let arg = if is_printable { arg } else { arg.hide_env_values(true) };
         let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
         let says_no = ["false", "f", "no", "n", "off", "0"].iter().any(|no| value.eq_ignore_ascii_case(no));

@@ -6,27 +6,27 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::cluster::{AddressFault, WrongAddress};
-use crate::status::Row;
+use crate::status::NodeStatusRow;
 use crate::{Address, Error, Monitor, NodeReport, Result, admin, chain};
 
 /// For another member's report.
 const MEMBER_REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-pub(super) async fn own_status_row(monitor: &Monitor) -> Result<Row> {
+pub(super) async fn own_status_row(monitor: &Monitor) -> Result<NodeStatusRow> {
     let report = monitor.report().await?;
     let listed = report.members.as_ref().and_then(|members| members.get(members.node)?.address.clone());
     let address = listed.unwrap_or_else(|| monitor.listen.clone());
-    Ok(Row::of(address.clone(), address, report))
+    Ok(NodeStatusRow::of(address.clone(), address, report))
 }
 
 /// This node's id, and a row for it and for each other member that it knows, ordered by id.
-pub(super) async fn status_rows_of_all_members(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
+pub(super) async fn status_rows_of_all_members(monitor: &Monitor) -> Result<(u64, Vec<NodeStatusRow>)> {
     let (own, mut others) = (own_status_row(monitor).await?, JoinSet::new());
     let (node, mut rows) = (own.members.node, Vec::new());
     for member in own.members.members.iter().filter(|member| member.id != node) {
         let (id, monitor, Some(address)) = (member.id, monitor.clone(), member.address.clone()) else {
             let wrong = own.wrong_addresses.iter().find(|wrong| wrong.node == member.id);
-            rows.extend(wrong.map(|wrong| (member.id, Row::at_wrong_address(wrong.clone()))));
+            rows.extend(wrong.map(|wrong| (member.id, NodeStatusRow::at_wrong_address(wrong.clone()))));
             continue;
         };
         others.spawn(async move {
@@ -36,7 +36,7 @@ pub(super) async fn status_rows_of_all_members(monitor: &Monitor) -> Result<(u64
                     let fault = AddressFault::OtherNode(report.status.id.0);
                     (
                         id,
-                        Row::at_wrong_address(WrongAddress {
+                        NodeStatusRow::at_wrong_address(WrongAddress {
                             node: id,
                             address,
                             is_advertised: false,
@@ -44,8 +44,8 @@ pub(super) async fn status_rows_of_all_members(monitor: &Monitor) -> Result<(u64
                         }),
                     )
                 }
-                Ok(report) => (id, Row::of(address.clone(), address, report)),
-                Err(why) => (id, Row::silent(address, why)),
+                Ok(report) => (id, NodeStatusRow::of(address.clone(), address, report)),
+                Err(why) => (id, NodeStatusRow::silent(address, why)),
             }
         });
     }

@@ -40,7 +40,7 @@ impl HttpReply {
     }
 
     fn text_line(code: StatusCode, text: impl fmt::Display) -> Self {
-        Self(code, TEXT_CONTENT_TYPE, format!("{}\n", printable::text(&text.to_string())).into())
+        Self(code, TEXT_CONTENT_TYPE, format!("{}\n", printable::escape_controls(&text.to_string())).into())
     }
 
     fn unavailable(why: impl fmt::Display) -> Self {
@@ -149,12 +149,12 @@ impl MonitoringSite {
             }
             NodeQuery::Status => {
                 let verdict = monitor.readiness().await?;
-                (status::object(&[own_status_row(monitor).await?])["nodes"][0].take(), verdict)
+                (status::status_json(&[own_status_row(monitor).await?])["nodes"][0].take(), verdict)
             }
             NodeQuery::Cluster => {
                 let (rows, verdict) =
                     tokio::try_join!(status_rows_of_all_members(monitor), monitor.readiness())?;
-                let mut object = status::object(&rows.1);
+                let mut object = status::status_json(&rows.1);
                 (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).to_json());
                 let nodes = object["nodes"].as_array_mut().into_iter().flatten();
                 nodes.for_each(|node| lock(&self.absences).add_silence_to_status(node));
@@ -162,7 +162,7 @@ impl MonitoringSite {
             }
         };
         status::add_readiness(&mut object, (!verdict.is_ready()).then(|| verdict.to_string()));
-        Ok(HttpReply::ok(JSON_CONTENT_TYPE, format!("{}\n", printable::text(&object.to_string()))))
+        Ok(HttpReply::ok(JSON_CONTENT_TYPE, format!("{}\n", printable::escape_controls(&object.to_string()))))
     }
 
     pub(super) async fn sample_periodically(self: Arc<Self>) {

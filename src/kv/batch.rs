@@ -185,7 +185,7 @@ mod tests {
 
     fn decode_batch(first: RequestId, commands: &[u8]) -> Option<WriteBatch> {
         let mut bytes = codec::encode(&first, 100).unwrap();
-        codec::put_octets(&mut bytes, commands);
+        codec::put_length_prefixed(&mut bytes, commands);
         codec::decode(&bytes, 1 << 20).ok()
     }
 
@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(decode_batch(FIRST, &[4, 0, 2, 2, 1, b'k']), None);
         assert_eq!(decode_batch(RequestId { sequence: u64::MAX, ..FIRST }, &delete.repeat(2)), None);
         let mut long = vec![2];
-        codec::put_octets(&mut long, &[b'k'; BATCH_BYTES_MAX]);
+        codec::put_length_prefixed(&mut long, &[b'k'; BATCH_BYTES_MAX]);
         assert_eq!(decode_batch(FIRST, &long), None);
     }
 

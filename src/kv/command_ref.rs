@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::command::{Command, WriteFingerprint};
 use super::limits::{LimitError, Limits};
-use crate::codec::{Reader, put_number, put_octets};
+use crate::codec::{Reader, put_length_prefixed, put_varint};
 
 /// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,12 +78,12 @@ impl<'a> CommandRef<'a> {
             MapCommandKind::Delete => 2,
             MapCommandKind::CompareAndPut { .. } => 3,
         });
-        put_octets(out, self.key);
+        put_length_prefixed(out, self.key);
         if let MapCommandKind::CompareAndPut { version } = self.verb {
-            put_number(out, version);
+            put_varint(out, version);
         }
         if self.verb != MapCommandKind::Delete {
-            put_octets(out, self.value);
+            put_length_prefixed(out, self.value);
         }
     }
 

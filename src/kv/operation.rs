@@ -6,7 +6,7 @@ use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
 use super::transaction::{Transact, TransactionError};
-use crate::codec::{Reader, put_number};
+use crate::codec::{Reader, put_varint};
 
 /// The bincode tags of [`Request::Write`] and [`Request::Transact`].
 const WRITE_REQUEST_TAG: u8 = 2;
@@ -111,7 +111,7 @@ impl<'a> WriteRef<'a> {
     pub(crate) fn encode_entry_payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
         let mut out = Vec::with_capacity(1 + ENCODED_WRITE_OVERHEAD_BYTES + self.operation.length());
         out.push(kind);
-        put_number(&mut out, at.0);
+        put_varint(&mut out, at.0);
         out.push(if self.operation.is_transaction() { TRANSACT_REQUEST_TAG } else { WRITE_REQUEST_TAG });
         encode_request_id(&mut out, self.owner, self.id);
         match self.operation {
@@ -142,5 +142,5 @@ pub(super) fn read_request_id(rest: &mut Reader<'_>) -> Option<(SessionOwner, Re
 
 pub(super) fn encode_request_id(out: &mut Vec<u8>, owner: SessionOwner, id: RequestId) {
     out.extend_from_slice(&owner.0);
-    [id.session.0, id.sequence, id.acked_below].into_iter().for_each(|number| put_number(out, number));
+    [id.session.0, id.sequence, id.acked_below].into_iter().for_each(|number| put_varint(out, number));
 }

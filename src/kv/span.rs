@@ -13,7 +13,7 @@ use super::command::{LogTime, Proposal, RequestId, SessionOwner};
 use super::operation::{
     ENCODED_WRITE_OVERHEAD_BYTES, WriteOperation, WriteRef, encode_request_id, read_request_id,
 };
-use crate::codec::{Reader, put_number};
+use crate::codec::{Reader, put_varint};
 
 /// The decoded body of a span entry.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ impl MultiWriteSpanBuilder {
     /// Adds a write. All writes get the log time of the first.
     pub(crate) fn push(&mut self, at: LogTime, WriteRef { owner, id, operation }: WriteRef<'_>) {
         if self.count == 0 {
-            put_number(&mut self.bytes, at.0);
+            put_varint(&mut self.bytes, at.0);
         }
         let offset = match self.run {
             Some((offset, next)) if next == (owner, id) && self.bytes[offset] < u8::MAX => {

@@ -42,9 +42,9 @@ pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 /// transaction holds up to 1,024 conditions and steps, and as many bytes as the longest key plus the longest value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
     pub(super) conditions: Vec<Condition>,
-    #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
     pub(super) steps: Vec<TransactionStep>,
 }
 

@@ -10,20 +10,22 @@ use std::io::BufRead;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{LineError, insert_bytes, next_line, strip_byte_order_mark, text_or_base64};
-use crate::check::{Call, Content, History, KeyId, Operation, Outcome, Reply};
+use super::{LineError, insert_as_text_or_base64, next_line, strip_byte_order_mark, text_or_base64};
+use crate::check::{Call, KeyId, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
 
 /// The maximum number of operations read from one file, at about 100 bytes of memory each.
-const OPERATIONS_MAX: usize = 20_000_000;
+const HISTORY_OPERATIONS_MAX: usize = 20_000_000;
 
 /// An operation's line, without the newline. `value` is the value to write, or the value that a get read.
-pub fn line(operation: &Operation, key: &[u8], value: Option<&[u8]>) -> String {
+pub fn operation_to_json_line(operation: &Operation, key: &[u8], value: Option<&[u8]>) -> String {
     let mut object = Map::new();
     object.insert("client".into(), operation.client.into());
     object.insert("operation".into(), call_name(operation.call).into());
-    insert_bytes(&mut object, "key", key);
+    insert_as_text_or_base64(&mut object, "key", key);
     match operation.call {
-        Call::Put(_) | Call::Append(_) => insert_bytes(&mut object, "value", value.unwrap_or_default()),
+        Call::Put(_) | Call::Append(_) => {
+            insert_as_text_or_base64(&mut object, "value", value.unwrap_or_default())
+        }
         Call::Compare { version, .. } => {
             drop(object.insert("value".into(), versioned_json(version, value.unwrap_or_default())));
         }
@@ -49,7 +51,7 @@ fn call_name(call: Call) -> &'static str {
 fn versioned_json(version: u64, value: &[u8]) -> Value {
     let mut object = Map::new();
     object.insert("version".into(), version.into());
-    insert_bytes(&mut object, "value", value);
+    insert_as_text_or_base64(&mut object, "value", value);
     object.into()
 }
 
@@ -71,9 +73,9 @@ fn outcome_json(outcome: Outcome, value: &[u8]) -> Value {
 ///
 /// # Errors
 /// The first invalid line, and what is wrong with it.
-pub fn read(input: impl BufRead) -> Result<History, LineError> {
-    let mut whole = History::default();
-    read_parts(input, |_| 0, 1, |history| whole = history)?;
+pub fn read_history(input: impl BufRead) -> Result<OperationHistory, LineError> {
+    let mut whole = OperationHistory::default();
+    read_history_in_parts(input, |_| 0, 1, |history| whole = history)?;
     Ok(whole)
 }
 
@@ -81,14 +83,14 @@ pub fn read(input: impl BufRead) -> Result<History, LineError> {
 /// the lowest is closed and passed to `done`; the rest follow at the end.
 ///
 /// # Errors
-/// As [`read`], and for an operation in a part that is already closed.
-pub fn read_parts(
+/// As [`read_history`], and for an operation in a part that is already closed.
+pub fn read_history_in_parts(
     mut input: impl BufRead,
     part: impl Fn(&[u8]) -> u64,
     open: usize,
-    mut done: impl FnMut(History),
+    mut done: impl FnMut(OperationHistory),
 ) -> Result<(), LineError> {
-    let (mut readers, mut over) = (BTreeMap::<u64, Reader>::new(), 0);
+    let (mut readers, mut over) = (BTreeMap::<u64, HistoryParser>::new(), 0);
     let mut bytes = Vec::new();
     for line in 1.. {
         let error = |reason: String| LineError { line, reason };
@@ -144,18 +146,20 @@ struct RawLine {
 type Recency = (u64, u64, u64);
 
 #[derive(Default)]
-struct Reader {
-    history: History,
+struct HistoryParser {
+    history: OperationHistory,
     /// For each key: the recency, position and value of its newest get.
     newest: BTreeMap<KeyId, (Recency, usize, Vec<u8>)>,
     /// Operations without an outcome so far, by client and invocation time.
     open: BTreeMap<(u32, u64), usize>,
 }
 
-impl Reader {
+impl HistoryParser {
     fn add_line(&mut self, line: usize, raw: &RawLine, key: &[u8]) -> Result<(), String> {
-        if self.history.len() >= OPERATIONS_MAX {
-            return Err(format!("is beyond the {OPERATIONS_MAX} operations that can be checked at once"));
+        if self.history.len() >= HISTORY_OPERATIONS_MAX {
+            return Err(format!(
+                "is beyond the {HISTORY_OPERATIONS_MAX} operations that can be checked at once"
+            ));
         }
         let number = u32::try_from(line).map_err(|_| "has too high a number".to_owned())?;
         let (outcome, seen) = parse_outcome(raw)?;
@@ -204,7 +208,7 @@ impl Reader {
         }
     }
 
-    fn finish(mut self) -> History {
+    fn finish(mut self) -> OperationHistory {
         for (_, position, value) in self.newest.into_values() {
             self.history.set_last(position, value);
         }
@@ -215,7 +219,7 @@ impl Reader {
 fn parse_call(raw: &RawLine) -> Result<Call, String> {
     let value = || {
         let text = raw.value.as_ref().and_then(Value::as_str);
-        text_or_base64("value", text, raw.value_base64.as_deref()).map(|bytes| Content::of(&bytes))
+        text_or_base64("value", text, raw.value_base64.as_deref()).map(|bytes| ValueFingerprint::of(&bytes))
     };
     match raw.operation.as_str() {
         "put" => Ok(Call::Put(value()?)),
@@ -227,7 +231,7 @@ fn parse_call(raw: &RawLine) -> Result<Call, String> {
                 .and_then(Value::as_object)
                 .ok_or("is a compare, so its `value` must be an object")?;
             let version = version_of(pair)?;
-            Ok(Call::Compare { version, value: Content::of(&value_of(pair)?) })
+            Ok(Call::Compare { version, value: ValueFingerprint::of(&value_of(pair)?) })
         }
         "delete" => Ok(Call::Delete),
         "get" => Ok(Call::Get),
@@ -281,7 +285,7 @@ fn parse_reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, V
         return nothing(Reply::Absent);
     }
     let value = value_of(object)?;
-    Ok((Reply::Found { version, value: Content::of(&value) }, value))
+    Ok((Reply::Found { version, value: ValueFingerprint::of(&value) }, value))
 }
 
 /// Checks that the result matches the kind of operation.
@@ -300,7 +304,7 @@ fn check_result_kind(operation: &Operation) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::LINE_MAX;
+    use super::super::LINE_BYTES_MAX;
     use super::*;
 
     fn operation(call: Call, outcome: Outcome) -> Operation {
@@ -315,7 +319,7 @@ mod tests {
     fn every_operation_round_trips_through_a_history_line() {
         let strange: &[u8] = &[0xff, 0, b'"'];
         for value in [b"text\n\"".as_slice(), strange, b""] {
-            let content = Content::of(value);
+            let content = ValueFingerprint::of(value);
             let compare = Call::Compare { version: 5, value: content };
             let found = Reply::Found { version: 6, value: content };
             for (call, outcome, bytes) in [
@@ -331,8 +335,8 @@ mod tests {
                 (Call::Get, Outcome::Unknown, None),
             ] {
                 let written = operation(call, outcome);
-                let text = line(&written, strange, bytes);
-                let history = read(text.as_bytes()).expect("a line that this module wrote");
+                let text = operation_to_json_line(&written, strange, bytes);
+                let history = read_history(text.as_bytes()).expect("a line that this module wrote");
                 assert_eq!(history.operations(), [written], "{text}");
                 assert_eq!(history.name(KeyId(0)), strange);
                 if outcome == done(found) {
@@ -344,21 +348,26 @@ mod tests {
 
     #[test]
     fn a_history_line_has_the_documented_fields() {
-        let put = operation(Call::Put(Content::of(b"x")), done(Reply::Stored { version: 7 }));
+        let put = operation(Call::Put(ValueFingerprint::of(b"x")), done(Reply::Stored { version: 7 }));
         let expected = r#"{"client":3,"index":7,"invoked_ns":10,"key":"k","operation":"put","result":{"version":7},"returned_ns":20,"value":"x"}"#;
-        assert_eq!(line(&put, b"k", Some(b"x")), expected);
+        assert_eq!(operation_to_json_line(&put, b"k", Some(b"x")), expected);
     }
 
     #[test]
     fn an_invocation_line_and_a_return_line_merge_into_one_operation() {
-        let begun = operation(Call::Put(Content::of(b"x")), Outcome::Unknown);
+        let begun = operation(Call::Put(ValueFingerprint::of(b"x")), Outcome::Unknown);
         let ended = Operation { outcome: done(Reply::Stored { version: 7 }), ..begun };
-        let text = [begun, ended].map(|operation| line(&operation, b"k", Some(b"x"))).join("\n");
-        assert_eq!(read(text.as_bytes()).expect("a history").operations(), [ended]);
+        let text =
+            [begun, ended].map(|operation| operation_to_json_line(&operation, b"k", Some(b"x"))).join("\n");
+        assert_eq!(read_history(text.as_bytes()).expect("a history").operations(), [ended]);
         let removal = Operation { call: Call::Delete, outcome: Outcome::Unknown, ..ended };
-        let mixed = format!("{}\n{}", line(&begun, b"k", Some(b"x")), line(&removal, b"k", None));
+        let mixed = format!(
+            "{}\n{}",
+            operation_to_json_line(&begun, b"k", Some(b"x")),
+            operation_to_json_line(&removal, b"k", None)
+        );
         assert_eq!(
-            read(mixed.as_bytes()).expect("a history").len(),
+            read_history(mixed.as_bytes()).expect("a history").len(),
             2,
             "another operation with the same invocation time"
         );
@@ -367,19 +376,19 @@ mod tests {
     #[test]
     fn the_get_with_the_highest_index_becomes_the_final_read_of_its_key() {
         let get = |index, value: &str| {
-            let reply = Reply::Found { version: 2, value: Content::of(value.as_bytes()) };
+            let reply = Reply::Found { version: 2, value: ValueFingerprint::of(value.as_bytes()) };
             let outcome = Outcome::Done { returned_ns: 20, index, reply };
-            line(&operation(Call::Get, outcome), b"k", Some(value.as_bytes()))
+            operation_to_json_line(&operation(Call::Get, outcome), b"k", Some(value.as_bytes()))
         };
         let text = [get(4, "ab"), get(9, "abc"), get(5, "ab")].join("\n");
-        let history = read(text.as_bytes()).expect("a history");
+        let history = read_history(text.as_bytes()).expect("a history");
         let last = history.last(KeyId(0)).expect("a last get");
         assert_eq!((last.position, &last.value[..]), (1, b"abc".as_slice()));
     }
 
     #[test]
     fn an_invalid_history_line_is_reported_with_its_number_and_reason() {
-        let good = line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
+        let good = operation_to_json_line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
         for (bad, expected) in [
             ("{", "EOF"),
             ("[]", "invalid"),
@@ -401,7 +410,7 @@ mod tests {
             (&good.replace("\"delete\"", "\"compare\""), "must be an object"),
             (&good.replace("\"delete\"", "\"put\""), "has no `value`"),
         ] {
-            let error = read(format!("{good}\n\n{bad}\n").as_bytes()).map(|history| history.len());
+            let error = read_history(format!("{good}\n\n{bad}\n").as_bytes()).map(|history| history.len());
             let error = error.expect_err(bad).to_string();
             assert!(error.starts_with("line 3: ") && error.contains(expected), "{bad}: {error}");
         }
@@ -409,15 +418,18 @@ mod tests {
 
     #[test]
     fn a_history_file_may_have_a_byte_order_mark_and_reports_a_truncated_line() {
-        let good = line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
-        assert_eq!(read(format!("\u{feff}{good}\r\n").as_bytes()).expect("a history").len(), 1);
-        let error = read(format!("{good}\n{}", &good[..40]).as_bytes()).map(|_| ()).expect_err("cut off");
+        let good = operation_to_json_line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
+        assert_eq!(read_history(format!("\u{feff}{good}\r\n").as_bytes()).expect("a history").len(), 1);
+        let error =
+            read_history(format!("{good}\n{}", &good[..40]).as_bytes()).map(|_| ()).expect_err("cut off");
         assert!(error.to_string().starts_with("line 2: is cut off"), "{error}");
     }
 
     #[test]
     fn an_overlong_line_is_refused() {
-        let error = read(std::io::Cursor::new(vec![b' '; LINE_MAX + 1])).map(|_| ()).expect_err("too long");
+        let error = read_history(std::io::Cursor::new(vec![b' '; LINE_BYTES_MAX + 1]))
+            .map(|_| ())
+            .expect_err("too long");
         assert!(error.to_string().contains("is longer than"), "{error}");
     }
 }

@@ -13,13 +13,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
-pub use self::history::{line, read, read_parts};
+pub use self::history::{operation_to_json_line, read_history, read_history_in_parts};
 
 /// The maximum line length: the largest value with every byte escaped as six, plus a margin.
-const LINE_MAX: usize = 8 * 1024 * 1024;
+const LINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Inserts `bytes` into a JSON object, under `name` or `name_base64`.
-pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+pub fn insert_as_text_or_base64(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
         Err(_) => object.insert(format!("{name}_base64"), Value::from(STANDARD.encode(bytes))),
@@ -42,10 +42,10 @@ impl fmt::Display for LineError {
 /// Reads one line into `bytes`; `false` at the end of the input.
 fn next_line(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<bool, String> {
     bytes.clear();
-    let mut limited = std::io::Read::take(input, LINE_MAX as u64 + 1);
+    let mut limited = std::io::Read::take(input, LINE_BYTES_MAX as u64 + 1);
     limited.read_until(b'\n', bytes).map_err(|error| format!("cannot be read: {error}"))?;
-    if bytes.len() > LINE_MAX {
-        return Err(format!("is longer than {LINE_MAX} bytes"));
+    if bytes.len() > LINE_BYTES_MAX {
+        return Err(format!("is longer than {LINE_BYTES_MAX} bytes"));
     }
     Ok(!bytes.is_empty())
 }

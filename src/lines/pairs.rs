@@ -11,19 +11,19 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::{LineError, insert_bytes, next_line, strip_byte_order_mark, text_or_base64};
+use super::{LineError, insert_as_text_or_base64, next_line, strip_byte_order_mark, text_or_base64};
 
 /// The hint shown after a malformed line.
-const EXAMPLE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
+const EXAMPLE_PAIR_LINE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
 /// The fields of raftmap's own format.
-const FIELDS: [&str; 8] =
+const EXPORT_LINE_FIELDS: [&str; 8] =
     ["key", "key_base64", "value", "value_base64", "version", "for_ms", "pairs", "index"];
 
 /// A pair as an object.
-pub fn pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Value {
+pub fn pair_to_json(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Value {
     let mut object = Map::new();
-    insert_bytes(&mut object, "key", key);
-    insert_bytes(&mut object, "value", value);
+    insert_as_text_or_base64(&mut object, "key", key);
+    insert_as_text_or_base64(&mut object, "value", value);
     object.insert("version".into(), version.into());
     if let Some(ttl) = ttl {
         object.insert("for_ms".into(), u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1).into());
@@ -32,13 +32,13 @@ pub fn pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Va
 }
 
 /// The trailer for `pairs` pairs, which were read at the applied index `index` or later.
-pub fn end(pairs: u64, index: u64) -> Value {
+pub fn export_trailer_json(pairs: u64, index: u64) -> Value {
     json!({ "pairs": pairs, "index": index })
 }
 
 /// A line of a file of pairs.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Pair {
+pub struct ImportedPair {
     /// The line number, from 1.
     pub line: usize,
     /// The key.
@@ -60,7 +60,7 @@ pub fn starts_like_export(head: &[u8]) -> bool {
     let Ok(object) = serde_json::from_str::<Map<String, Value>>(&format!("{{{line}")) else {
         let first = members.trim_start().strip_prefix('"').and_then(|rest| rest.split_once('"'));
         let is_one_line = !line.trim().is_empty();
-        return first.is_some_and(|(name, _)| FIELDS.contains(&name))
+        return first.is_some_and(|(name, _)| EXPORT_LINE_FIELDS.contains(&name))
             && (is_one_line || members.contains("\"value"));
     };
     let has = |name: &str| object.contains_key(name);
@@ -73,7 +73,8 @@ pub fn starts_like_export(head: &[u8]) -> bool {
         || has("value")
         || has("value_base64")
         || has("key") && has("mod_revision")
-        || (has("key") || has("key_base64")) && object.keys().all(|name| FIELDS.contains(&name.as_str()))
+        || (has("key") || has("key_base64"))
+            && object.keys().all(|name| EXPORT_LINE_FIELDS.contains(&name.as_str()))
 }
 
 /// A pair as etcd or Consul export it. Their values are base64, and so are etcd's keys.
@@ -163,7 +164,7 @@ impl ForeignExport {
 }
 
 /// Reads pairs, a line at a time.
-pub struct Pairs<R> {
+pub struct ExportReader<R> {
     input: R,
     bytes: Vec<u8>,
     line: usize,
@@ -193,7 +194,7 @@ struct RawLine {
     version: Option<Value>,
 }
 
-impl<R: BufRead> Pairs<R> {
+impl<R: BufRead> ExportReader<R> {
     /// Begins at the first line.
     pub fn new(input: R) -> Self {
         Self {
@@ -241,7 +242,7 @@ impl<R: BufRead> Pairs<R> {
         self.foreign.has_only_keys()
     }
 
-    fn read(&mut self) -> Result<Option<Pair>, String> {
+    fn read(&mut self) -> Result<Option<ImportedPair>, String> {
         while next_line(&mut self.input, &mut self.bytes).inspect_err(|_| self.line += 1)? {
             self.line += 1;
             let text = strip_byte_order_mark(self.line, &self.bytes);
@@ -274,14 +275,19 @@ impl<R: BufRead> Pairs<R> {
             let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
             let value = text_or_base64("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
             let version = raw.version.and_then(|version| version.as_u64()).unwrap_or(0);
-            return Ok(Some(Pair { version, ..self.next_counted_pair(key, value, raw.for_ms) }));
+            return Ok(Some(ImportedPair { version, ..self.next_counted_pair(key, value, raw.for_ms) }));
         }
         Ok(None)
     }
 
-    fn next_counted_pair(&mut self, key: Vec<u8>, value: Vec<u8>, for_ms: Option<NonZeroU64>) -> Pair {
+    fn next_counted_pair(
+        &mut self,
+        key: Vec<u8>,
+        value: Vec<u8>,
+        for_ms: Option<NonZeroU64>,
+    ) -> ImportedPair {
         (self.counted, self.whole) = (self.counted + 1, false);
-        Pair {
+        ImportedPair {
             line: self.line,
             key,
             value,
@@ -308,11 +314,11 @@ impl<R: BufRead> Pairs<R> {
 fn describe_json_error(error: &serde_json::Error) -> String {
     let message = error.to_string();
     let reason = message.split(" at line ").next().unwrap_or_default();
-    format!("{reason} in column {}; {EXAMPLE}", error.column())
+    format!("{reason} in column {}; {EXAMPLE_PAIR_LINE}", error.column())
 }
 
-impl<R: BufRead> Iterator for Pairs<R> {
-    type Item = Result<Pair, LineError>;
+impl<R: BufRead> Iterator for ExportReader<R> {
+    type Item = Result<ImportedPair, LineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let read = self.read().map_err(|reason| LineError { line: self.line.max(1), reason });
@@ -328,7 +334,7 @@ mod tests {
 
     /// Also returns whether the file is complete.
     fn read(text: &[u8]) -> (KeysAndValues, bool) {
-        let mut pairs = Pairs::new(text);
+        let mut pairs = ExportReader::new(text);
         let found = pairs.by_ref().map(|pair| pair.map(|pair| (pair.key, pair.value)));
         (found.collect::<Result<_, _>>().expect("a file of pairs"), pairs.is_whole())
     }
@@ -338,22 +344,26 @@ mod tests {
         let strange: &[u8] = &[0xff, 0, b'"'];
         let pairs = [(b"a\n".to_vec(), b"x".to_vec()), (strange.to_vec(), strange.to_vec())];
         let mut lines: Vec<String> =
-            pairs.iter().map(|(key, value)| pair(key, value, 7, None).to_string()).collect();
+            pairs.iter().map(|(key, value)| pair_to_json(key, value, 7, None).to_string()).collect();
         assert_eq!(read(lines.join("\n").as_bytes()), (pairs.to_vec(), false), "cut off");
-        lines.push(end(2, 9).to_string());
+        lines.push(export_trailer_json(2, 9).to_string());
         assert_eq!(read(lines.join("\n").as_bytes()), (pairs.to_vec(), true));
     }
 
     #[test]
     fn a_ttl_is_kept_and_lines_of_etcd_and_consul_are_decoded() {
         let check = |line: &str, ttl| {
-            let found =
-                Pairs::new(line.as_bytes()).next().map(|pair| Pair { version: 0, ..pair.expect(line) });
-            assert_eq!(found, Some(Pair { line: 1, key: b"a".into(), value: b"x".into(), ttl, version: 0 }));
+            let found = ExportReader::new(line.as_bytes())
+                .next()
+                .map(|pair| ImportedPair { version: 0, ..pair.expect(line) });
+            assert_eq!(
+                found,
+                Some(ImportedPair { line: 1, key: b"a".into(), value: b"x".into(), ttl, version: 0 })
+            );
         };
         let ttl = Some(Duration::from_millis(1_500));
-        check(&pair(b"a", b"x", 7, ttl).to_string(), ttl);
-        check(&pair(b"a", b"x", 7, Some(Duration::ZERO)).to_string(), Some(Duration::from_millis(1)));
+        check(&pair_to_json(b"a", b"x", 7, ttl).to_string(), ttl);
+        check(&pair_to_json(b"a", b"x", 7, Some(Duration::ZERO)).to_string(), Some(Duration::from_millis(1)));
         check(r#"{"key":"a","flags":0,"value":"eA=="}"#, None);
         check(r#"{"key":"YQ==","create_revision":2,"mod_revision":2,"version":1,"value":"eA=="}"#, None);
     }
@@ -386,7 +396,7 @@ mod tests {
             (r#"{"pairs":null,"key":"a"}"#, "has no `value`"),
         ] {
             let text = format!("{good}\n\n{bad}\n");
-            let error = Pairs::new(text.as_bytes()).find_map(Result::err).expect(bad).to_string();
+            let error = ExportReader::new(text.as_bytes()).find_map(Result::err).expect(bad).to_string();
             assert!(error.starts_with("line 3: ") && error.contains(message), "{bad}: {error}");
         }
     }

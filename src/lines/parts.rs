@@ -9,14 +9,14 @@ use serde::Deserialize;
 use super::{LineError, next_line, strip_byte_order_mark, text_or_base64};
 
 /// The hint shown after a malformed line.
-const EXAMPLE: &str = r#"a line has one part: {"do":"put","key":"color","value":"green"} or {"when":"at","key":"color","version":7}"#;
+const EXAMPLE_TRANSACTION_LINE: &str = r#"a line has one part: {"do":"put","key":"color","value":"green"} or {"when":"at","key":"color","version":7}"#;
 
 /// The maximum total size of a transaction's keys and values in any cluster: the longest key plus the longest value.
-pub const BYTES_MAX: usize = (1 << 20) + (64 << 10);
+pub const TRANSACTION_INPUT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
 /// A condition or a step, with its argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum TransactionPart {
     /// The key has this version.
     At(u64),
     /// The key exists.
@@ -39,7 +39,7 @@ pub enum Part {
     Touch,
 }
 
-impl Part {
+impl TransactionPart {
     fn value(&self) -> &[u8] {
         match self {
             Self::Holds(value) | Self::Put(value) | Self::Append(value) | Self::Insert(value) => value,
@@ -50,13 +50,13 @@ impl Part {
 
 /// A line of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct TransactionLine {
     /// The line number, from 1.
     pub line: usize,
     /// Its key.
     pub key: Vec<u8>,
     /// The condition or step for the key.
-    pub part: Part,
+    pub part: TransactionPart,
     /// The key's TTL.
     pub ttl: Option<Duration>,
 }
@@ -81,43 +81,59 @@ struct RawLine {
 }
 
 impl RawLine {
-    fn part(&self) -> Result<Part, String> {
+    fn part(&self) -> Result<TransactionPart, String> {
         let value = || text_or_base64("value", self.value.as_deref(), self.value_base64.as_deref());
         let part = match (self.when.as_deref(), self.step.as_deref()) {
-            (Some("at"), None) => Part::At(self.version.ok_or("has no `version`")?),
-            (Some("absent"), None) => Part::At(0),
-            (Some("present"), None) => Part::Present,
-            (Some("holds"), None) => Part::Holds(value()?),
+            (Some("at"), None) => TransactionPart::At(self.version.ok_or("has no `version`")?),
+            (Some("absent"), None) => TransactionPart::At(0),
+            (Some("present"), None) => TransactionPart::Present,
+            (Some("holds"), None) => TransactionPart::Holds(value()?),
             (Some(other), None) => {
                 return Err(format!("`when` is `{other}`, it can be at, absent, present or holds"));
             }
-            (None, Some("put")) => Part::Put(value()?),
-            (None, Some("append")) => Part::Append(value()?),
-            (None, Some("delete")) => Part::Delete,
-            (None, Some("add")) => Part::Add(self.by.ok_or("has no `by`")?),
-            (None, Some("insert")) => Part::Insert(value()?),
-            (None, Some("clear")) => Part::Clear,
-            (None, Some("touch")) => self.for_ms.map(|_| Part::Touch).ok_or("has no `for_ms`")?,
+            (None, Some("put")) => TransactionPart::Put(value()?),
+            (None, Some("append")) => TransactionPart::Append(value()?),
+            (None, Some("delete")) => TransactionPart::Delete,
+            (None, Some("add")) => TransactionPart::Add(self.by.ok_or("has no `by`")?),
+            (None, Some("insert")) => TransactionPart::Insert(value()?),
+            (None, Some("clear")) => TransactionPart::Clear,
+            (None, Some("touch")) => self.for_ms.map(|_| TransactionPart::Touch).ok_or("has no `for_ms`")?,
             (None, Some(other)) => {
                 return Err(format!(
                     "`do` is `{other}`, it can be put, append, delete, add, insert, clear or touch"
                 ));
             }
             (None, None) | (Some(_), Some(_)) => {
-                return Err(format!("needs either `when` or `do`; {EXAMPLE}"));
+                return Err(format!("needs either `when` or `do`; {EXAMPLE_TRANSACTION_LINE}"));
             }
         };
         // Refuse fields that do not apply, which would otherwise be silently ignored.
-        let takes_value = matches!(part, Part::Holds(_) | Part::Put(_) | Part::Append(_) | Part::Insert(_));
+        let takes_value = matches!(
+            part,
+            TransactionPart::Holds(_)
+                | TransactionPart::Put(_)
+                | TransactionPart::Append(_)
+                | TransactionPart::Insert(_)
+        );
         let has_value = self.value.is_some() || self.value_base64.is_some();
-        let takes_ttl = matches!(part, Part::Put(_) | Part::Add(_) | Part::Insert(_) | Part::Touch);
+        let takes_ttl = matches!(
+            part,
+            TransactionPart::Put(_)
+                | TransactionPart::Add(_)
+                | TransactionPart::Insert(_)
+                | TransactionPart::Touch
+        );
         let takes_version = self.when.as_deref() == Some("at");
         for (name, has, takes) in [
             ("value", has_value, takes_value),
             ("version", self.version.is_some(), takes_version),
-            ("by", self.by.is_some(), matches!(part, Part::Add(_))),
+            ("by", self.by.is_some(), matches!(part, TransactionPart::Add(_))),
             ("for_ms", self.for_ms.is_some(), takes_ttl),
-            ("all", self.all, part == Part::Clear && self.key.is_none() && self.key_base64.is_none()),
+            (
+                "all",
+                self.all,
+                part == TransactionPart::Clear && self.key.is_none() && self.key_base64.is_none(),
+            ),
         ] {
             if has && !takes {
                 return Err(format!("has a `{name}`, which does not apply here"));
@@ -130,8 +146,12 @@ impl RawLine {
 /// Reads a transaction, one condition or step per line. Empty lines are skipped.
 ///
 /// # Errors
-/// [`LineError`] names the first invalid line. There may be at most `parts_max` parts, with [`BYTES_MAX`] bytes in total.
-pub fn read(mut input: impl BufRead, parts_max: usize) -> Result<Vec<Line>, LineError> {
+/// [`LineError`] names the first invalid line. There may be at most `parts_max` parts, with [`TRANSACTION_INPUT_BYTES_MAX`] bytes
+/// in total.
+pub fn read_transaction_lines(
+    mut input: impl BufRead,
+    parts_max: usize,
+) -> Result<Vec<TransactionLine>, LineError> {
     let (mut lines, mut bytes, mut number, mut length) = (Vec::new(), Vec::new(), 0, 0);
     loop {
         number += 1;
@@ -148,21 +168,21 @@ pub fn read(mut input: impl BufRead, parts_max: usize) -> Result<Vec<Line>, Line
                 "is one too many: a transaction has {parts_max} conditions and steps at most"
             )));
         }
-        let line = read_line(number, text).map_err(wrong)?;
+        let line = parse_transaction_line(number, text).map_err(wrong)?;
         length += line.key.len() + line.part.value().len();
-        if length > BYTES_MAX {
+        if length > TRANSACTION_INPUT_BYTES_MAX {
             return Err(wrong(format!(
-                "is too much: the keys and values of a transaction have {BYTES_MAX} bytes at most"
+                "is too much: the keys and values of a transaction have {TRANSACTION_INPUT_BYTES_MAX} bytes at most"
             )));
         }
         lines.push(line);
     }
 }
 
-fn read_line(line: usize, text: &[u8]) -> Result<Line, String> {
+fn parse_transaction_line(line: usize, text: &[u8]) -> Result<TransactionLine, String> {
     let malformed = |error: serde_json::Error| {
         let message = error.to_string();
-        format!("{}; {EXAMPLE}", message.split(" at line ").next().unwrap_or_default())
+        format!("{}; {EXAMPLE_TRANSACTION_LINE}", message.split(" at line ").next().unwrap_or_default())
     };
     let raw: RawLine = serde_json::from_slice(text).map_err(malformed)?;
     let key = if raw.all {
@@ -171,13 +191,13 @@ fn read_line(line: usize, text: &[u8]) -> Result<Line, String> {
         text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?
     };
     let part = raw.part()?;
-    if key.is_empty() && part == Part::Clear && !raw.all {
+    if key.is_empty() && part == TransactionPart::Clear && !raw.all {
         return Err(r#"has an empty key, which would clear the whole map: if that is meant, write {"do":"clear","all":true}"#.into());
     }
-    if key.is_empty() && !matches!(part, Part::Insert(_) | Part::Clear) {
+    if key.is_empty() && !matches!(part, TransactionPart::Insert(_) | TransactionPart::Clear) {
         return Err("has an empty key".into());
     }
-    Ok(Line { line, key, part, ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
+    Ok(TransactionLine { line, key, part, ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
 }
 
 #[cfg(test)]
@@ -186,27 +206,30 @@ mod tests {
 
     #[test]
     fn each_transaction_condition_and_step_parses_from_its_json_line() {
-        let check = |text: &str, part: Part| {
-            let lines = read(text.as_bytes(), 9).unwrap();
-            assert_eq!(lines, [Line { line: 1, key: b"k".to_vec(), part, ttl: None }], "{text}");
+        let check = |text: &str, part: TransactionPart| {
+            let lines = read_transaction_lines(text.as_bytes(), 9).unwrap();
+            assert_eq!(lines, [TransactionLine { line: 1, key: b"k".to_vec(), part, ttl: None }], "{text}");
         };
-        check(r#"{"when":"at","key":"k","version":7}"#, Part::At(7));
-        check(r#"{"when":"absent","key":"k"}"#, Part::At(0));
-        check(r#"{"when":"present","key":"k"}"#, Part::Present);
-        check(r#"{"when":"holds","key":"k","value":"v"}"#, Part::Holds(b"v".to_vec()));
-        check(r#"{"do":"put","key_base64":"aw==","value_base64":"/w=="}"#, Part::Put(vec![0xff]));
-        check(r#"{"do":"append","key":"k","value":""}"#, Part::Append(vec![]));
-        check(r#"{"do":"delete","key":"k"}"#, Part::Delete);
-        check(r#"{"do":"add","key":"k","by":-3}"#, Part::Add(-3));
-        check(r#"{"do":"insert","key":"k","value":"v"}"#, Part::Insert(b"v".to_vec()));
-        check(r#"{"do":"clear","key":"k"}"#, Part::Clear);
+        check(r#"{"when":"at","key":"k","version":7}"#, TransactionPart::At(7));
+        check(r#"{"when":"absent","key":"k"}"#, TransactionPart::At(0));
+        check(r#"{"when":"present","key":"k"}"#, TransactionPart::Present);
+        check(r#"{"when":"holds","key":"k","value":"v"}"#, TransactionPart::Holds(b"v".to_vec()));
+        check(r#"{"do":"put","key_base64":"aw==","value_base64":"/w=="}"#, TransactionPart::Put(vec![0xff]));
+        check(r#"{"do":"append","key":"k","value":""}"#, TransactionPart::Append(vec![]));
+        check(r#"{"do":"delete","key":"k"}"#, TransactionPart::Delete);
+        check(r#"{"do":"add","key":"k","by":-3}"#, TransactionPart::Add(-3));
+        check(r#"{"do":"insert","key":"k","value":"v"}"#, TransactionPart::Insert(b"v".to_vec()));
+        check(r#"{"do":"clear","key":"k"}"#, TransactionPart::Clear);
     }
 
     #[test]
     fn an_invalid_transaction_line_is_reported_with_its_number_and_reason() {
         let check = |text: &str, message: &str| {
-            let error =
-                read(format!("{{\"do\":\"delete\",\"key\":\"k\"}}\n\n{text}\n").as_bytes(), 2).unwrap_err();
+            let error = read_transaction_lines(
+                format!("{{\"do\":\"delete\",\"key\":\"k\"}}\n\n{text}\n").as_bytes(),
+                2,
+            )
+            .unwrap_err();
             let reported = error.to_string();
             assert!(reported.starts_with("line 3: ") && reported.contains(message), "{text}: {reported}");
         };
@@ -227,8 +250,16 @@ mod tests {
         check(r#"{"do":"delete","key":"k","for_ms":5}"#, "has a `for_ms`");
         check(r#"{"do":"clear","key":""}"#, "would clear the whole map");
         check(r#"{"do":"clear","key":"k","all":true}"#, "has a `all`");
-        check(&format!(r#"{{"do":"put","key":"k","value":"{}"}}"#, "x".repeat(BYTES_MAX)), "is too much");
+        check(
+            &format!(r#"{{"do":"put","key":"k","value":"{}"}}"#, "x".repeat(TRANSACTION_INPUT_BYTES_MAX)),
+            "is too much",
+        );
         let three = "{\"do\":\"clear\",\"all\":true}\n".repeat(3);
-        assert!(read(three.as_bytes(), 2).unwrap_err().to_string().starts_with("line 3: is one too many"));
+        assert!(
+            read_transaction_lines(three.as_bytes(), 2)
+                .unwrap_err()
+                .to_string()
+                .starts_with("line 3: is one too many")
+        );
     }
 }

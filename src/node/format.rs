@@ -13,7 +13,11 @@ use crate::raft::membership::configuration::Configuration;
 
 /// The format that a cluster version needs, if it is later than what storage sees to.
 fn directory_format_for_version(version: Version) -> Option<Format> {
-    if version >= Version::V4 { Some(Format::Fourth) } else { version.has_spans().then_some(Format::Spans) }
+    if version >= Version::V4 {
+        Some(Format::Fourth)
+    } else {
+        version.has_multi_write_entries().then_some(Format::Spans)
+    }
 }
 
 /// The format that this entry needs, if it is a configuration.
@@ -39,7 +43,7 @@ mod tests {
     use std::path::Path;
 
     use raftmap_storage::model::ModelFs;
-    use raftmap_storage::snapshot::Reader;
+    use raftmap_storage::snapshot::SnapshotFileReader;
     use raftmap_storage::types::{Batch, ClusterId, DiskId, Entry, NodeId, Position, Term};
 
     use super::*;
@@ -114,7 +118,7 @@ mod tests {
                 SnapshotReceiver::new(receiver.clone(), dir.into(), CLUSTER).with_guard(ours.guard());
             let mut arriving =
                 arrivals.accept(NodeId(2), &announcement.encode().unwrap(), snapshot.length).unwrap();
-            arriving.write_chunk(&Reader::open(&writer, dir, &snapshot).unwrap().raw()).unwrap();
+            arriving.write_chunk(&SnapshotFileReader::open(&writer, dir, &snapshot).unwrap().raw()).unwrap();
             arriving.finish().unwrap();
             assert_eq!([stored_format(&writer), stored_format(&receiver)], [version.0; 2]);
         }

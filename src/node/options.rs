@@ -9,7 +9,7 @@ use raftmap_storage::types::NodeId;
 use super::OpenOptions;
 use super::io::worker::ThreadStartPolicy;
 use super::replica::LogGrowthPolicy;
-use crate::config::{MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MEMORY_MIN, ticks};
+use crate::config::{MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MAP_MEMORY_MIN, duration_to_ticks};
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::WantedRole;
@@ -277,12 +277,12 @@ impl NodeOptions {
     }
 
     fn memory_min(&self) -> u64 {
-        if self.private.is_some() { PRIVATE_MEMORY_MIN } else { MEMBER_MEMORY_MIN }
+        if self.private.is_some() { PRIVATE_MAP_MEMORY_MIN } else { MEMBER_MEMORY_MIN }
     }
 
     /// See [`wait_unit`](Self::wait_unit).
     pub(crate) fn wait_unit_ticks(&self) -> u32 {
-        ticks(self.wait_unit.unwrap_or(self.config.timing.election_max)).max(1)
+        duration_to_ticks(self.wait_unit.unwrap_or(self.config.timing.election_max)).max(1)
     }
 
     /// The members by id, this one included, with their addresses.

@@ -25,10 +25,11 @@ use super::stop::StopReason;
 use crate::clerk::machine::LentMap;
 use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
 use crate::raft::Version;
-use crate::raft::entry::{Bootstrap, no_op};
+use crate::raft::entry::{BootstrapEntry, no_op_payload};
 use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use crate::raft::{
-    BatchNumber, Body, Config, Incarnation, Message, Outbound, Raft, Restored, RoleKind, SoftState, Start,
+    BatchNumber, Incarnation, Message, MessageBody, Outbound, PersistedRaftState, Raft, RaftConfig, RoleKind,
+    SoftState, Start,
 };
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::handshake::PeerNote;
@@ -336,16 +337,20 @@ fn raft_with_log(
         .expect("valid")
 }
 
-fn recovered_log((last, sealed): (u64, usize), membership: &Membership, limits: Limits) -> Restored {
-    let bootstrap = Bootstrap {
+fn recovered_log(
+    (last, sealed): (u64, usize),
+    membership: &Membership,
+    limits: Limits,
+) -> PersistedRaftState {
+    let bootstrap = BootstrapEntry {
         cluster: ClusterId([9; 16]),
         voters: membership.voters.clone(),
         limits: limits.encode().expect("encodes").into(),
     };
     let entry = bootstrap.entry().expect("encodes");
-    let rest = (2..=last).map(|index| Entry::new(Position::new(index, 1), no_op()));
+    let rest = (2..=last).map(|index| Entry::new(Position::new(index, 1), no_op_payload()));
     let mut log: Vec<Entry> = std::iter::once(entry).chain(rest).collect();
-    Restored {
+    PersistedRaftState {
         hard_state: HardState { term: Term(1), vote: None },
         snapshot: None,
         membership: membership.clone(),
@@ -359,8 +364,8 @@ fn recovered_log((last, sealed): (u64, usize), membership: &Membership, limits: 
     }
 }
 
-pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
-    Config {
+pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> RaftConfig {
+    RaftConfig {
         id: NodeId(id),
         disk: ANY_DISK,
         start: Start::default(),
@@ -433,7 +438,7 @@ fn value_of(response: Result<ResponseBody, Refusal>) -> String {
 }
 
 /// Node 1 of three, whose disk had a log up to 5, and a constructor of messages from node 2, the leader of term 2.
-fn restarted_follower() -> (Replica, RecordingHost, impl Fn(Body) -> ReplicaInput) {
+fn restarted_follower() -> (Replica, RecordingHost, impl Fn(MessageBody) -> ReplicaInput) {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let replica = replica_with_log((5, 0), 1, &membership, Limits::default(), None);
     let from_leader =

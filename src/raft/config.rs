@@ -10,12 +10,12 @@ use raftmap_storage::types::{
 use super::Version;
 use super::entry::{self, VOTERS_MAX};
 use super::membership::configuration::{Address, Configuration};
-use super::membership::history::Configurations;
+use super::membership::history::ConfigurationHistory;
 use super::startup_check::remembered::Start;
 
 /// The limits of one core. All times are in ticks, whose length is the host's choice.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
+pub struct RaftConfig {
     /// This node.
     pub id: NodeId,
     /// The id of this node's data directory.
@@ -63,7 +63,7 @@ pub struct Config {
 
 /// The state recovered from disk, as of the last synced batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Restored {
+pub struct PersistedRaftState {
     /// Term and vote.
     pub hard_state: HardState,
     /// The snapshot that replaces the start of the log. The host has restored the map from it.
@@ -135,7 +135,7 @@ pub enum ConfigError {
     },
 }
 
-impl Config {
+impl RaftConfig {
     /// The minimum election timeout: ticks for which a leader, a quorum or a disk may be unresponsive without consequence.
     pub(super) fn election_timeout_min(&self) -> u32 {
         self.election_ticks.0
@@ -195,17 +195,17 @@ impl Config {
     }
 }
 
-impl Restored {
+impl PersistedRaftState {
     /// The position just before the first log entry.
     pub(super) fn base(&self) -> Position {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
     /// The configuration history, from the start of the log.
-    pub(super) fn configurations(&self) -> Configurations {
+    pub(super) fn configurations(&self) -> ConfigurationHistory {
         let base = self.base().index;
         let mut configurations =
-            Configurations::new(base, Arc::new(Configuration::first(&self.membership.voters)));
+            ConfigurationHistory::new(base, Arc::new(Configuration::first(&self.membership.voters)));
         for (index, configuration) in &self.configurations {
             match *index > base {
                 true => configurations.append(*index, configuration.clone()),
@@ -254,7 +254,7 @@ impl Restored {
 
     fn check_tail(&self) -> Result<(), ConfigError> {
         let last = Index(self.base().index.0.saturating_add(self.log.len() as u64));
-        let spanned: u64 = self.tail.iter().map(|entry| entry::span(&entry.payload)).sum();
+        let spanned: u64 = self.tail.iter().map(|entry| entry::index_count(&entry.payload)).sum();
         let Some(skipped) = self.log.len().checked_sub(spanned as usize) else {
             let at = self.tail.first().map_or(Position::ZERO, |entry| entry.position);
             return Err(ConfigError::Restored { at, what: "the tail has more entries than the log" });

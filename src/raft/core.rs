@@ -9,44 +9,44 @@ use raftmap_storage::types::{
 };
 
 use super::Version;
-use super::config::{Config, Restored};
-use super::disk::Disk;
-use super::entry::{self, Kind};
-use super::log::{Limits, Log};
+use super::config::{PersistedRaftState, RaftConfig};
+use super::disk::DurabilityTracker;
+use super::entry::{self, EntryKind};
+use super::log::{EntryBatchLimits, RaftLog};
 use super::membership::configuration::{ClusterUuid, Configuration, Incarnation, MEMBERS_MAX};
-use super::membership::history::Configurations;
-use super::message::{Body, Message, Outbound, TERM_MAX};
+use super::membership::history::ConfigurationHistory;
+use super::message::{Message, MessageBody, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
-use super::startup_check::greeting::Greetings;
-use super::timer::{Random, Timer};
+use super::startup_check::greeting::StartupGreetingState;
+use super::timer::{ElectionTimer, RaftRng};
 use super::{EvictedEntries, ReadError};
 
 /// Payload bytes that one `Ready` hands out to be applied; one entry always fits.
-const COMMITTED_BYTES_MAX: usize = 4 * 1024 * 1024;
+const APPLY_BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Entries that one `Ready` hands out to be applied. Each may be an append command that copies a 1 MiB value, and a leader sends
 /// no heartbeats while it applies.
-const COMMITTED_ENTRIES_MAX: usize = 256;
+const APPLY_BATCH_ENTRIES_MAX: usize = 256;
 /// A member waits for a sync, or for votes, this multiple of its slowest recent sync: one sync here, one at a voter, and one for
 /// the disks' other work.
-const SLOWEST_SYNC_FACTOR: u64 = 3;
+const SYNC_TIMEOUT_PER_SLOWEST_SYNC: u64 = 3;
 /// Limit on adaptive timeouts, as a multiple of the minimum election timeout. A disk slower than this counts as stuck.
-const TIMEOUT_FACTOR_MAX: u64 = 8;
+const SYNC_TIMEOUT_FACTOR_MAX: u64 = 8;
 /// Bytes per tick (6 MiB/s) that a disk must write to be fast enough for a leader.
 const WRITE_BYTES_PER_TICK_MIN: u64 = 64 * 1024;
 /// The largest single write of the write-ahead log.
 const WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A hard state's frame: a term and a vote.
-const HARD_STATE_FRAME: u64 = frame_len(16);
+const HARD_STATE_FRAME_BYTES: u64 = frame_len(16);
 
 #[derive(Debug)]
-pub(super) struct Core {
-    pub(super) config: Config,
-    pub(super) configurations: Configurations,
+pub(super) struct RaftCore {
+    pub(super) config: RaftConfig,
+    pub(super) configurations: ConfigurationHistory,
     /// The candidate (node and disk id) voted for in this term. `None` after a restart: the hard state stores only the node id.
     pub(super) voted_for: Option<Incarnation>,
     pub(super) hard_state: HardState,
-    pub(super) log: Log,
-    pub(super) disk: Disk,
+    pub(super) log: RaftLog,
+    pub(super) disk: DurabilityTracker,
     /// Highest index known to be durable on a quorum. Never decreases. `applied <= delivered <= committed <= last`.
     pub(super) committed: Index,
     /// Highest index handed out to be applied.
@@ -66,7 +66,7 @@ pub(super) struct Core {
     /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
     /// member was upgraded to that version, so none needs time to roll back. Otherwise version 1.
     pub(super) bootstrapped_with: Version,
-    pub(super) greetings: Greetings,
+    pub(super) greetings: StartupGreetingState,
     /// The cluster id that this node, as leader, writes into the first version 2 configuration. `None`: use a random origin.
     pub(super) cluster_id: Option<ClusterUuid>,
     /// The initial members of a cluster that `init` bootstrapped here: the only voter promotes all of them in one change.
@@ -81,7 +81,7 @@ pub(super) struct Core {
     preallocated_bytes: Option<u64>,
     /// The log's next file is ready, or is expected to find space.
     expects_spare: bool,
-    pub(super) random: Random,
+    pub(super) random: RaftRng,
     /// The last read id assigned. Ids are unique within this process, across terms.
     last_read: ReadId,
     /// The work collected for the host so far.
@@ -103,20 +103,20 @@ pub(super) struct PeerHello {
     pub(super) no_lead: bool,
 }
 
-impl Core {
-    pub(super) fn new(config: Config, restored: Restored) -> Self {
+impl RaftCore {
+    pub(super) fn new(config: RaftConfig, restored: PersistedRaftState) -> Self {
         let base = restored.base();
         let hard_state = restored.hard_state;
         let configurations = restored.configurations();
-        let log = Log::new(base, restored.log, restored.tail, restored.sealed_through, config.tail_bytes);
+        let log = RaftLog::new(base, restored.log, restored.tail, restored.sealed_through, config.tail_bytes);
         // The host may have written the bootstrap entry itself.
         let bootstrapped_with = if log.last().index == Index(1) { config.max_protocol } else { Version::V1 };
-        let random = Random::new(config.seed ^ config.id.0.rotate_left(32));
+        let random = RaftRng::new(config.seed ^ config.id.0.rotate_left(32));
         Self {
             configurations,
             voted_for: None,
             hard_state,
-            disk: Disk::new(hard_state.term, base.index, log.last().index),
+            disk: DurabilityTracker::new(hard_state.term, base.index, log.last().index),
             log,
             committed: base.index,
             delivered: base.index,
@@ -127,7 +127,7 @@ impl Core {
             needs_snapshot: false,
             hellos: BTreeMap::new(),
             bootstrapped_with,
-            greetings: Greetings::default(),
+            greetings: StartupGreetingState::default(),
             cluster_id: None,
             initial_voters: Vec::new(),
             now: 0,
@@ -157,7 +157,7 @@ impl Core {
 
     /// Whether the log has a bootstrap entry or a snapshot. Until then this node knows no members, has promised nothing, and only
     /// reports that its log is empty.
-    pub(super) fn has_begun(&self) -> bool {
+    pub(super) fn is_bootstrapped(&self) -> bool {
         !self.configuration().members.is_empty()
     }
 
@@ -196,13 +196,13 @@ impl Core {
 
     /// An election timeout must be longer than a vote takes, including its sync (Raft paper 5.6), so it grows if this disk is
     /// slow. The speed of the other disks is unknown, so each failed election doubles the timeout until a leader is heard.
-    pub(super) fn new_timer(&mut self, leader: Option<NodeId>) -> Timer {
+    pub(super) fn new_timer(&mut self, leader: Option<NodeId>) -> ElectionTimer {
         let (min, max) = self.config.election_ticks;
         let failed_elections = if leader.is_some() { 0 } else { self.failed_elections() };
-        let doublings = failed_elections.min(TIMEOUT_FACTOR_MAX.ilog2());
+        let doublings = failed_elections.min(SYNC_TIMEOUT_FACTOR_MAX.ilog2());
         let timeout = (self.sync_timeout() << doublings).min(self.sync_timeout_max());
         let more = u32::try_from(timeout).unwrap_or(u32::MAX).saturating_sub(min);
-        Timer::new(&mut self.random, (min.saturating_add(more), max.saturating_add(more)))
+        ElectionTimer::new(&mut self.random, (min.saturating_add(more), max.saturating_add(more)))
     }
 
     /// The number of terms between the last entry's term and ours. Their elections failed: a leader starts its term with an
@@ -218,12 +218,12 @@ impl Core {
         let shortest = u64::from(self.config.election_timeout_min());
         self.disk
             .slowest_sync_ticks()
-            .saturating_mul(SLOWEST_SYNC_FACTOR)
+            .saturating_mul(SYNC_TIMEOUT_PER_SLOWEST_SYNC)
             .clamp(shortest, self.sync_timeout_max())
     }
 
     fn sync_timeout_max(&self) -> u64 {
-        u64::from(self.config.election_timeout_min()) * TIMEOUT_FACTOR_MAX
+        u64::from(self.config.election_timeout_min()) * SYNC_TIMEOUT_FACTOR_MAX
     }
 
     pub(super) fn next_read(&mut self) -> ReadId {
@@ -272,19 +272,22 @@ impl Core {
 
     /// Bytes of the frames above the last durable snapshot, plus one hard state.
     pub(super) fn raft_state_bytes(&self) -> u64 {
-        HARD_STATE_FRAME.saturating_add(self.log.bytes())
+        HARD_STATE_FRAME_BYTES.saturating_add(self.log.bytes())
     }
 
     /// The log's size limit, if it has been reached. A follower cannot take half a span, so space for one is held in reserve.
     pub(super) fn log_bound_reached(&self) -> Option<u64> {
-        let reserve =
-            if self.configuration().cluster_version.has_spans() { self.span_frame_max() } else { 0 };
+        let reserve = if self.configuration().cluster_version.has_multi_write_entries() {
+            self.multi_write_frame_max()
+        } else {
+            0
+        };
         self.config.log_bytes_max.filter(|max| self.raft_state_bytes().saturating_add(reserve) >= *max)
     }
 
     /// The size of the largest span in the log.
-    fn span_frame_max(&self) -> u64 {
-        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::SPAN_FRAME_MAX)
+    fn multi_write_frame_max(&self) -> u64 {
+        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::MULTI_WRITE_FRAME_BYTES_MAX)
     }
 
     /// Whether both the log's size limit and the disk leave room for more entries.
@@ -325,8 +328,8 @@ impl Core {
     }
 
     /// The payload bytes of a span that fits within the log's size limit and on the disk, and that every member accepts.
-    pub(super) fn room_for_span(&self) -> u64 {
-        let in_log = if self.log_bound_reached().is_some() { 0 } else { self.span_frame_max() };
+    pub(super) fn room_for_multi_write_entry(&self) -> u64 {
+        let in_log = if self.log_bound_reached().is_some() { 0 } else { self.multi_write_frame_max() };
         let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
         frame.saturating_sub(frame_len(FRAME_ALIGN)).min(self.config.payload_max as u64)
     }
@@ -337,7 +340,7 @@ impl Core {
     /// matches.
     pub(super) fn accepts_entry(&mut self, entry: &Entry, commit: Index) -> bool {
         // Configurations are always accepted: otherwise a member that the log is waiting for could never be replaced.
-        if matches!(entry::kind(&entry.payload), Ok(Kind::NoOp | Kind::Configuration)) {
+        if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::NoOp | EntryKind::Configuration)) {
             return true;
         }
         let length = frame_len(entry.payload.len() as u64);
@@ -383,7 +386,7 @@ impl Core {
     }
 
     /// Sends a message once the current term is durable; immediately if it already is.
-    pub(super) fn send(&mut self, to: NodeId, body: Body) {
+    pub(super) fn send(&mut self, to: NodeId, body: MessageBody) {
         if self.disk.holds_term(self.term()) {
             self.send_now(to, self.term(), body);
         } else {
@@ -395,13 +398,13 @@ impl Core {
     ///
     /// # Panics
     /// If `body` makes a claim about durable state.
-    pub(super) fn send_now(&mut self, to: NodeId, term: Term, body: Body) {
+    pub(super) fn send_now(&mut self, to: NodeId, term: Term, body: MessageBody) {
         assert!(!body.claims_durability(), "3: {body:?} does not wait for its sync");
         self.ready.messages.push(Outbound { to, message: Message { term, body } });
     }
 
     /// Sends a vote or an acknowledgement once all state changes so far are durable.
-    pub(super) fn send_after_sync(&mut self, to: NodeId, body: Body) {
+    pub(super) fn send_after_sync(&mut self, to: NodeId, body: MessageBody) {
         let message = Message { term: self.term(), body };
         self.disk.hold_back(Outbound { to, message });
     }
@@ -423,7 +426,7 @@ impl Core {
         }
     }
 
-    pub(super) fn has_no_lead(&self, id: NodeId) -> bool {
+    pub(super) fn declines_leadership(&self, id: NodeId) -> bool {
         self.hellos.get(&id).is_some_and(|hellos| hellos.no_lead)
     }
 
@@ -445,7 +448,7 @@ impl Core {
     /// Appends an entry. A configuration takes effect as soon as it is appended, committed or not (thesis 4.1).
     pub(super) fn append(&mut self, entry: Entry) {
         let index = entry.position.index;
-        if entry::kind(&entry.payload) == Ok(Kind::Configuration) {
+        if entry::entry_kind(&entry.payload) == Ok(EntryKind::Configuration) {
             match Configuration::decode(&entry.payload) {
                 Ok(configuration) => self.configurations.append(index, Arc::new(configuration)),
                 Err(error) => unreachable!("entry {index} was validated before it was appended: {error}"),
@@ -525,7 +528,8 @@ impl Core {
 
     /// Records a completed sync, whatever it made durable. Its duration is capped at the most that can affect the timeouts.
     pub(super) fn on_sync_progress(&mut self) {
-        self.disk.record_sync_duration(self.now, self.sync_timeout_max().div_ceil(SLOWEST_SYNC_FACTOR));
+        self.disk
+            .record_sync_duration(self.now, self.sync_timeout_max().div_ceil(SYNC_TIMEOUT_PER_SLOWEST_SYNC));
     }
 
     /// Batches up to `through` are durable.
@@ -550,7 +554,8 @@ impl Core {
         if !self.has_committed() {
             return Ok(Vec::new());
         }
-        let limits = Limits { count_max: COMMITTED_ENTRIES_MAX, bytes_max: COMMITTED_BYTES_MAX };
+        let limits =
+            EntryBatchLimits { count_max: APPLY_BATCH_ENTRIES_MAX, bytes_max: APPLY_BATCH_BYTES_MAX };
         let entries = self.log.read(self.delivered.next(), self.committed, limits, evicted)?;
         self.awaits_evicted = entries.is_none().then_some(self.now);
         Ok(entries.unwrap_or_default())
@@ -576,9 +581,10 @@ impl Core {
         self.log.check_boundary_invariants();
         self.disk.check_invariants(&self.log, self.term());
         let is_silent = self.hard_state.vote.is_none() && last == Position::ZERO;
-        assert!(self.has_begun() || is_silent, "13: {:?}, and the log ends at {last}", self.hard_state);
+        assert!(self.is_bootstrapped() || is_silent, "13: {:?}, and the log ends at {last}", self.hard_state);
         for Outbound { message: Message { term, body }, .. } in &self.ready.messages {
-            let asks = matches!(body, Body::PreVote { .. } | Body::PreVoteReply { granted: true });
+            let asks =
+                matches!(body, MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true });
             assert!(
                 asks || self.disk.remembers_term(*term),
                 "3: {body:?} leaves before its term {term} is durable"

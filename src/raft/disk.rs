@@ -4,18 +4,18 @@ use std::collections::VecDeque;
 
 use raftmap_storage::types::{Batch, HardState, Index, Position, SnapshotId, SnapshotMark, Term};
 
-use super::log::Log;
-use super::message::{AppendOutcome, Body, Outbound};
+use super::log::RaftLog;
+use super::message::{AppendOutcome, MessageBody, Outbound};
 use super::ready::BatchNumber;
 
-/// Each completed sync reduces [`Disk::slowest_sync_ticks`] by one part in this many.
-const SLOWEST_DECAY_DIVISOR: u64 = 16;
+/// Each completed sync reduces [`DurabilityTracker::slowest_sync_ticks`] by one part in this many.
+const SLOWEST_SYNC_DECAY_DIVISOR: u64 = 16;
 /// Limit on messages waiting for a sync. They would otherwise pile up while the disk hangs and heartbeats are still answered.
 /// Dropping the excess is safe: the network could have lost them too.
-const HELD_BACK_MAX: usize = 4096;
+const MESSAGES_AWAITING_SYNC_MAX: usize = 4096;
 
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(super) struct DurabilityTracker {
     /// Term or vote changed since the last batch.
     hard_state_changed: bool,
     /// Submit the next batch even if it is empty, to check that the disk still responds.
@@ -29,7 +29,7 @@ pub(super) struct Disk {
     /// The index of the newest snapshot passed to [`Self::mark`], whether or not the mark is durable yet.
     marked: Index,
     /// Batches without a reported sync, oldest first.
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<UnsyncedBatch>,
     /// Payload bytes in those batches.
     in_flight_bytes: u64,
     /// Messages to send once all state changes so far are durable.
@@ -45,7 +45,7 @@ pub(super) struct Disk {
 }
 
 #[derive(Debug)]
-struct InFlight {
+struct UnsyncedBatch {
     number: BatchNumber,
     /// The tick at which this batch was handed out.
     since: u64,
@@ -60,7 +60,7 @@ struct InFlight {
     then: Vec<Outbound>,
 }
 
-impl Disk {
+impl DurabilityTracker {
     pub(super) fn new(term: Term, snapshot: Index, last: Index) -> Self {
         Self {
             hard_state_changed: false,
@@ -100,7 +100,7 @@ impl Disk {
 
     /// The number and payload bytes of the entries that still need disk space. Truncated entries of submitted batches count,
     /// because they are written all the same.
-    pub(super) fn unwritten_entries_and_bytes(&self, log: &Log) -> (u64, u64) {
+    pub(super) fn unwritten_entries_and_bytes(&self, log: &RaftLog) -> (u64, u64) {
         let last = log.last().index;
         let in_flight: u64 = self.in_flight.iter().map(|batch| batch.entries).sum();
         let bytes = self.in_flight_bytes + log.payload_bytes(self.submitted.next(), last);
@@ -125,7 +125,7 @@ impl Disk {
 
     /// Records a completed sync, whatever it made durable. Its duration is capped at `most` ticks.
     pub(super) fn record_sync_duration(&mut self, now: u64, most: u64) {
-        let remembered = self.slowest - self.slowest.div_ceil(SLOWEST_DECAY_DIVISOR);
+        let remembered = self.slowest - self.slowest.div_ceil(SLOWEST_SYNC_DECAY_DIVISOR);
         self.slowest = self.ticks_without_sync(now).min(most).max(remembered);
         self.last_sync_tick = now;
     }
@@ -183,7 +183,7 @@ impl Disk {
         true
     }
 
-    pub(super) fn has_batch(&self, log: &Log) -> bool {
+    pub(super) fn has_batch(&self, log: &RaftLog) -> bool {
         self.hard_state_changed
             || self.is_batch_forced
             || self.truncate.is_some()
@@ -195,7 +195,7 @@ impl Disk {
     pub(super) fn take_batch(
         &mut self,
         hard_state: HardState,
-        log: &Log,
+        log: &RaftLog,
         now: u64,
     ) -> Option<(BatchNumber, Batch)> {
         if !self.has_batch(log) {
@@ -212,7 +212,16 @@ impl Disk {
         self.in_flight_bytes += bytes;
         let term = hard_state.map(|state| state.term);
         let (mark, entries, then) = (batch.snapshot, batch.entries.len() as u64, Vec::new());
-        self.in_flight.push_back(InFlight { number, since: now, through, term, mark, bytes, entries, then });
+        self.in_flight.push_back(UnsyncedBatch {
+            number,
+            since: now,
+            through,
+            term,
+            mark,
+            bytes,
+            entries,
+            then,
+        });
         Some((number, batch))
     }
 
@@ -225,19 +234,19 @@ impl Disk {
     pub(super) fn withdraw_acks_above(&mut self, last: Index) -> bool {
         let before = self.held_back.len();
         self.held_back.retain(|outbound| match outbound.message.body {
-            Body::AppendReply(AppendOutcome::Accepted { matched, .. }) => matched <= last,
-            Body::AppendReply(AppendOutcome::Rejected { .. })
-            | Body::PreVote { .. }
-            | Body::PreVoteReply { .. }
-            | Body::Vote { .. }
-            | Body::VoteReply { .. }
-            | Body::Append(_)
-            | Body::Heartbeat { .. }
-            | Body::HeartbeatReply { .. }
-            | Body::InstallSnapshot { .. }
-            | Body::TimeoutNow
-            | Body::Call { .. }
-            | Body::Greeting(_) => true,
+            MessageBody::AppendReply(AppendOutcome::Accepted { matched, .. }) => matched <= last,
+            MessageBody::AppendReply(AppendOutcome::Rejected { .. })
+            | MessageBody::PreVote { .. }
+            | MessageBody::PreVoteReply { .. }
+            | MessageBody::Vote { .. }
+            | MessageBody::VoteReply { .. }
+            | MessageBody::Append(_)
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::InstallSnapshot { .. }
+            | MessageBody::TimeoutNow
+            | MessageBody::Call { .. }
+            | MessageBody::Greeting(_) => true,
         });
         self.held_back.len() < before
     }
@@ -249,7 +258,7 @@ impl Disk {
 
     /// Call after [`Self::take_batch`]. Held messages are sent once the newest batch is durable, or now if none is in flight.
     pub(super) fn release_held_messages(&mut self, leaving: &mut Vec<Outbound>) {
-        self.held_back.truncate(HELD_BACK_MAX.saturating_sub(self.waiting_messages()));
+        self.held_back.truncate(MESSAGES_AWAITING_SYNC_MAX.saturating_sub(self.waiting_messages()));
         let then = self.in_flight.back_mut().map_or(leaving, |batch| &mut batch.then);
         then.append(&mut self.held_back);
     }
@@ -276,7 +285,7 @@ impl Disk {
     }
 
     /// Panics unless `durable <= submitted <= last` and the in-flight batches are consistent.
-    pub(super) fn check_invariants(&self, log: &Log, term: Term) {
+    pub(super) fn check_invariants(&self, log: &RaftLog, term: Term) {
         let last = log.last().index;
         assert!(self.durable <= self.submitted, "durable {} > given {}", self.durable, self.submitted);
         assert!(self.submitted <= last, "given {} > last {last}", self.submitted);
@@ -286,6 +295,10 @@ impl Disk {
         assert!(self.in_flight.iter().all(|batch| batch.through <= self.submitted), "{:?}", self.in_flight);
         let bytes = self.in_flight.iter().map(|batch| batch.bytes).sum::<u64>();
         assert_eq!(self.in_flight_bytes, bytes, "bytes that wait for the disk");
-        assert!(self.waiting_messages() <= HELD_BACK_MAX, "{} messages wait", self.waiting_messages());
+        assert!(
+            self.waiting_messages() <= MESSAGES_AWAITING_SYNC_MAX,
+            "{} messages wait",
+            self.waiting_messages()
+        );
     }
 }

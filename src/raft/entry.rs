@@ -4,7 +4,7 @@
 //! |------|---------------|--------------------------------------------------------------------------------------|
 //! | 0    | no-op         | nothing                                                                              |
 //! | 1    | command       | opaque to Raft                                                                       |
-//! | 2    | bootstrap     | [`Bootstrap`]; only at index 1                                                       |
+//! | 2    | bootstrap     | [`BootstrapEntry`]; only at index 1                                                       |
 //! | 3    | configuration | [`Configuration`](super::membership::configuration::Configuration): the new members  |
 //! | 4    | span          | its number of indexes less one (1 to 255), then a command for each, opaque to Raft   |
 //! | 5..  | reserved      | refused, so that no member acts on an entry that it cannot read                      |
@@ -20,26 +20,26 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Positi
 /// Maximum number of voters in a bootstrap entry.
 pub const VOTERS_MAX: usize = 64;
 /// Maximum size of the replicated limits in a bootstrap entry, in bytes.
-pub const LIMITS_BYTES_MAX: usize = 4096;
+pub const ENCODED_LIMITS_BYTES_MAX: usize = 4096;
 
 /// A span is padded with zeros to this many bytes per index. Each index takes memory and replay time, which the log's size
 /// limit must bound.
-pub const INDEX_BYTES_MIN: usize = 64;
+pub const BYTES_PER_LOG_INDEX_MIN: usize = 64;
 /// Bytes of a span before its commands.
-pub const SPAN_HEAD: usize = 2;
+pub const MULTI_WRITE_HEADER_BYTES: usize = 2;
 
-const NO_OP: u8 = 0;
+const NO_OP_ENTRY_TAG: u8 = 0;
 /// The first byte of a command's payload.
-pub(crate) const COMMAND: u8 = 1;
-const BOOTSTRAP: u8 = 2;
+pub(crate) const COMMAND_ENTRY_TAG: u8 = 1;
+const BOOTSTRAP_ENTRY_TAG: u8 = 2;
 /// The first byte of a configuration entry.
 pub const CONFIGURATION: u8 = 3;
-const SPAN: u8 = 4;
+const MULTI_WRITE_ENTRY_TAG: u8 = 4;
 const BOOTSTRAP_VERSION: u8 = 1;
 
 /// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum EntryKind {
     /// A new leader's first entry (thesis 3.6.2, 6.4): changes nothing.
     NoOp,
     /// A command for the state machine.
@@ -54,7 +54,7 @@ pub enum Kind {
 
 /// Why a payload is not a valid entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KindError {
+pub enum EntryKindError {
     /// The payload is empty.
     #[error("empty entry: a payload begins with its kind")]
     Empty,
@@ -66,7 +66,7 @@ pub enum KindError {
     NoOpTooLong(usize),
     /// A span with one index, or without its padding.
     #[error(
-        "span entry of {0} bytes is malformed: it has several indexes, and {INDEX_BYTES_MIN} bytes for each"
+        "span entry of {0} bytes is malformed: it has several indexes, and {BYTES_PER_LOG_INDEX_MIN} bytes for each"
     )]
     SpanTooShort(usize),
 }
@@ -75,33 +75,35 @@ pub enum KindError {
 ///
 /// # Errors
 /// When the payload is empty, or of a kind that this version does not know.
-pub fn kind(payload: &[u8]) -> Result<Kind, KindError> {
+pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
     match payload {
-        [] => Err(KindError::Empty),
-        [NO_OP] => Ok(Kind::NoOp),
-        [NO_OP, ..] => Err(KindError::NoOpTooLong(payload.len())),
-        [COMMAND, ..] => Ok(Kind::Command),
-        [BOOTSTRAP, ..] => Ok(Kind::Bootstrap),
-        [CONFIGURATION, ..] => Ok(Kind::Configuration),
-        [SPAN, 1..=u8::MAX, ..] if payload.len() as u64 >= span(payload) * INDEX_BYTES_MIN as u64 => {
-            Ok(Kind::Span)
+        [] => Err(EntryKindError::Empty),
+        [NO_OP_ENTRY_TAG] => Ok(EntryKind::NoOp),
+        [NO_OP_ENTRY_TAG, ..] => Err(EntryKindError::NoOpTooLong(payload.len())),
+        [COMMAND_ENTRY_TAG, ..] => Ok(EntryKind::Command),
+        [BOOTSTRAP_ENTRY_TAG, ..] => Ok(EntryKind::Bootstrap),
+        [CONFIGURATION, ..] => Ok(EntryKind::Configuration),
+        [MULTI_WRITE_ENTRY_TAG, 1..=u8::MAX, ..]
+            if payload.len() as u64 >= index_count(payload) * BYTES_PER_LOG_INDEX_MIN as u64 =>
+        {
+            Ok(EntryKind::Span)
         }
-        [SPAN, ..] => Err(KindError::SpanTooShort(payload.len())),
-        [reserved, ..] => Err(KindError::Reserved(*reserved)),
+        [MULTI_WRITE_ENTRY_TAG, ..] => Err(EntryKindError::SpanTooShort(payload.len())),
+        [reserved, ..] => Err(EntryKindError::Reserved(*reserved)),
     }
 }
 
 /// The number of indexes that an entry with this payload spans.
-pub fn span(payload: &[u8]) -> u64 {
+pub fn index_count(payload: &[u8]) -> u64 {
     match payload {
-        [SPAN, earlier, ..] => u64::from(*earlier) + 1,
+        [MULTI_WRITE_ENTRY_TAG, earlier, ..] => u64::from(*earlier) + 1,
         _ => 1,
     }
 }
 
 /// The first index that an entry spans.
 pub fn first_index(entry: &Entry) -> Index {
-    Index(entry.position.index.0.saturating_sub(span(&entry.payload) - 1))
+    Index(entry.position.index.0.saturating_sub(index_count(&entry.payload) - 1))
 }
 
 /// The position of each index that an entry spans.
@@ -111,47 +113,49 @@ pub fn positions(entry: &Entry) -> impl Iterator<Item = Position> + use<> {
 }
 
 /// The payload bytes of a span of `count` commands that take `body_len` bytes.
-pub fn span_len(count: usize, body_len: usize) -> usize {
-    (SPAN_HEAD + body_len).max(count * INDEX_BYTES_MIN)
+pub fn multi_write_payload_len(count: usize, body_len: usize) -> usize {
+    (MULTI_WRITE_HEADER_BYTES + body_len).max(count * BYTES_PER_LOG_INDEX_MIN)
 }
 
 /// The most bytes of a span's frame. Beyond that, sharing a frame saves nothing.
-pub(super) const SPAN_FRAME_MAX: u64 = 64 << 10;
+pub(super) const MULTI_WRITE_FRAME_BYTES_MAX: u64 = 64 << 10;
 
-/// The payload of a span of `count` commands, from 2 to [`SPAN_MAX`](raftmap_storage::types::SPAN_MAX). [`kind`] refuses the
+/// The payload of a span of `count` commands, from 2 to [`SPAN_MAX`](raftmap_storage::types::SPAN_MAX). [`entry_kind`] refuses the
 /// result of another count.
-pub fn span_of(count: usize, body: &[u8]) -> Bytes {
-    let length = span_len(count, body.len());
+pub fn multi_write_payload(count: usize, body: &[u8]) -> Bytes {
+    let length = multi_write_payload_len(count, body.len());
     let mut payload = Vec::with_capacity(length);
-    payload.extend_from_slice(&[SPAN, u8::try_from(count.wrapping_sub(1)).unwrap_or(0)]);
+    payload.extend_from_slice(&[MULTI_WRITE_ENTRY_TAG, u8::try_from(count.wrapping_sub(1)).unwrap_or(0)]);
     payload.extend_from_slice(body);
     payload.resize(length, 0);
     payload.into()
 }
 
 /// The number of commands in a span, and their bytes with the padding.
-pub fn span_body(payload: &[u8]) -> (usize, &[u8]) {
-    (span(payload) as usize, payload.get(SPAN_HEAD..).unwrap_or_default())
+pub fn split_multi_write_payload(payload: &[u8]) -> (usize, &[u8]) {
+    (index_count(payload) as usize, payload.get(MULTI_WRITE_HEADER_BYTES..).unwrap_or_default())
 }
 
 /// The payload of a no-op.
-pub fn no_op() -> Bytes {
-    Bytes::from_static(&[NO_OP])
+pub fn no_op_payload() -> Bytes {
+    Bytes::from_static(&[NO_OP_ENTRY_TAG])
 }
 
 /// The payload of a command: its kind, then `body`.
-pub fn command(body: &[u8]) -> Bytes {
+pub fn command_payload(body: &[u8]) -> Bytes {
     let mut payload = BytesMut::with_capacity(1 + body.len());
-    payload.put_u8(COMMAND);
+    payload.put_u8(COMMAND_ENTRY_TAG);
     payload.put_slice(body);
     payload.freeze()
 }
 
 /// The body of a command, not copied; `None` for other kinds.
 pub fn command_body(payload: &Bytes) -> Option<Bytes> {
-    match kind(payload) {
-        Ok(Kind::Command) => Some(payload.slice(1..)),
-        Ok(Kind::NoOp | Kind::Bootstrap | Kind::Configuration | Kind::Span) | Err(_) => None,
+    match entry_kind(payload) {
+        Ok(EntryKind::Command) => Some(payload.slice(1..)),
+        Ok(EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration | EntryKind::Span) | Err(_) => {
+            None
+        }
     }
 }
 
@@ -161,12 +165,12 @@ pub fn command_body(payload: &Bytes) -> Option<Bytes> {
 /// Bytes, little-endian: kind 2 · version 1 · cluster id (16) · number of voters (u16) · voter ids, ascending (u64 each) · length
 /// of the limits (u32) · the limits. Nothing follows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bootstrap {
+pub struct BootstrapEntry {
     /// Which cluster.
     pub cluster: ClusterId,
     /// The initial voters: 1 to [`VOTERS_MAX`] ids, none of them 0.
     pub voters: BTreeSet<NodeId>,
-    /// The replicated limits as the map encodes them; at most [`LIMITS_BYTES_MAX`].
+    /// The replicated limits as the map encodes them; at most [`ENCODED_LIMITS_BYTES_MAX`].
     pub limits: Bytes,
 }
 
@@ -193,14 +197,14 @@ pub enum BootstrapError {
     /// Voter ids must be ascending and above 0.
     #[error("in the bootstrap entry, voter id {} is 0 or out of order", .0)]
     VoterOrder(NodeId),
-    /// The limits are longer than [`LIMITS_BYTES_MAX`].
+    /// The limits are longer than [`ENCODED_LIMITS_BYTES_MAX`].
     #[error(
-        "the cluster limits in the bootstrap entry take {0} bytes: at most {LIMITS_BYTES_MAX} are supported"
+        "the cluster limits in the bootstrap entry take {0} bytes: at most {ENCODED_LIMITS_BYTES_MAX} are supported"
     )]
     Limits(usize),
 }
 
-impl Bootstrap {
+impl BootstrapEntry {
     /// The entry that every member writes first.
     ///
     /// # Errors
@@ -223,11 +227,11 @@ impl Bootstrap {
         if self.voters.contains(&NodeId(0)) {
             return Err(BootstrapError::VoterOrder(NodeId(0)));
         }
-        if self.limits.len() > LIMITS_BYTES_MAX {
+        if self.limits.len() > ENCODED_LIMITS_BYTES_MAX {
             return Err(BootstrapError::Limits(self.limits.len()));
         }
         let mut bytes = BytesMut::with_capacity(24 + 8 * self.voters.len() + self.limits.len());
-        bytes.put_u8(BOOTSTRAP);
+        bytes.put_u8(BOOTSTRAP_ENTRY_TAG);
         bytes.put_u8(BOOTSTRAP_VERSION);
         bytes.put_slice(&self.cluster.0);
         bytes.put_u16_le(self.voters.len() as u16); // at most VOTERS_MAX
@@ -242,8 +246,8 @@ impl Bootstrap {
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] writes.
     pub fn decode(payload: &[u8]) -> Result<Self, BootstrapError> {
-        let mut input = Input(payload);
-        if input.array::<1>()? != [BOOTSTRAP] {
+        let mut input = BootstrapEntryDecoder(payload);
+        if input.array::<1>()? != [BOOTSTRAP_ENTRY_TAG] {
             return Err(BootstrapError::OtherKind);
         }
         let [version] = input.array()?;
@@ -262,7 +266,7 @@ impl Bootstrap {
             voters.insert(voter);
         }
         let length = u32::from_le_bytes(input.array()?) as usize;
-        if length > LIMITS_BYTES_MAX {
+        if length > ENCODED_LIMITS_BYTES_MAX {
             return Err(BootstrapError::Limits(length));
         }
         let limits = Bytes::copy_from_slice(input.take(length)?);
@@ -278,9 +282,9 @@ fn check_voter_count(count: usize) -> Result<(), BootstrapError> {
 }
 
 /// The bytes not yet decoded.
-struct Input<'a>(&'a [u8]);
+struct BootstrapEntryDecoder<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> BootstrapEntryDecoder<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8], BootstrapError> {
         let (taken, rest) = self.0.split_at_checked(length).ok_or(BootstrapError::Short)?;
         self.0 = rest;
@@ -294,12 +298,20 @@ impl<'a> Input<'a> {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+pub use self::EntryKind as Kind;
+#[doc(hidden)]
+pub use self::entry_kind as kind;
+#[doc(hidden)]
+pub use self::index_count as span;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn bootstrap() -> Bootstrap {
-        Bootstrap {
+    fn bootstrap() -> BootstrapEntry {
+        BootstrapEntry {
             cluster: ClusterId([7; 16]),
             voters: [NodeId(3), NodeId(1), NodeId(2)].into(),
             limits: Bytes::from_static(b"limits"),
@@ -308,34 +320,36 @@ mod tests {
 
     #[test]
     fn the_first_payload_byte_determines_the_entry_kind() {
-        let check = |payload: &[u8], expected: Result<Kind, KindError>| assert_eq!(kind(payload), expected);
-        check(&[], Err(KindError::Empty));
-        check(&[0], Ok(Kind::NoOp));
-        check(&[0, 0], Err(KindError::NoOpTooLong(2)));
-        check(&[1], Ok(Kind::Command));
-        check(&[1, 9, 9], Ok(Kind::Command));
-        check(&[2], Ok(Kind::Bootstrap));
-        check(&[3, 1], Ok(Kind::Configuration));
-        check(&[4], Err(KindError::SpanTooShort(1)));
-        check(&span_of(1, b"a"), Err(KindError::SpanTooShort(64)));
-        check(&span_of(2, b"ab"), Ok(Kind::Span));
-        check(&span_of(2, b"ab")[..127], Err(KindError::SpanTooShort(127)));
-        check(&span_of(256, b"ab"), Ok(Kind::Span));
-        check(&span_of(257, b"ab"), Err(KindError::SpanTooShort(257 * 64)));
-        check(&[5], Err(KindError::Reserved(5)));
-        check(&[255, 1], Err(KindError::Reserved(255)));
+        let check = |payload: &[u8], expected: Result<EntryKind, EntryKindError>| {
+            assert_eq!(entry_kind(payload), expected)
+        };
+        check(&[], Err(EntryKindError::Empty));
+        check(&[0], Ok(EntryKind::NoOp));
+        check(&[0, 0], Err(EntryKindError::NoOpTooLong(2)));
+        check(&[1], Ok(EntryKind::Command));
+        check(&[1, 9, 9], Ok(EntryKind::Command));
+        check(&[2], Ok(EntryKind::Bootstrap));
+        check(&[3, 1], Ok(EntryKind::Configuration));
+        check(&[4], Err(EntryKindError::SpanTooShort(1)));
+        check(&multi_write_payload(1, b"a"), Err(EntryKindError::SpanTooShort(64)));
+        check(&multi_write_payload(2, b"ab"), Ok(EntryKind::Span));
+        check(&multi_write_payload(2, b"ab")[..127], Err(EntryKindError::SpanTooShort(127)));
+        check(&multi_write_payload(256, b"ab"), Ok(EntryKind::Span));
+        check(&multi_write_payload(257, b"ab"), Err(EntryKindError::SpanTooShort(257 * 64)));
+        check(&[5], Err(EntryKindError::Reserved(5)));
+        check(&[255, 1], Err(EntryKindError::Reserved(255)));
     }
 
     #[test]
     fn span_encoding_matches_the_golden_bytes() {
-        assert_eq!(span_of(3, b"abc"), [&[4, 2][..], b"abc", &[0; 187]].concat());
-        assert_eq!(span_of(2, &[7; 200]), [&[4, 1][..], &[7; 200]].concat());
+        assert_eq!(multi_write_payload(3, b"abc"), [&[4, 2][..], b"abc", &[0; 187]].concat());
+        assert_eq!(multi_write_payload(2, &[7; 200]), [&[4, 1][..], &[7; 200]].concat());
     }
 
     #[test]
     fn a_command_payload_decodes_to_its_body() {
-        assert_eq!(command_body(&command(b"put")), Some(Bytes::from_static(b"put")));
-        assert_eq!(command_body(&no_op()), None);
+        assert_eq!(command_body(&command_payload(b"put")), Some(Bytes::from_static(b"put")));
+        assert_eq!(command_body(&no_op_payload()), None);
     }
 
     #[test]
@@ -347,41 +361,46 @@ mod tests {
         golden.extend([6, 0, 0, 0]);
         golden.extend(b"limits");
         assert_eq!(bytes, golden);
-        assert_eq!(Bootstrap::decode(&bytes), Ok(bootstrap()));
+        assert_eq!(BootstrapEntry::decode(&bytes), Ok(bootstrap()));
     }
 
     #[test]
     fn a_truncated_or_extended_bootstrap_entry_is_refused() {
         let bytes = bootstrap().encode().unwrap();
         for length in 0..bytes.len() {
-            assert_eq!(Bootstrap::decode(&bytes[..length]), Err(BootstrapError::Short), "cut to {length}");
+            assert_eq!(
+                BootstrapEntry::decode(&bytes[..length]),
+                Err(BootstrapError::Short),
+                "cut to {length}"
+            );
         }
         let longer = [&bytes[..], &[0]].concat();
-        assert_eq!(Bootstrap::decode(&longer), Err(BootstrapError::Trailing(1)));
+        assert_eq!(BootstrapEntry::decode(&longer), Err(BootstrapError::Trailing(1)));
     }
 
     #[test]
     fn a_bootstrap_entry_with_out_of_range_fields_is_refused() {
-        let none = Bootstrap { voters: BTreeSet::new(), ..bootstrap() };
+        let none = BootstrapEntry { voters: BTreeSet::new(), ..bootstrap() };
         assert_eq!(none.encode(), Err(BootstrapError::Voters(0)));
-        let many = Bootstrap { voters: (1..=65).map(NodeId).collect(), ..bootstrap() };
+        let many = BootstrapEntry { voters: (1..=65).map(NodeId).collect(), ..bootstrap() };
         assert_eq!(many.encode(), Err(BootstrapError::Voters(65)));
-        let zero = Bootstrap { voters: [NodeId(0)].into(), ..bootstrap() };
+        let zero = BootstrapEntry { voters: [NodeId(0)].into(), ..bootstrap() };
         assert_eq!(zero.encode(), Err(BootstrapError::VoterOrder(NodeId(0))));
-        let long = Bootstrap { limits: Bytes::from(vec![0; LIMITS_BYTES_MAX + 1]), ..bootstrap() };
-        assert_eq!(long.encode(), Err(BootstrapError::Limits(LIMITS_BYTES_MAX + 1)));
+        let long =
+            BootstrapEntry { limits: Bytes::from(vec![0; ENCODED_LIMITS_BYTES_MAX + 1]), ..bootstrap() };
+        assert_eq!(long.encode(), Err(BootstrapError::Limits(ENCODED_LIMITS_BYTES_MAX + 1)));
         let mut swapped = bootstrap().encode().unwrap().to_vec();
         swapped[20] = 5; // the first id, now above the second
-        assert_eq!(Bootstrap::decode(&swapped), Err(BootstrapError::VoterOrder(NodeId(2))));
+        assert_eq!(BootstrapEntry::decode(&swapped), Err(BootstrapError::VoterOrder(NodeId(2))));
         let decoded = |at: usize, value: u8| {
             let mut bytes = bootstrap().encode().unwrap().to_vec();
             bytes[at] = value;
-            Bootstrap::decode(&bytes)
+            BootstrapEntry::decode(&bytes)
         };
         assert_eq!(decoded(0, 1), Err(BootstrapError::OtherKind));
         assert_eq!(decoded(1, 2), Err(BootstrapError::Version(2)));
         assert_eq!(decoded(47, 1), Err(BootstrapError::Limits((1 << 24) + 6)));
         swapped[18] = 255; // the number of voters
-        assert_eq!(Bootstrap::decode(&swapped), Err(BootstrapError::Voters(255)));
+        assert_eq!(BootstrapEntry::decode(&swapped), Err(BootstrapError::Voters(255)));
     }
 }

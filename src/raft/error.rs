@@ -4,7 +4,7 @@ use std::error::Error;
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
-use super::entry::KindError;
+use super::entry::EntryKindError;
 use super::membership::configuration::ConfigurationError;
 
 /// Why a proposal was not appended to the log. It had no effect.
@@ -40,7 +40,7 @@ pub enum ProposeError {
     OwnKind,
     /// Not an entry that every member could read.
     #[error(transparent)]
-    Kind(#[from] KindError),
+    Kind(#[from] EntryKindError),
 }
 
 /// Why a membership change was refused. It had no effect.

@@ -6,7 +6,7 @@
 //! metas:   [..............|...........................]     every index after `base`
 //! tail:            [......|...........................]     the last entries, with payloads, on the heap
 //! ```
-//! Entries after the snapshot are live: they count in [`Log::bytes`] and are on disk. Trailing entries, which the snapshot
+//! Entries after the snapshot are live: they count in [`RaftLog::bytes`] and are on disk. Trailing entries, which the snapshot
 //! covers, are kept for slightly lagging followers as long as they are on the heap. If a follower awaits more of them, to
 //! continue after the snapshot that it is being sent, they stay readable in their segments, up to the size of a snapshot. When
 //! the tail is over its limit, it evicts its oldest entry if that entry can be read from disk, or is trailing and not awaited.
@@ -18,12 +18,12 @@ use std::collections::VecDeque;
 
 use raftmap_storage::types::{Entry, EntryMeta, Index, Position, Term, frame_len};
 
-use super::entry::{first_index, span};
+use super::entry::{first_index, index_count};
 use super::{EvictedEntries, ReadError};
 
 /// Limits on one batch of entries. The first limit reached applies, and one entry always fits.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub(super) struct EntryBatchLimits {
     /// Indexes.
     pub(super) count_max: usize,
     /// Payload bytes.
@@ -31,7 +31,7 @@ pub(super) struct Limits {
 }
 
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct RaftLog {
     /// The entry right before `metas`. `base.index <= snapshot`.
     base: Position,
     /// The last entry covered by the newest durable or installed snapshot.
@@ -58,7 +58,7 @@ pub(super) struct Log {
     forgotten: Index,
 }
 
-impl Log {
+impl RaftLog {
     pub(super) fn new(
         base: Position,
         metas: Vec<EntryMeta>,
@@ -186,7 +186,7 @@ impl Log {
         let meta = EntryMeta { term: entry.position.term, payload_len };
         self.bytes += meta_frame_len(&meta);
         self.tail_bytes += entry.payload.len();
-        let earlier = span(&entry.payload) as usize - 1;
+        let earlier = index_count(&entry.payload) as usize - 1;
         self.metas.extend(std::iter::repeat_n(EntryMeta { payload_len: 0, ..meta }, earlier));
         self.metas.push_back(meta);
         self.tail.push_back(entry);
@@ -246,12 +246,12 @@ impl Log {
     }
 
     fn release_trailing(&mut self) {
-        self.drop_unawaited();
+        self.drop_unneeded_trailing_entries();
         self.shrink_tail();
     }
 
     /// Drops the trailing entries that are neither on the heap nor awaited.
-    fn drop_unawaited(&mut self) {
+    fn drop_unneeded_trailing_entries(&mut self) {
         while self.base.index < self.snapshot
             && self.first_on_heap() > self.base.index.next()
             && !self.is_awaited(self.round_up(self.base.index.next()))
@@ -303,7 +303,7 @@ impl Log {
             }
             self.tail_bytes -= first.payload.len();
             self.tail.pop_front();
-            self.drop_unawaited();
+            self.drop_unneeded_trailing_entries();
         }
     }
 
@@ -322,7 +322,7 @@ impl Log {
         &self,
         from: Index,
         through: Index,
-        Limits { count_max, bytes_max }: Limits,
+        EntryBatchLimits { count_max, bytes_max }: EntryBatchLimits,
         evicted: &mut dyn EvictedEntries,
     ) -> Result<Option<Vec<Entry>>, ReadError> {
         let heap = self.first_on_heap();

@@ -23,12 +23,12 @@ pub struct Message {
     /// The sender's term; for `PreVote` the term it would campaign in.
     pub term: Term,
     /// The content.
-    pub body: Body,
+    pub body: MessageBody,
 }
 
 /// The content of a Raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Body {
+pub enum MessageBody {
     /// Asks whether the receiver would grant its vote. Changes no node's term (thesis 9.6).
     PreVote {
         /// The last entry of the sender's log.
@@ -101,7 +101,7 @@ pub struct Append {
     pub entries: Vec<Entry>,
 }
 
-impl Body {
+impl MessageBody {
     /// Whether the message claims that a vote or entries are durable at the sender.
     pub(super) fn claims_durability(&self) -> bool {
         match self {

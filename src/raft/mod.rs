@@ -52,29 +52,29 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
-pub use self::config::{Config, ConfigError, Restored};
+pub use self::config::{ConfigError, PersistedRaftState, RaftConfig};
 pub use self::error::{ChangeError, ProposeError, ReadError, ReadIndexError};
 use self::membership::configuration;
 pub use self::membership::configuration::Incarnation;
 pub use self::membership::version::Version;
-pub use self::message::{Append, AppendOutcome, Body, Message, Outbound};
-pub use self::queries::Lookup;
+pub use self::message::{Append, AppendOutcome, Message, MessageBody, Outbound};
+pub use self::queries::EntryLookup;
 pub use self::ready::{
     BatchNumber, Contradiction, ReadId, Ready, Regression, RoleKind, SoftState, StaleDirectoryReport,
 };
-pub use self::role::tolerance::{Tolerance, VoterCheck};
+pub use self::role::tolerance::{FaultTolerance, VoterCheck};
 pub use self::startup_check::greeting::Greeting;
-pub use self::startup_check::remembered::{Known, Loss, Start};
+pub use self::startup_check::remembered::{DetectedDataLoss, Known, Start};
 pub use self::status::{PeerState, PeerStatus, Status};
 
-use self::core::Core;
-use self::entry::{Bootstrap, BootstrapError};
+use self::core::RaftCore;
+use self::entry::{BootstrapEntry, BootstrapError};
 use self::membership::configuration::{ClusterUuid, Configuration};
 use self::membership::request::{AdminError, AdminRequest};
-use self::role::candidate::Campaign;
+use self::role::candidate::ElectionCampaign;
 use self::role::follower::Follower;
 use self::role::leader::Leader;
-use self::timer::Timer;
+use self::timer::ElectionTimer;
 
 /// Access to entries evicted from the heap. Another thread reads them back, so the core never blocks.
 pub trait EvictedEntries {
@@ -94,8 +94,8 @@ pub trait EvictedEntries {
 /// One member's protocol state.
 #[derive(Debug)]
 pub struct Raft {
-    core: Core,
-    role: Role,
+    core: RaftCore,
+    role: RaftRole,
     /// The soft state last reported to the host.
     reported_soft_state: SoftState,
     /// The configuration last reported to the host.
@@ -108,16 +108,16 @@ pub struct Raft {
     clippy::large_enum_variant,
     reason = "a node has one role, and the leader is on the path of every write"
 )]
-enum Role {
+enum RaftRole {
     Follower(Follower),
-    PreCandidate(Campaign),
-    Candidate(Campaign),
+    PreCandidate(ElectionCampaign),
+    Candidate(ElectionCampaign),
     Leader(Leader),
 }
 
-/// The role transition that a role requests. Only [`Raft::become_next`] performs transitions.
+/// The role transition that a role requests. Only [`Raft::apply_role_transition`] performs transitions.
 #[derive(Debug)]
-enum Next {
+enum RoleTransition {
     Stay,
     Follow {
         term: Term,
@@ -125,7 +125,7 @@ enum Next {
     },
     PreCampaign,
     Campaign,
-    /// Like `Campaign`, but requested by the leader for a leadership transfer.
+    /// Like `ElectionCampaign`, but requested by the leader for a leadership transfer.
     TakeOver,
     Lead,
 }
@@ -135,16 +135,16 @@ impl Raft {
     ///
     /// # Errors
     /// If a limit is invalid, or the restored state is inconsistent.
-    pub fn new(config: Config, restored: Restored) -> Result<Self, ConfigError> {
+    pub fn new(config: RaftConfig, restored: PersistedRaftState) -> Result<Self, ConfigError> {
         config.validate()?;
         restored.validate(config.id)?;
-        let mut core = Core::new(config, restored);
+        let mut core = RaftCore::new(config, restored);
         core.begin_startup_check();
-        let timer = if core.is_quorum_alone() { Timer::at_once() } else { core.new_timer(None) };
+        let timer = if core.is_quorum_alone() { ElectionTimer::at_once() } else { core.new_timer(None) };
         let follower = Follower::new(&core, None, timer);
         let reported_soft_state = SoftState { term: core.term(), leader: None, role: RoleKind::Follower };
         let reported_configuration = core.configurations.newest().1.clone();
-        Ok(Self { core, role: Role::Follower(follower), reported_soft_state, reported_configuration })
+        Ok(Self { core, role: RaftRole::Follower(follower), reported_soft_state, reported_configuration })
     }
 
     /// Writes the bootstrap entry to this node's empty log, making it an initial member with the others in `bootstrap`.
@@ -154,11 +154,11 @@ impl Raft {
     ///
     /// # Panics
     /// If the log is not empty.
-    pub fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<(), BootstrapError> {
-        assert!(!self.core.has_begun(), "a log is bootstrapped only once");
+    pub fn bootstrap(&mut self, bootstrap: &BootstrapEntry) -> Result<(), BootstrapError> {
+        assert!(!self.core.is_bootstrapped(), "a log is bootstrapped only once");
         let (entry, leader) = (bootstrap.entry()?, self.leader());
         self.core.append_bootstrap(entry, Configuration::first(&bootstrap.voters));
-        self.become_next(Next::Follow { term: self.core.term(), leader });
+        self.apply_role_transition(RoleTransition::Follow { term: self.core.term(), leader });
         Ok(())
     }
 
@@ -182,8 +182,8 @@ impl Raft {
 
     /// Whether the log has a bootstrap entry or a snapshot. Until then this node only waits for [`Self::bootstrap`] or a leader's
     /// snapshot.
-    pub fn has_begun(&self) -> bool {
-        self.core.has_begun()
+    pub fn is_bootstrapped(&self) -> bool {
+        self.core.is_bootstrapped()
     }
 
     /// One tick of the host's clock has passed.
@@ -191,20 +191,20 @@ impl Raft {
         let core = &mut self.core;
         core.now += 1;
         let next = match &mut self.role {
-            Role::Follower(follower) => follower.tick(core),
-            Role::PreCandidate(campaign) | Role::Candidate(campaign) => campaign.tick(core),
-            Role::Leader(leader) => leader.tick(core),
+            RaftRole::Follower(follower) => follower.tick(core),
+            RaftRole::PreCandidate(campaign) | RaftRole::Candidate(campaign) => campaign.tick(core),
+            RaftRole::Leader(leader) => leader.tick(core),
         };
-        self.become_next(next);
+        self.apply_role_transition(next);
         self.tick_startup_check();
     }
 
     /// Ticks until the next tick that has an effect, at least 1. The host may sleep until then and deliver the ticks together.
     pub fn ticks_until_due(&self) -> u32 {
         let ticks = match &self.role {
-            Role::Follower(follower) => follower.ticks_until_due(),
-            Role::PreCandidate(_) | Role::Candidate(_) => 1,
-            Role::Leader(leader) => leader.ticks_until_due(&self.core),
+            RaftRole::Follower(follower) => follower.ticks_until_due(),
+            RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => 1,
+            RaftRole::Leader(leader) => leader.ticks_until_due(&self.core),
         };
         ticks.max(1)
     }
@@ -212,17 +212,17 @@ impl Raft {
     /// Handles `message` from `from`, whose identity the host has authenticated. Invalid messages are dropped and counted in
     /// [`Status::dropped`].
     pub fn step(&mut self, from: Incarnation, message: Message) {
-        if !self.core.has_begun() && !validate::is_allowed_on_empty_log(&message.body) {
+        if !self.core.is_bootstrapped() && !validate::is_allowed_on_empty_log(&message.body) {
             return;
         }
-        if !validate::is_plausible(&self.core, from, &message) {
+        if !validate::is_plausible_message(&self.core, from, &message) {
             self.core.dropped += 1;
             return;
         }
-        if let Body::Call { start } = message.body {
+        if let MessageBody::Call { start } = message.body {
             return self.send_greeting(from, start);
         }
-        if let Body::Greeting(greeting) = &message.body {
+        if let MessageBody::Greeting(greeting) = &message.body {
             return self.on_greeting(from, message.term, greeting);
         }
         if self.core.is_in_startup_check() || self.core.awaits_greeting(from.id) {
@@ -232,18 +232,18 @@ impl Raft {
         if term < self.core.term() {
             return self.respond_to_stale_term(from.id, &body);
         }
-        if let Body::Vote { transfer, .. } = &mut body {
+        if let MessageBody::Vote { transfer, .. } = &mut body {
             *transfer &= self.core.configuration().names(from); // leadership is never transferred to a removed node
         }
         if term > self.core.term() && self.should_adopt_term(term, &body) {
-            self.become_next(Next::Follow { term, leader: None });
+            self.apply_role_transition(RoleTransition::Follow { term, leader: None });
         }
         let next = self.dispatch_to_role(from, term, body);
-        self.become_next(next);
+        self.apply_role_transition(next);
     }
 
-    /// Appends `payload` to the log, if this node leads. The first byte is the entry's kind: see [`entry::command`]. The outcome
-    /// is known when the entry at the returned index is applied: the proposal succeeded only if the term matches too.
+    /// Appends `payload` to the log, if this node leads. The first byte is the entry's kind: see [`entry::command_payload`]. The
+    /// outcome is known when the entry at the returned index is applied: the proposal succeeded only if the term matches too.
     ///
     /// # Errors
     /// [`ProposeError`]: nothing was done.
@@ -255,7 +255,7 @@ impl Raft {
     ///
     /// # Errors
     /// As [`Raft::propose`].
-    pub fn propose_past_bound(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
+    pub fn propose_ignoring_log_bound(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
         self.propose_within(None, payload)
     }
 
@@ -266,8 +266,8 @@ impl Raft {
     ) -> Result<Position, ProposeError> {
         let leader = self.leader();
         match &mut self.role {
-            Role::Leader(leader) => leader.propose(&mut self.core, bound_reached, payload),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
+            RaftRole::Leader(leader) => leader.propose(&mut self.core, bound_reached, payload),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 Err(ProposeError::NotLeader { leader })
             }
         }
@@ -275,10 +275,10 @@ impl Raft {
 
     /// The payload bytes of the largest [span](entry) that [`Raft::propose`] accepts now, without passing any limit. 0 on a node
     /// that does not lead, and below cluster version 3.
-    pub fn room_for_span(&self) -> u64 {
+    pub fn room_for_multi_write_entry(&self) -> u64 {
         match &self.role {
-            Role::Leader(leader) => leader.room_for_span(&self.core),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => 0,
+            RaftRole::Leader(leader) => leader.room_for_multi_write_entry(&self.core),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => 0,
         }
     }
 
@@ -286,25 +286,25 @@ impl Raft {
     /// there is another voter to transfer to.
     pub fn transfer_leadership(&mut self) -> bool {
         match &mut self.role {
-            Role::Leader(leader) => leader.transfer_leadership(&mut self.core, None),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => false,
+            RaftRole::Leader(leader) => leader.transfer_leadership(&mut self.core, None),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => false,
         }
     }
 
-    /// Records whether a peer that was just [met](Self::met) transfers leadership whenever it is elected. Such a voter is the
-    /// last choice of a leadership transfer.
+    /// Records whether a peer that was just [met](Self::on_peer_connected) transfers leadership whenever it is elected. Such a
+    /// voter is the last choice of a leadership transfer.
     pub fn set_no_lead(&mut self, id: NodeId, no_lead: bool) {
         self.core.hellos.entry(id).and_modify(|hellos| hellos.no_lead = no_lead);
     }
 
     /// Whether a peer has announced that it does not keep leadership.
-    pub fn has_no_lead(&self, id: NodeId) -> bool {
-        self.core.has_no_lead(id)
+    pub fn declines_leadership(&self, id: NodeId) -> bool {
+        self.core.declines_leadership(id)
     }
 
     /// Whether this node leads and is transferring leadership. A transfer lasts at most one election timeout.
     pub fn is_transferring_leadership(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.is_transferring_leadership())
+        matches!(&self.role, RaftRole::Leader(leader) if leader.is_transferring_leadership())
     }
 
     /// Appends a configuration, if this node leads. It takes effect at once, and is permanent once its entry is committed.
@@ -314,8 +314,8 @@ impl Raft {
     pub fn change(&mut self, next: &Configuration) -> Result<Position, ChangeError> {
         let leader = self.leader();
         match &mut self.role {
-            Role::Leader(leader) => leader.change(&mut self.core, next),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
+            RaftRole::Leader(leader) => leader.change(&mut self.core, next),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 Err(ChangeError::NotLeader { leader })
             }
         }
@@ -329,8 +329,8 @@ impl Raft {
     pub fn admin_request(&mut self, admin_request: &AdminRequest) -> Result<(), AdminError> {
         let leader = self.leader();
         match &mut self.role {
-            Role::Leader(leader) => leader.admin_request(&mut self.core, admin_request),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
+            RaftRole::Leader(leader) => leader.admin_request(&mut self.core, admin_request),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 Err(AdminError::NotLeader { leader })
             }
         }
@@ -342,8 +342,8 @@ impl Raft {
     /// [`AdminError`]: the members that support only version 1, or what else the cluster is waiting for.
     pub fn check_version_raised(&self) -> Result<(), AdminError> {
         match &self.role {
-            Role::Leader(leader) => leader.check_version_raised(&self.core),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
+            RaftRole::Leader(leader) => leader.check_version_raised(&self.core),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 Err(AdminError::NotLeader { leader: self.leader() })
             }
         }
@@ -351,7 +351,7 @@ impl Raft {
 
     /// What the membership change in progress is waiting for, as text, if this node leads.
     pub fn waits_for(&self) -> Option<String> {
-        let Role::Leader(leader) = &self.role else { return None };
+        let RaftRole::Leader(leader) = &self.role else { return None };
         leader.waits_for(&self.core)
     }
 
@@ -388,8 +388,8 @@ impl Raft {
     pub fn read_index(&mut self) -> Result<ReadId, ReadIndexError> {
         let leader = self.leader();
         match &mut self.role {
-            Role::Leader(leader) => leader.read_index(&mut self.core),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
+            RaftRole::Leader(leader) => leader.read_index(&mut self.core),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 Err(ReadIndexError::NotLeader { leader })
             }
         }
@@ -399,12 +399,12 @@ impl Raft {
     pub fn on_durable(&mut self, through: BatchNumber) {
         self.core.on_synced(through);
         match &mut self.role {
-            Role::Leader(leader) => {
+            RaftRole::Leader(leader) => {
                 leader.advance_commit(&mut self.core);
                 leader.maybe_send_timeout_now(&mut self.core);
             }
-            Role::Follower(follower) => follower.report_room_to_leader(&mut self.core),
-            Role::PreCandidate(_) | Role::Candidate(_) => {}
+            RaftRole::Follower(follower) => follower.report_room_to_leader(&mut self.core),
+            RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
         }
     }
 
@@ -426,7 +426,7 @@ impl Raft {
 
     /// While `holds`, no [`Ready`] has committed entries. `is_blocked`: the host waits for its disk before it can apply those that
     /// it has. A leader steps down if that lasts, and no entry is applied meanwhile.
-    pub fn hold_committed(&mut self, holds: bool, is_blocked: bool) {
+    pub fn pause_applying(&mut self, holds: bool, is_blocked: bool) {
         self.core.holds_committed = holds;
         self.core.blocked_since = is_blocked.then(|| self.core.blocked_since.unwrap_or(self.core.now));
     }
@@ -441,14 +441,14 @@ impl Raft {
     /// Reports that some evicted entries have been read back, so that the reads waiting for them are retried.
     pub fn on_evicted_read(&mut self) {
         self.core.awaits_evicted = None;
-        if let Role::Leader(leader) = &mut self.role {
+        if let RaftRole::Leader(leader) = &mut self.role {
             leader.on_evicted_read();
         }
     }
 
     /// `preallocated_bytes`: frame bytes for which the log has files ready, including the frames that are not durable yet. Entries beyond
     /// that are not accepted. `None`: no limit. `expects_spare`: a single entry beyond that may wait for the log's next file.
-    pub fn places(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
+    pub fn set_preallocated_bytes(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
         self.core.set_preallocated_bytes(preallocated_bytes, expects_spare);
     }
 
@@ -456,7 +456,7 @@ impl Raft {
     /// Refusing proposals is up to the host.
     pub fn set_no_space(&mut self, no_space: bool) {
         self.core.no_space = no_space;
-        if let Role::Follower(follower) = &mut self.role {
+        if let RaftRole::Follower(follower) = &mut self.role {
             follower.report_room_to_leader(&mut self.core);
         }
     }
@@ -464,13 +464,13 @@ impl Raft {
     /// Sets the log's size limit in bytes; `None`: no limit.
     pub fn set_log_bound(&mut self, bytes_max: Option<u64>) {
         self.core.config.log_bytes_max = bytes_max;
-        if let Role::Follower(follower) = &mut self.role {
+        if let RaftRole::Follower(follower) = &mut self.role {
             follower.report_room_to_leader(&mut self.core);
         }
     }
 
     /// Keeps up to this many bytes of compacted entries for a lagging follower, even if the snapshot's file is shorter.
-    pub fn keep_trailing(&mut self, bytes: u64) {
+    pub fn keep_compacted_bytes_for_followers(&mut self, bytes: u64) {
         self.core.log.trailing_max_floor = bytes;
     }
 
@@ -494,7 +494,7 @@ impl Raft {
     }
 
     /// Whether the latest hello under this node id came from another incarnation.
-    pub fn is_displaced(&self, incarnation: Incarnation) -> bool {
+    pub fn is_superseded_incarnation(&self, incarnation: Incarnation) -> bool {
         let hellos = self.core.hellos.get(&incarnation.id);
         incarnation.disk != configuration::ANY_DISK
             && hellos.is_some_and(|known| known.disk != incarnation.disk)
@@ -508,14 +508,14 @@ impl Raft {
     )]
     pub fn snapshot_sent(&mut self, peer: Incarnation, result: Result<SnapshotId, ()>) {
         match &mut self.role {
-            Role::Leader(leader) => leader.snapshot_sent(&self.core, peer, result),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {}
+            RaftRole::Leader(leader) => leader.snapshot_sent(&self.core, peer, result),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
         }
     }
 
     /// Whether [`Self::ready`] would have something to do.
     pub fn has_ready(&self) -> bool {
-        let leads_on = matches!(&self.role, Role::Leader(leader) if leader.has_work(&self.core));
+        let leads_on = matches!(&self.role, RaftRole::Leader(leader) if leader.has_work(&self.core));
         leads_on
             || self.core.has_work()
             || self.reported_soft_state != self.soft_state()
@@ -527,7 +527,7 @@ impl Raft {
     /// # Errors
     /// If an evicted entry cannot be read back. Nothing is lost and the next call retries, but the host should stop the node.
     pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, ReadError> {
-        if let Role::Leader(leader) = &mut self.role {
+        if let RaftRole::Leader(leader) = &mut self.role {
             leader.prepare_messages(&mut self.core, evicted)?;
         }
         let committed = self.core.next_committed(evicted)?;
@@ -562,7 +562,7 @@ impl Raft {
     }
 
     /// Frees disk space by releasing the entries below the snapshot that were kept for followers.
-    pub fn make_room(&mut self) {
+    pub fn release_entries_kept_for_followers(&mut self) {
         self.core.log.retain_from(None);
     }
 
@@ -583,9 +583,9 @@ impl Raft {
         self.core.check_boundary_invariants();
         let own_vote = self.core.hard_state.vote == Some(self.core.id());
         match &self.role {
-            Role::Follower(_) | Role::PreCandidate(_) => {}
-            Role::Candidate(_) => assert!(own_vote, "4: a candidate without its own vote"),
-            Role::Leader(leader) => {
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) => {}
+            RaftRole::Candidate(_) => assert!(own_vote, "4: a candidate without its own vote"),
+            RaftRole::Leader(leader) => {
                 assert!(own_vote, "4: a leader without its own vote");
                 leader.check_invariants(&self.core);
             }
@@ -595,11 +595,11 @@ impl Raft {
     fn leader(&self) -> Option<NodeId> {
         match &self.role {
             // A non-voter does not campaign on a timeout, so it stops reporting its leader here: it may have been removed.
-            Role::Follower(follower) => follower.leader.filter(|_| {
+            RaftRole::Follower(follower) => follower.leader.filter(|_| {
                 !follower.timed_out || self.core.has_vote() && self.core.has_passed_startup_check()
             }),
-            Role::PreCandidate(_) | Role::Candidate(_) => None,
-            Role::Leader(_) => Some(self.core.id()),
+            RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => None,
+            RaftRole::Leader(_) => Some(self.core.id()),
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
-use super::log::Limits;
-use super::{EvictedEntries, PeerStatus, Raft, ReadError, Role, RoleKind, SoftState, Status};
+use super::log::EntryBatchLimits;
+use super::{EvictedEntries, PeerStatus, Raft, RaftRole, ReadError, RoleKind, SoftState, Status};
 
 /// What a log has at a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lookup {
+pub enum EntryLookup {
     /// An entry of that term, with this checksum.
     Entry(u32),
     /// No entry, or one of another term.
@@ -23,11 +23,11 @@ impl Raft {
     pub fn status(&self) -> Status {
         let (core, SoftState { term, leader, role }) = (&self.core, self.soft_state());
         let peers = match &self.role {
-            Role::Leader(leader) => {
+            RaftRole::Leader(leader) => {
                 let peer = |(id, progress): (&NodeId, &_)| PeerStatus::new(core, *id, progress);
                 leader.peers().iter().map(peer).collect()
             }
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => Vec::new(),
+            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => Vec::new(),
         };
         Status {
             id: core.id(),
@@ -50,22 +50,26 @@ impl Raft {
     ///
     /// # Errors
     /// The entry cannot be read back.
-    pub fn look_up(&self, position: Position, evicted: &mut dyn EvictedEntries) -> Result<Lookup, ReadError> {
+    pub fn look_up(
+        &self,
+        position: Position,
+        evicted: &mut dyn EvictedEntries,
+    ) -> Result<EntryLookup, ReadError> {
         let (log, index) = (&self.core.log, position.index);
         let base = log.base();
         if index <= base.index {
             // Terms never go back.
             let is_other = base.term < position.term || index == base.index && base != position;
-            return Ok(if is_other { Lookup::Absent } else { Lookup::Compacted });
+            return Ok(if is_other { EntryLookup::Absent } else { EntryLookup::Compacted });
         }
         if !log.holds(position) {
-            return Ok(Lookup::Absent);
+            return Ok(EntryLookup::Absent);
         }
-        let entries = log.read(index, index, Limits { count_max: 1, bytes_max: 1 }, evicted)?;
+        let entries = log.read(index, index, EntryBatchLimits { count_max: 1, bytes_max: 1 }, evicted)?;
         Ok(entries
             .unwrap_or_default()
             .first()
-            .map_or(Lookup::Reading, |entry| Lookup::Entry(entry.payload_crc)))
+            .map_or(EntryLookup::Reading, |entry| EntryLookup::Entry(entry.payload_crc)))
     }
 
     /// The positions of the newest configuration and of the newest committed one. A configuration that came with a snapshot has
@@ -95,9 +99,9 @@ impl Raft {
     /// reading them.
     pub fn is_commit_wait_futile(&self) -> bool {
         let unled = match &self.role {
-            Role::Follower(follower) => follower.timed_out,
-            Role::PreCandidate(_) | Role::Candidate(_) => true,
-            Role::Leader(_) => false,
+            RaftRole::Follower(follower) => follower.timed_out,
+            RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => true,
+            RaftRole::Leader(_) => false,
         };
         unled || self.core.is_stuck_reading()
     }
@@ -107,20 +111,20 @@ impl Raft {
         let (index, configuration) = self.core.configurations.newest();
         let is_uncommitted = index > self.core.committed && configuration.named().count() > 1;
         match &self.role {
-            Role::Leader(leader) => is_uncommitted || leader.has_change_due(&self.core),
+            RaftRole::Leader(leader) => is_uncommitted || leader.has_change_due(&self.core),
             // A restarted node does not know what is committed until it has a leader.
-            Role::Follower(follower) => {
+            RaftRole::Follower(follower) => {
                 !follower.timed_out
                     && (configuration.is_joint() || is_uncommitted && follower.leader.is_some())
             }
             // A leader that is being removed transfers leadership in the midst of the change.
-            Role::Candidate(_) => configuration.is_joint(),
-            Role::PreCandidate(_) => false,
+            RaftRole::Candidate(_) => configuration.is_joint(),
+            RaftRole::PreCandidate(_) => false,
         }
     }
 
     /// Whether this node is one of the followers that the quorum can spare. Those are the voters with the lowest ids.
-    pub fn is_spare_follower(&self) -> bool {
+    pub fn is_follower_spare_for_quorum(&self) -> bool {
         let (Some(leader), configuration) = (self.leader(), self.core.configuration()) else { return false };
         let spare = configuration.voters().count().saturating_sub(1) / 2;
         let mut first = configuration.voters().filter(|voter| voter.id != leader).take(spare);
@@ -131,7 +135,7 @@ impl Raft {
     /// version is final.
     pub fn is_quiescent(&self) -> bool {
         let (core, configuration) = (&self.core, self.core.configuration());
-        matches!(&self.role, Role::Leader(leader) if leader.peers().is_empty())
+        matches!(&self.role, RaftRole::Leader(leader) if leader.peers().is_empty())
             && core.committed == core.log.last().index
             && !configuration.is_joint()
             && configuration.cluster_version >= core.config.max_protocol
@@ -154,7 +158,7 @@ impl Raft {
 
     /// Whether this node leads and is sending a snapshot to a follower.
     pub fn sends_snapshot(&self) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
+        let RaftRole::Leader(leader) = &self.role else { return false };
         let (now, timeout) = (self.core.now, self.core.config.election_ticks.1);
         leader.peers().values().any(|peer| peer.awaits_snapshot(now, timeout))
     }
@@ -172,10 +176,10 @@ impl Raft {
     /// This node's term and role, and the leader as far as it knows.
     pub fn soft_state(&self) -> SoftState {
         let role = match &self.role {
-            Role::Follower(_) => RoleKind::Follower,
-            Role::PreCandidate(_) => RoleKind::PreCandidate,
-            Role::Candidate(_) => RoleKind::Candidate,
-            Role::Leader(_) => RoleKind::Leader,
+            RaftRole::Follower(_) => RoleKind::Follower,
+            RaftRole::PreCandidate(_) => RoleKind::PreCandidate,
+            RaftRole::Candidate(_) => RoleKind::Candidate,
+            RaftRole::Leader(_) => RoleKind::Leader,
         };
         SoftState { term: self.core.term(), leader: self.leader(), role }
     }

@@ -6,7 +6,7 @@ use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId, 
 
 use super::membership::configuration::{Configuration, Incarnation};
 use super::message::Outbound;
-use super::startup_check::remembered::Loss;
+use super::startup_check::remembered::DetectedDataLoss;
 
 /// A batch's number: counts from 1, one for each [`Batch`], reported back through `Raft::on_durable`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,7 +101,7 @@ pub struct StaleDirectoryReport {
     /// The peer.
     pub by: NodeId,
     /// What is missing.
-    pub loss: Loss,
+    pub loss: DetectedDataLoss,
 }
 
 /// A follower whose log is shorter than what it acknowledged.

@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{Index, NodeId};
 
-use super::{Raft, Role, entry};
+use super::{Raft, RaftRole, entry};
 
 impl Raft {
     /// Reports whether the host's state is damaged. It must then apply nothing. This node installs any snapshot above its applied
@@ -14,17 +14,17 @@ impl Raft {
     /// Appends a no-op, if this node leads and its log ends at `index`, so that there can be a snapshot above that.
     pub fn extend_log_beyond(&mut self, index: Index) {
         // A leader's log has all that any member has applied, so a higher index is no true report.
-        if let Role::Leader(leader) = &mut self.role
+        if let RaftRole::Leader(leader) = &mut self.role
             && self.core.log.last().index == index
         {
             sometimes!("a leader appended a no-op for a repair");
-            leader.append(&mut self.core, entry::no_op());
+            leader.append(&mut self.core, entry::no_op_payload());
         }
     }
 
     /// Reports that the host sends a follower the snapshot at `index`, which no [`Ready`](super::Ready) has asked for.
     pub fn snapshot_offered(&mut self, to: NodeId, index: Index) {
-        if let Role::Leader(leader) = &mut self.role
+        if let RaftRole::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&to)
         {
             peer.snapshot_offered(index.min(self.core.committed));

@@ -2,9 +2,9 @@
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
-use super::core::Core;
+use super::core::RaftCore;
 use super::ready::RoleKind;
-use super::role::progress::{Progress, ReplicationMode};
+use super::role::progress::{FollowerProgress, ReplicationMode};
 
 /// The state of a Raft core at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub enum PeerState {
 }
 
 impl PeerStatus {
-    pub(super) fn new(core: &Core, id: NodeId, progress: &Progress) -> Self {
+    pub(super) fn new(core: &RaftCore, id: NodeId, progress: &FollowerProgress) -> Self {
         let state = match progress.sending() {
             ReplicationMode::Probe { .. } => PeerState::Probe,
             ReplicationMode::Replicate => PeerState::Replicate,

@@ -4,9 +4,9 @@ use raftmap_storage::random::SplitMix64;
 
 /// Good enough to keep members from campaigning at the same time. Not for secrets.
 #[derive(Clone, Debug)]
-pub(super) struct Random(SplitMix64);
+pub(super) struct RaftRng(SplitMix64);
 
-impl Random {
+impl RaftRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(SplitMix64(seed))
     }
@@ -31,13 +31,13 @@ impl Random {
 
 /// Counts ticks up to a timeout, which is drawn again for every wait so that split votes do not repeat (thesis 3.4).
 #[derive(Clone, Debug)]
-pub(super) struct Timer {
+pub(super) struct ElectionTimer {
     elapsed: u32,
     timeout: u32,
 }
 
-impl Timer {
-    pub(super) fn new(random: &mut Random, range: (u32, u32)) -> Self {
+impl ElectionTimer {
+    pub(super) fn new(random: &mut RaftRng, range: (u32, u32)) -> Self {
         Self { elapsed: 0, timeout: random.between(range) }
     }
 
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn election_timeouts_cover_their_range_and_differ_by_seed() {
         let drawn = |seed| {
-            let mut random = Random::new(seed);
+            let mut random = RaftRng::new(seed);
             (0..200).map(|_| random.between((10, 20))).collect::<Vec<_>>()
         };
         let first = drawn(1);
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn the_election_timer_fires_at_its_timeout() {
-        let mut timer = Timer::new(&mut Random::new(0), (3, 3));
+        let mut timer = ElectionTimer::new(&mut RaftRng::new(0), (3, 3));
         assert_eq!([timer.tick(), timer.tick(), timer.tick()], [false, false, true]);
     }
 }

@@ -2,42 +2,42 @@
 
 use raftmap_storage::types::{NodeId, Term};
 
-use super::role::candidate::Campaign;
+use super::role::candidate::ElectionCampaign;
 use super::role::follower::Follower;
 use super::role::leader::Leader;
-use super::{Next, Raft, Role};
+use super::{Raft, RaftRole, RoleTransition};
 
 impl Raft {
     /// The only place where the role changes.
-    pub(super) fn become_next(&mut self, mut next: Next) {
+    pub(super) fn apply_role_transition(&mut self, mut next: RoleTransition) {
         loop {
             next = match next {
-                Next::Stay => return,
-                Next::Follow { term, leader } => self.follow(term, leader),
-                Next::PreCampaign => {
-                    let campaign = Campaign::start_pre_vote(&mut self.core);
-                    let then = campaign.outcome(&self.core, Next::Campaign);
-                    self.role = Role::PreCandidate(campaign);
+                RoleTransition::Stay => return,
+                RoleTransition::Follow { term, leader } => self.follow(term, leader),
+                RoleTransition::PreCampaign => {
+                    let campaign = ElectionCampaign::start_pre_vote(&mut self.core);
+                    let then = campaign.outcome(&self.core, RoleTransition::Campaign);
+                    self.role = RaftRole::PreCandidate(campaign);
                     then
                 }
-                Next::Campaign => self.campaign(false),
-                Next::TakeOver => self.campaign(true),
-                Next::Lead => {
-                    self.role = Role::Leader(Leader::new(&mut self.core));
-                    Next::Stay
+                RoleTransition::Campaign => self.campaign(false),
+                RoleTransition::TakeOver => self.campaign(true),
+                RoleTransition::Lead => {
+                    self.role = RaftRole::Leader(Leader::new(&mut self.core));
+                    RoleTransition::Stay
                 }
             };
         }
     }
 
-    fn campaign(&mut self, transfer: bool) -> Next {
-        let campaign = Campaign::start_election(&mut self.core, transfer);
-        let then = campaign.outcome(&self.core, Next::Lead);
-        self.role = Role::Candidate(campaign);
+    fn campaign(&mut self, transfer: bool) -> RoleTransition {
+        let campaign = ElectionCampaign::start_election(&mut self.core, transfer);
+        let then = campaign.outcome(&self.core, RoleTransition::Lead);
+        self.role = RaftRole::Candidate(campaign);
         then
     }
 
-    fn follow(&mut self, term: Term, leader: Option<NodeId>) -> Next {
+    fn follow(&mut self, term: Term, leader: Option<NodeId>) -> RoleTransition {
         self.remember_followers();
         if term > self.core.term() {
             self.core.set_hard_state(term, None);
@@ -45,17 +45,17 @@ impl Raft {
         // Within its term a vote stays, whatever becomes of the candidate.
         let timer = self.core.new_timer(leader);
         let waiting = Follower::new(&self.core, leader, timer);
-        match std::mem::replace(&mut self.role, Role::Follower(waiting)) {
+        match std::mem::replace(&mut self.role, RaftRole::Follower(waiting)) {
             // Only hearing a leader or granting a vote resets the election timer; a higher term does not (Raft paper, Figure 2).
-            Role::Follower(before) => {
-                self.role = Role::Follower(Follower::new(&self.core, leader, before.into_timer()));
+            RaftRole::Follower(before) => {
+                self.role = RaftRole::Follower(Follower::new(&self.core, leader, before.into_timer()));
             }
-            Role::PreCandidate(_) | Role::Candidate(_) => {}
-            Role::Leader(leader) => {
+            RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
+            RaftRole::Leader(leader) => {
                 self.core.log.retain_from(None);
                 self.core.ready.reads_failed.extend(leader.abandon_reads());
             }
         }
-        Next::Stay
+        RoleTransition::Stay
     }
 }

@@ -25,7 +25,7 @@ use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration
 
 /// The number of log indexes that the new cluster skips. Versions and session ids are log indexes, and those that the lost
 /// members may have assigned after the end of the sources must never be reused.
-pub(super) const INDEX_GAP: u64 = 1 << 32;
+pub(super) const RESTORE_INDEX_GAP: u64 = 1 << 32;
 
 impl<F: Fs> Found<F> {
     pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
@@ -45,7 +45,7 @@ impl<F: Fs> Found<F> {
             return Err(not_empty());
         }
         let RecoveredState { mut map, in_file, configuration, term, progress, .. } = left;
-        let (index, term) = (Index(map.applied().index.0.saturating_add(INDEX_GAP)), term.next());
+        let (index, term) = (Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP)), term.next());
         let base = Position { index, term: map.applied().term };
         map.jump_to_position(Position { index, term });
         let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
@@ -54,7 +54,7 @@ impl<F: Fs> Found<F> {
             (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
         let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
-        record_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
+        record_cluster_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
         let target =
             save::SnapshotTarget { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
         let (header, writing) =
@@ -86,7 +86,7 @@ impl<F: Fs> Found<F> {
 }
 
 /// Writes `CLUSTER` and `LINEAGE` ahead of the log: a data directory with an empty log may already have those of the old cluster.
-fn record_id<F: Fs>(
+fn record_cluster_id<F: Fs>(
     files: &StateFiles<F>,
     id: ClusterUuid,
     lineage: RestoreLineage,
@@ -106,7 +106,7 @@ fn record_id<F: Fs>(
 }
 
 /// The address at which peers will reach the new member.
-pub(super) fn address(options: &NodeOptions) -> Result<Address, StartError> {
+pub(super) fn advertised_address(options: &NodeOptions) -> Result<Address, StartError> {
     options.validate()?;
     let address = options.advertised_address();
     let nowhere = |address: &SocketAddr| address.ip().is_unspecified() || address.port() == 0;

@@ -12,22 +12,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use raftmap_storage::Salvaged;
+use raftmap_storage::SalvagedLog;
 use raftmap_storage::fs::{File, Fs, read_exact_at};
 use raftmap_storage::names::COMMIT;
 use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 
 use super::RestoreError;
-use super::source::OpenedSource;
+use super::source::OpenedRestoreSource;
 use crate::kv::{Limits, Proposal, Request, StateMachine};
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
 use crate::node::membership::id_entry;
-use crate::raft::entry::{self, Kind};
+use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, Configuration, LOST_DISK};
 
 /// What one source shows of its cluster.
-pub(super) struct Evidence {
+pub(super) struct RestoreSourceFacts {
     pub(super) path: PathBuf,
     /// The last entry that the source has, or had.
     pub(super) last: Position,
@@ -70,20 +70,20 @@ pub(super) struct EntryFingerprint {
     pub(super) is_unique: bool,
 }
 
-impl Evidence {
+impl RestoreSourceFacts {
     /// # Errors
     /// [`RestoreError::OtherCluster`]: a snapshot file of another cluster was put into the data directory.
-    pub(super) fn of<F: Fs>(fs: &F, source: &mut OpenedSource<F>) -> Result<Self, RestoreError> {
+    pub(super) fn of<F: Fs>(fs: &F, source: &mut OpenedRestoreSource<F>) -> Result<Self, RestoreError> {
         let bootstrap = source.bootstrap().map(|(bootstrap, _)| bootstrap.cluster);
-        let named = source.log.as_ref().and_then(Salvaged::identity).map(|identity| identity.cluster);
-        let kept = source.log.iter().flat_map(Salvaged::kept);
+        let named = source.log.as_ref().and_then(SalvagedLog::identity).map(|identity| identity.cluster);
+        let kept = source.log.iter().flat_map(SalvagedLog::kept);
         let logged: Vec<(Position, Configuration)> = kept
             .filter_map(|entry| Some((entry.position, Configuration::decode(&entry.payload).ok()?)))
             .collect();
         let configurations =
             || source.headers.iter().map(|it| &it.configuration).chain(logged.iter().map(|(_, it)| it));
         let disks = configurations().flat_map(Configuration::named).map(|(_, member)| member.disk);
-        let disks = disks.chain(source.log.as_ref().and_then(Salvaged::disk));
+        let disks = disks.chain(source.log.as_ref().and_then(SalvagedLog::disk));
         let mut evidence = Self {
             path: source.path.clone(),
             last: source.last(),
@@ -98,21 +98,21 @@ impl Evidence {
         };
         let (mut recorded, mut in_entry) = (None, None);
         if let Some(log) = &mut source.log {
-            (recorded, in_entry) = (read_cluster_id(fs, &source.path), id_in_entry(log));
+            (recorded, in_entry) = (read_cluster_id(fs, &source.path), cluster_id_in_log(log));
             evidence.read_entries(log);
             evidence.read_commit_mark(fs, &source.path);
         }
         check_snapshots(source, &logged, recorded)?;
-        evidence.find_claim(source, &logged, recorded, in_entry);
+        evidence.find_cluster_id_claim(source, &logged, recorded, in_entry);
         Ok(evidence)
     }
 
-    fn read_entries<F: Fs>(&mut self, log: &mut Salvaged<F>) {
+    fn read_entries<F: Fs>(&mut self, log: &mut SalvagedLog<F>) {
         let mut read = Index(0);
         for index in log.indexes() {
             let Some(entry) = (index > read).then(|| log.entry(index)).flatten() else { continue };
             let is_write = is_write(&entry);
-            let is_unique = is_write || entry::kind(&entry.payload) == Ok(Kind::Configuration);
+            let is_unique = is_write || entry::entry_kind(&entry.payload) == Ok(EntryKind::Configuration);
             let fingerprint =
                 EntryFingerprint { term: entry.position.term, checksum: entry.payload_crc, is_unique };
             self.entries.extend(entry::positions(&entry).map(|position| (position.index, fingerprint)));
@@ -135,9 +135,9 @@ impl Evidence {
         self.committed.extend(mark);
     }
 
-    fn find_claim<F: Fs>(
+    fn find_cluster_id_claim<F: Fs>(
         &mut self,
-        source: &OpenedSource<F>,
+        source: &OpenedRestoreSource<F>,
         logged: &[(Position, Configuration)],
         recorded: Option<ClusterUuid>,
         in_entry: Option<(Position, ClusterUuid)>,
@@ -173,7 +173,7 @@ impl Evidence {
 
 /// A snapshot's cluster id is committed, so everything later in the same data directory must have it too.
 fn check_snapshots<F: Fs>(
-    source: &OpenedSource<F>,
+    source: &OpenedRestoreSource<F>,
     logged: &[(Position, Configuration)],
     recorded: Option<ClusterUuid>,
 ) -> Result<(), RestoreError> {
@@ -190,7 +190,7 @@ fn check_snapshots<F: Fs>(
 }
 
 /// The id entry counts only as the log's first command, so all entries before it must be readable.
-fn id_in_entry<F: Fs>(log: &mut Salvaged<F>) -> Option<(Position, ClusterUuid)> {
+fn cluster_id_in_log<F: Fs>(log: &mut SalvagedLog<F>) -> Option<(Position, ClusterUuid)> {
     let mut entries = (1..).map_while(|index| log.entry(Index(index)));
     let (position, body) = entries.find_map(|it| Some((it.position, entry::command_body(&it.payload)?)))?;
     Some((position, id_entry::cluster_id_in_command(&StateMachine::new(Limits::default()), &body)?))
@@ -200,6 +200,6 @@ fn id_in_entry<F: Fs>(log: &mut Salvaged<F>) -> Option<(Position, ClusterUuid)> 
 fn is_write(entry: &Entry) -> bool {
     let proposal =
         entry::command_body(&entry.payload).and_then(|it| Proposal::decode(&it, &Limits::WIDEST).ok());
-    entry::kind(&entry.payload) == Ok(Kind::Span)
+    entry::entry_kind(&entry.payload) == Ok(EntryKind::Span)
         || proposal.is_some_and(|it| matches!(it.request, Request::Write { .. } | Request::Transact { .. }))
 }

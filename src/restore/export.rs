@@ -4,19 +4,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap_storage::os::OsFs;
-use raftmap_storage::table::{Part, Record};
+use raftmap_storage::table::{TablePart, TableRecord};
 
-use super::snapshot::ReadOptions;
+use super::snapshot::SourceReadOptions;
 use super::{Found, RestoreError, recovered};
 use crate::kv::{Pair, Scan};
-use crate::progress::{Progress, Reporter};
+use crate::progress::{Progress, ProgressReporter};
 
 /// A pair, or keys that damage has made uncertain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
-pub enum Exported<'a> {
+pub enum ExportedItem<'a> {
     /// A pair, and its remaining TTL.
-    Pair(Record<'a>, Option<Duration>),
+    Pair(TableRecord<'a>, Option<Duration>),
     /// This key may be left out.
     LostKey(&'a [u8]),
     /// So may the keys from the first on that are below the second.
@@ -30,7 +30,8 @@ pub fn look_past_damage(
     dir: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
-    let reading = ReadOptions { passes_damage: true, ..ReadOptions::new(Reporter::to(progress)) };
+    let reading =
+        SourceReadOptions { passes_damage: true, ..SourceReadOptions::new(ProgressReporter::to(progress)) };
     Ok(Found(recovered::recover_from_sources(&OsFs, &[dir.into()], &reading)?, OsFs))
 }
 
@@ -40,18 +41,22 @@ impl Found {
     pub fn for_each<E>(
         &self,
         prefix: &[u8],
-        mut visit: impl FnMut(Exported<'_>) -> Result<(), E>,
+        mut visit: impl FnMut(ExportedItem<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
         let (left, has_prefix) = (&self.0, |key: &[u8]| key.starts_with(prefix));
-        let mut visit = |item: Exported<'_>| match item {
-            Exported::Pair(Record { key, .. }, _) | Exported::LostKey(key) if !has_prefix(key) => Ok(()),
-            Exported::LostKeys(from, below) if below <= prefix || from > prefix && !has_prefix(from) => {
+        let mut visit = |item: ExportedItem<'_>| match item {
+            ExportedItem::Pair(TableRecord { key, .. }, _) | ExportedItem::LostKey(key)
+                if !has_prefix(key) =>
+            {
+                Ok(())
+            }
+            ExportedItem::LostKeys(from, below) if below <= prefix || from > prefix && !has_prefix(from) => {
                 Ok(())
             }
             item => visit(item),
         };
         if let Some(file) = &left.in_file {
-            return file.for_each(|pair| visit(Exported::Pair(pair, self.ttl(pair.key))));
+            return file.for_each(|pair| visit(ExportedItem::Pair(pair, self.ttl(pair.key))));
         }
         if let Some(past_damage) = left.past_damage.as_ref().filter(|_| left.map.has_tables()) {
             return past_damage.for_each(&left.map, visit);
@@ -60,8 +65,8 @@ impl Found {
         while let Some(scan) = rest {
             let page = self.scan(&scan)?;
             for Pair { key, value, version } in &page.pairs {
-                let pair = Record { part: Part::Pairs, key, value, version: *version };
-                if let Err(error) = visit(Exported::Pair(pair, self.ttl(key))) {
+                let pair = TableRecord { part: TablePart::Pairs, key, value, version: *version };
+                if let Err(error) = visit(ExportedItem::Pair(pair, self.ttl(key))) {
                     return Ok(Err(error));
                 }
             }

@@ -4,20 +4,20 @@
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use raftmap_storage::snapshot::{Reader, SnapshotError};
-use raftmap_storage::table::Record;
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
+use raftmap_storage::table::TableRecord;
 
 use super::RestoreError;
-use super::snapshot::Snapshot;
+use super::snapshot::SourceSnapshot;
 use crate::kv::{SnapshotDecoder, StateMachine};
 
-pub(super) struct SnapshotInFile {
-    reader: Reader,
-    snapshot: Mutex<Snapshot>,
+pub(super) struct FileBackedSnapshot {
+    reader: SnapshotFileReader,
+    snapshot: Mutex<SourceSnapshot>,
 }
 
-impl SnapshotInFile {
-    pub(super) fn new(snapshot: Snapshot) -> Self {
+impl FileBackedSnapshot {
+    pub(super) fn new(snapshot: SourceSnapshot) -> Self {
         Self { reader: snapshot.reader.clone(), snapshot: snapshot.into() }
     }
 
@@ -45,12 +45,12 @@ impl SnapshotInFile {
     /// Passes each pair to `visit`, until that fails with the inner error.
     pub(super) fn for_each<E>(
         &self,
-        mut visit: impl FnMut(Record<'_>) -> Result<(), E>,
+        mut visit: impl FnMut(TableRecord<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
         let (mut restore, mut visited, mut chunks) =
             (SnapshotDecoder::for_tables(), Ok(()), self.reader.content());
         while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
-            let pass = |pair: Record<'_>| {
+            let pass = |pair: TableRecord<'_>| {
                 if visited.is_ok() {
                     visited = visit(pair);
                 }

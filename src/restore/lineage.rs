@@ -18,17 +18,17 @@
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
 
-use super::evidence::{ClusterIdClaim, Evidence};
-use super::snapshot::{Snapshot, table_read_error};
-use super::source::{OpenedSource, rank};
+use super::evidence::{ClusterIdClaim, RestoreSourceFacts};
+use super::snapshot::{SourceSnapshot, table_read_error};
+use super::source::{OpenedRestoreSource, up_to_date_rank};
 use super::{RestoreError, Source};
 use crate::kv::StateMachine;
 use crate::node::membership::id_entry::has_writes;
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// The verdict on the sources. All lists are in the order of the sources.
-pub(super) struct Lineage<'a> {
-    sources: &'a [Evidence],
+pub(super) struct RestoreSourceComparison<'a> {
+    sources: &'a [RestoreSourceFacts],
     /// Equal for linked sources.
     groups: Vec<usize>,
     /// The cluster ids, without those that a later leader has replaced before their commit.
@@ -37,16 +37,16 @@ pub(super) struct Lineage<'a> {
     anchor: usize,
 }
 
-impl<'a> Lineage<'a> {
+impl<'a> RestoreSourceComparison<'a> {
     /// Compares the sources, of which there is at least one.
     pub(super) fn of<F: Fs>(
-        sources: &'a [Evidence],
-        opened: &mut [OpenedSource<F>],
+        sources: &'a [RestoreSourceFacts],
+        opened: &mut [OpenedRestoreSource<F>],
     ) -> Result<Self, RestoreError> {
         let claims = sources.iter().map(|source| source.claim).collect();
         let mut lineage = Self { sources, groups: (0..sources.len()).collect(), claims, anchor: 0 };
         for (one, other) in
-            lineage.pairs().filter(|(one, other)| are_linked(&sources[*one], &sources[*other]))
+            lineage.pairs().filter(|(one, other)| share_history(&sources[*one], &sources[*other]))
         {
             lineage.link(one, other);
         }
@@ -54,7 +54,7 @@ impl<'a> Lineage<'a> {
         lineage.check_ids()?;
         lineage.check_entries()?;
         lineage.check_maps(opened)?;
-        lineage.choose_anchor(opened);
+        lineage.choose_reference_source(opened);
         lineage.check_committed(opened)?;
         Ok(lineage)
     }
@@ -69,8 +69,8 @@ impl<'a> Lineage<'a> {
         self.claims[self.anchor].map(|claim| claim.id)
     }
 
-    pub(super) fn describe<F: Fs>(&self, at: usize, source: &OpenedSource<F>) -> Source {
-        let Evidence { path, last, claim, .. } = &self.sources[at];
+    pub(super) fn describe<F: Fs>(&self, at: usize, source: &OpenedRestoreSource<F>) -> Source {
+        let RestoreSourceFacts { path, last, claim, .. } = &self.sources[at];
         Source {
             path: path.clone(),
             index: last.index.0,
@@ -86,7 +86,7 @@ impl<'a> Lineage<'a> {
         for source in
             self.all().filter(|source| !self.is_source_used(*source)).map(|source| &self.sources[source])
         {
-            let outranks = !source.entries.is_empty() && rank(source.last) > rank(end);
+            let outranks = !source.entries.is_empty() && up_to_date_rank(source.last) > up_to_date_rank(end);
             let has_more = source.has_data && (source.last.index > end.index || source.last.term > end.term);
             if outranks || has_more {
                 let (path, other) = (source.path.clone(), self.sources[self.anchor].path.clone());
@@ -118,8 +118,9 @@ impl<'a> Lineage<'a> {
                 continue;
             };
             let is_blank = !configured && !source.has_data;
-            let replaces = |(other_at, other): (usize, &Evidence)| {
-                let is_later = other.last.term > term && rank(other.last) >= rank(source.last);
+            let replaces = |(other_at, other): (usize, &RestoreSourceFacts)| {
+                let is_later =
+                    other.last.term > term && up_to_date_rank(other.last) >= up_to_date_rank(source.last);
                 // A log without an id may have lost this very one to damage or compaction.
                 let lacks_id = other.claim.map_or(is_blank, |_| other.ids().all(|other| other != id));
                 is_later && lacks_id && (is_blank || self.groups[at] == self.groups[other_at])
@@ -134,8 +135,8 @@ impl<'a> Lineage<'a> {
         for (one, other) in self.pairs() {
             let authorities = self.sources[one].authority.zip(self.sources[other].authority);
             let ids_differ = self.claims[one].zip(self.claims[other]).is_some_and(|(a, b)| a.id != b.id)
-                && !self.has_replaced(one, other)
-                && !self.has_replaced(other, one);
+                && !self.has_replaced_cluster_id(one, other)
+                && !self.has_replaced_cluster_id(other, one);
             if ids_differ || authorities.is_some_and(|(one, other)| one != other) {
                 let (one, other) = (self.sources[one].path.clone(), self.sources[other].path.clone());
                 return Err(RestoreError::OtherCluster { one, other });
@@ -145,7 +146,7 @@ impl<'a> Lineage<'a> {
     }
 
     /// Whether the id of `raised` replaced the id that `behind` still has at cluster version 1.
-    fn has_replaced(&self, raised: usize, behind: usize) -> bool {
+    fn has_replaced_cluster_id(&self, raised: usize, behind: usize) -> bool {
         let (Some(new), Some(old)) = (self.claims[raised], self.claims[behind]) else { return false };
         let is_linked = self.groups[raised] == self.groups[behind];
         !old.configured && (new.replaces && is_linked || self.sources[raised].earlier_id == Some(old.id))
@@ -163,9 +164,11 @@ impl<'a> Lineage<'a> {
     }
 
     /// A snapshot has no entries to compare. Another source that reaches its position must compute the same map there.
-    fn check_maps<F: Fs>(&mut self, opened: &mut [OpenedSource<F>]) -> Result<(), RestoreError> {
+    fn check_maps<F: Fs>(&mut self, opened: &mut [OpenedRestoreSource<F>]) -> Result<(), RestoreError> {
         for one in self.all() {
-            let Some(position) = opened[one].snapshot.as_ref().map(Snapshot::position) else { continue };
+            let Some(position) = opened[one].snapshot.as_ref().map(SourceSnapshot::position) else {
+                continue;
+            };
             let mut digest = None;
             for other in self.all().filter(|other| *other != one) {
                 // Loading a map is slow, and a later entry in common settles the question.
@@ -194,12 +197,14 @@ impl<'a> Lineage<'a> {
         Ok(())
     }
 
-    fn choose_anchor<F: Fs>(&mut self, opened: &[OpenedSource<F>]) {
+    fn choose_reference_source<F: Fs>(&mut self, opened: &[OpenedRestoreSource<F>]) {
         let standing = |at: usize| {
             (self.claims[at].is_some(), self.claims[at].is_some() || self.sources[at].has_configuration)
         };
-        let anchor =
-            self.all().max_by_key(|at| (standing(*at), rank(self.sources[*at].last))).unwrap_or_default();
+        let anchor = self
+            .all()
+            .max_by_key(|at| (standing(*at), up_to_date_rank(self.sources[*at].last)))
+            .unwrap_or_default();
         // An undamaged source needs no other, so two undamaged sources without an id are not assumed to be linked.
         let is_needed = |at: usize| {
             self.claims[at].is_some() || [at, anchor].iter().any(|at| opened[*at].damage.is_some())
@@ -211,9 +216,10 @@ impl<'a> Lineage<'a> {
     }
 
     /// The newest log decides the result, so it must have all that is committed (Leader Completeness, Raft paper 5.4).
-    fn check_committed<F: Fs>(&self, opened: &[OpenedSource<F>]) -> Result<(), RestoreError> {
+    fn check_committed<F: Fs>(&self, opened: &[OpenedRestoreSource<F>]) -> Result<(), RestoreError> {
         let used = || self.all().filter(|source| self.is_source_used(*source));
-        let newest = used().max_by_key(|source| rank(self.sources[*source].last)).unwrap_or(self.anchor);
+        let newest =
+            used().max_by_key(|source| up_to_date_rank(self.sources[*source].last)).unwrap_or(self.anchor);
         for other in used().filter(|other| *other != newest) {
             if let Some(entry) =
                 self.sources[other].committed.iter().find(|it| opened[newest].contradicts(**it))
@@ -230,23 +236,26 @@ impl<'a> Lineage<'a> {
     }
 }
 
-fn are_linked(one: &Evidence, other: &Evidence) -> bool {
+fn share_history(one: &RestoreSourceFacts, other: &RestoreSourceFacts) -> bool {
     one.ids().any(|id| other.ids().any(|other| other == id))
         || !one.disks.is_disjoint(&other.disks)
         || common_entries(one, other).any(|entry| entry.is_unique && entry.is_equal)
 }
 
 /// An index at which two sources have entries of one term.
-struct CommonEntry {
+struct EntryInBothSources {
     index: Index,
     is_equal: bool,
     is_unique: bool,
 }
 
-fn common_entries<'a>(one: &'a Evidence, other: &'a Evidence) -> impl Iterator<Item = CommonEntry> + use<'a> {
+fn common_entries<'a>(
+    one: &'a RestoreSourceFacts,
+    other: &'a RestoreSourceFacts,
+) -> impl Iterator<Item = EntryInBothSources> + use<'a> {
     one.entries.iter().filter_map(|(index, ours)| {
         let theirs = other.entries.get(index).filter(|theirs| theirs.term == ours.term)?;
-        Some(CommonEntry {
+        Some(EntryInBothSources {
             index: *index,
             is_equal: ours.checksum == theirs.checksum,
             is_unique: ours.is_unique,

@@ -22,7 +22,7 @@ use crate::node::membership::id_entry;
 use crate::node::snapshot::save;
 use crate::node::start::open;
 use crate::raft::Version;
-use crate::raft::entry::{self, Bootstrap};
+use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::wire::cluster::CommitMark;
 
@@ -40,11 +40,11 @@ impl Log {
     /// The bootstrap entry, and the no-op of the leader of `term`.
     fn new(term: u64) -> Self {
         let (voters, limits) = ([1, 2, 3].map(NodeId).into(), Limits::default().encode().unwrap().into());
-        Self(vec![Bootstrap { cluster: AUTHORITY, voters, limits }.entry().unwrap()]).term(term)
+        Self(vec![BootstrapEntry { cluster: AUTHORITY, voters, limits }.entry().unwrap()]).term(term)
     }
 
     fn term(mut self, term: u64) -> Self {
-        self.0.push(Entry::new(Position::new(self.last() + 1, term), entry::no_op()));
+        self.0.push(Entry::new(Position::new(self.last() + 1, term), entry::no_op_payload()));
         self
     }
 
@@ -61,7 +61,7 @@ impl Log {
     fn command(self, proposal: Proposal) -> Self {
         let mut body = Vec::new();
         proposal.encode_into(&mut body, &Limits::default()).unwrap();
-        self.push(entry::command(&body))
+        self.push(entry::command_payload(&body))
     }
 
     fn id_entry(self, id: ClusterUuid) -> Self {
@@ -106,7 +106,7 @@ impl Log {
 
     fn snapshot(&self, dir: &Path) -> raftmap_storage::types::SnapshotId {
         let mut map = StateMachine::new(Limits::default());
-        let newest = self.0.iter().filter_map(|entry| source::apply(&mut map, entry).unwrap()).last();
+        let newest = self.0.iter().filter_map(|entry| source::apply_entry(&mut map, entry).unwrap()).last();
         let configuration = newest.unwrap_or_else(|| Configuration::first(&[1, 2, 3].map(NodeId).into()));
         save::write_snapshot(&OsFs, dir, AUTHORITY, &map.image(), &configuration, None).unwrap()
     }

@@ -75,13 +75,13 @@ use raftmap_storage::os::OsFs;
 
 pub use self::error::RestoreError;
 #[doc(hidden)]
-pub use self::export::{Exported, look_past_damage};
+pub use self::export::{ExportedItem, look_past_damage};
 use self::recovered::RecoveredState;
-use self::snapshot::ReadOptions;
+use self::snapshot::SourceReadOptions;
 use crate::config::NodeConfig;
 use crate::kv::{Page, Scan};
 use crate::node::NodeOptions;
-use crate::progress::{Progress, Reporter};
+use crate::progress::{Progress, ProgressReporter};
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// Explicit consent to data loss, required before anything is written: writes acknowledged after the end of the sources, or by
@@ -156,7 +156,11 @@ pub fn look_with_progress(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
     Ok(Found(
-        recovered::recover_from_sources(&OsFs, sources, &ReadOptions::new(Reporter::to(progress)))?,
+        recovered::recover_from_sources(
+            &OsFs,
+            sources,
+            &SourceReadOptions::new(ProgressReporter::to(progress)),
+        )?,
         OsFs,
     ))
 }
@@ -164,7 +168,10 @@ pub fn look_with_progress(
 /// As [`look`], on the given file system.
 #[doc(hidden)]
 pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
-    Ok(Found(recovered::recover_from_sources(&fs, sources, &ReadOptions::new(Reporter::default()))?, fs))
+    Ok(Found(
+        recovered::recover_from_sources(&fs, sources, &SourceReadOptions::new(ProgressReporter::default()))?,
+        fs,
+    ))
 }
 
 /// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
@@ -203,7 +210,7 @@ impl<F: Fs> Found<F> {
     /// # Errors
     /// [`RestoreError::Snapshot`]: a source can no longer be read. [`RestoreError::Source`]: that copy has no room.
     pub fn scan(&self, scan: &Scan) -> Result<Page, RestoreError> {
-        let copied = self.0.in_file.as_ref().map(in_file::SnapshotInFile::map).transpose()?;
+        let copied = self.0.in_file.as_ref().map(in_file::FileBackedSnapshot::map).transpose()?;
         copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::table_read_error)
     }
 
@@ -238,7 +245,7 @@ impl<F: Fs> Found<F> {
         options: &NodeOptions,
         _consent: AcceptLostWrites,
     ) -> Result<Restored, RestoreError> {
-        self.create(&options.config, create::address(options)?)
+        self.create(&options.config, create::advertised_address(options)?)
     }
 
     /// Creates the data directory of a private map, which [`Node::open`](crate::Node::open) and

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::table::{Part, Record, Remnant, TableError, successor};
+use raftmap_storage::table::{SalvagedTableItem, TableError, TablePart, TableRecord, next_possible_key};
 use raftmap_storage::types::Entry;
 
-use super::export::Exported;
+use super::export::ExportedItem;
 use super::snapshot::table_read_error;
 use super::{RestoreError, source};
 use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, TransactionStep};
@@ -16,7 +16,7 @@ use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, TransactionSt
 /// A replay that goes on once an entry has needed a damaged block. The outcome of that entry is unknown, and so is that of each
 /// later one, which may depend on it.
 #[derive(Default)]
-pub(super) struct PastDamage {
+pub(super) struct DamagedMapExport {
     /// Why the first such entry failed.
     damage: Option<SnapshotError>,
     /// The keys that they may change.
@@ -25,12 +25,12 @@ pub(super) struct PastDamage {
     log_time: LogTime,
 }
 
-impl PastDamage {
+impl DamagedMapExport {
     /// Applies the next entry, or notes its keys and passes over it.
     pub(super) fn execute(&mut self, map: &mut StateMachine, entry: &Entry) -> Result<(), RestoreError> {
         if self.damage.is_none() {
             let mut after = map.clone();
-            match source::apply(&mut after, entry) {
+            match source::apply_entry(&mut after, entry) {
                 Err(RestoreError::Snapshot(
                     damage @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }),
                 )) => self.damage = Some(damage),
@@ -39,7 +39,7 @@ impl PastDamage {
         }
         for (position, Proposal { at, request }) in source::decode_proposals(map, entry)? {
             self.log_time = self.log_time.max(at);
-            let keys = keys_of(&request, position.index.0);
+            let keys = keys_written_by(&request, position.index.0);
             let Some(keys) = keys else {
                 return self.damage.take().map_or(Ok(()), |damage| Err(RestoreError::Snapshot(damage)));
             };
@@ -53,29 +53,32 @@ impl PastDamage {
     pub(super) fn for_each<E>(
         &self,
         map: &StateMachine,
-        mut visit: impl FnMut(Exported<'_>) -> Result<(), E>,
+        mut visit: impl FnMut(ExportedItem<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
-        if let Err(error) = self.uncertain.iter().try_for_each(|key| visit(Exported::LostKey(key))) {
+        if let Err(error) = self.uncertain.iter().try_for_each(|key| visit(ExportedItem::LostKey(key))) {
             return Ok(Err(error));
         }
         let mut map = map.clone();
         map.freeze();
-        let mut inputs = layer_inputs(&map).map_err(table_read_error)?;
+        let mut inputs = layer_cursors(&map).map_err(table_read_error)?;
         let mut last: Option<Bytes> = None;
         while let Some(at) =
             (0..inputs.len()).filter_map(|at| Some((inputs[at].rank()?, at))).min().map(|(_, at)| at)
         {
             let (part, age) = (inputs[at].part, inputs[at].age);
             let visited = match inputs[at].advance().map_err(table_read_error)? {
-                Some(Remnant::Lost { from, below }) => {
-                    let is_one = below == successor(&from);
-                    let lost =
-                        if is_one { Exported::LostKey(&from) } else { Exported::LostKeys(&from, &below) };
+                Some(SalvagedTableItem::Lost { from, below }) => {
+                    let is_one = below == next_possible_key(&from);
+                    let lost = if is_one {
+                        ExportedItem::LostKey(&from)
+                    } else {
+                        ExportedItem::LostKeys(&from, &below)
+                    };
                     let visited = visit(lost);
                     inputs[at].lost_below = below;
                     visited
                 }
-                Some(Remnant::Record { key, value, version }) => {
+                Some(SalvagedTableItem::Record { key, value, version }) => {
                     let is_newest = last.replace(key.clone()).is_none_or(|last| last != key);
                     let is_in_doubt = self.uncertain.contains(&key)
                         || inputs.iter().any(|newer| newer.age < age && key < newer.lost_below);
@@ -83,10 +86,11 @@ impl PastDamage {
                     let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
                     let has_expired =
                         self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
-                    match is_newest && part == Part::Pairs && !is_in_doubt && !has_expired {
-                        true => {
-                            visit(Exported::Pair(Record { part, key: &key, value: &value, version }, ttl))
-                        }
+                    match is_newest && part == TablePart::Pairs && !is_in_doubt && !has_expired {
+                        true => visit(ExportedItem::Pair(
+                            TableRecord { part, key: &key, value: &value, version },
+                            ttl,
+                        )),
                         false => Ok(()),
                     }
                 }
@@ -101,7 +105,7 @@ impl PastDamage {
 }
 
 /// The keys that a request at this log index may change. `None`: it clears a range.
-fn keys_of(request: &Request, index: u64) -> Option<Vec<Bytes>> {
+fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
     match request {
         Request::Open { .. } | Request::Close { .. } | Request::Tick => Some(Vec::new()),
         Request::Write { write, .. } => {
@@ -130,52 +134,62 @@ fn keys_of(request: &Request, index: u64) -> Option<Vec<Bytes>> {
     }
 }
 
-type RemainingRemnants<'a> = Box<dyn Iterator<Item = Result<Remnant, TableError>> + 'a>;
+type RemainingRemnants<'a> = Box<dyn Iterator<Item = Result<SalvagedTableItem, TableError>> + 'a>;
 
 /// One part of one layer.
-struct Input<'a> {
-    part: Part,
+struct LayerSalvageCursor<'a> {
+    part: TablePart,
     /// 0 for the newest layer.
     age: usize,
-    first: Option<Remnant>,
+    first: Option<SalvagedTableItem>,
     rest: RemainingRemnants<'a>,
     /// The end of the last range that it has lost.
     lost_below: Bytes,
 }
 
-impl Input<'_> {
+impl LayerSalvageCursor<'_> {
     /// The lowest key comes first. Of equal keys a loss does, and then the newest record.
     fn rank(&self) -> Option<(&Bytes, bool, usize)> {
         Some(match self.first.as_ref()? {
-            Remnant::Lost { from, .. } => (from, false, self.age),
-            Remnant::Record { key, .. } => (key, true, self.age),
+            SalvagedTableItem::Lost { from, .. } => (from, false, self.age),
+            SalvagedTableItem::Record { key, .. } => (key, true, self.age),
         })
     }
 
-    fn advance(&mut self) -> Result<Option<Remnant>, TableError> {
+    fn advance(&mut self) -> Result<Option<SalvagedTableItem>, TableError> {
         Ok(std::mem::replace(&mut self.first, self.rest.next().transpose()?))
     }
 }
 
 /// The inputs of a map whose tree is empty.
-fn layer_inputs(map: &StateMachine) -> Result<Vec<Input<'_>>, TableError> {
+fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, TableError> {
     let mut inputs = Vec::new();
-    for part in [Part::Pairs, Part::Tombstones] {
+    for part in [TablePart::Pairs, TablePart::Tombstones] {
         let frozen = map.frozen().into_iter().flat_map(|frozen| frozen.records());
-        let frozen =
-            frozen.filter(move |record| record.part == part).map(|Record { key, value, version, .. }| {
-                Ok(Remnant::Record {
+        let frozen = frozen.filter(move |record| record.part == part).map(
+            |TableRecord { key, value, version, .. }| {
+                Ok(SalvagedTableItem::Record {
                     key: Bytes::copy_from_slice(key),
                     value: Bytes::copy_from_slice(value),
                     version,
                 })
-            });
-        let tables =
-            map.tables().iter().rev().map(|table| Box::new(table.remnants(part)) as RemainingRemnants<'_>);
+            },
+        );
+        let tables = map
+            .tables()
+            .iter()
+            .rev()
+            .map(|table| Box::new(table.salvage_cursor(part)) as RemainingRemnants<'_>);
         for (age, mut rest) in
             std::iter::once(Box::new(frozen) as RemainingRemnants<'_>).chain(tables).enumerate()
         {
-            inputs.push(Input { part, age, first: rest.next().transpose()?, rest, lost_below: Bytes::new() });
+            inputs.push(LayerSalvageCursor {
+                part,
+                age,
+                first: rest.next().transpose()?,
+                rest,
+                lost_below: Bytes::new(),
+            });
         }
     }
     Ok(inputs)
@@ -219,7 +233,7 @@ mod tests {
         };
         let mut body = Vec::new();
         Proposal { at: LogTime(index), request }.encode_into(&mut body, &Limits::default()).unwrap();
-        Entry::new(Position::new(index, 1), entry::command(&body))
+        Entry::new(Position::new(index, 1), entry::command_payload(&body))
     }
 
     #[test]
@@ -230,7 +244,7 @@ mod tests {
         let (mut map, mut snapshot) = (StateMachine::new(Limits::default()), Vec::new());
         for entry in &log {
             map = map.blocking_clone();
-            source::apply(&mut map, entry).unwrap();
+            source::apply_entry(&mut map, entry).unwrap();
             if ENDS[..3].contains(&entry.position.index.0) {
                 map.freeze();
                 let frozen = map.frozen().unwrap();
@@ -251,23 +265,25 @@ mod tests {
                 let mut bytes = sound.clone();
                 bytes[at] ^= 1;
                 fs::write(&path, bytes).unwrap();
-                let Ok(tables) = dir.open_cover(ENDS[2]) else { continue };
-                let (mut restore, mut past) = (SnapshotDecoder::for_tables(), PastDamage::default());
+                let Ok(tables) = dir.open_snapshot_tables(ENDS[2]) else { continue };
+                let (mut restore, mut past) = (SnapshotDecoder::for_tables(), DamagedMapExport::default());
                 restore.feed(&snapshot).unwrap();
                 let mut map = restore.finish_on_tables(tables).unwrap().blocking_clone();
                 log[ENDS[2] as usize..].iter().for_each(|entry| past.execute(&mut map, entry).unwrap());
                 let (mut missing, mut lost) = (right.clone(), Vec::new());
-                let check = |item: Exported<'_>| {
+                let check = |item: ExportedItem<'_>| {
                     match item {
-                        Exported::Pair(pair, _) => {
+                        ExportedItem::Pair(pair, _) => {
                             assert_eq!(
                                 missing.remove(pair.key),
                                 Some((pair.value.to_vec(), pair.version)),
                                 "{at}"
                             );
                         }
-                        Exported::LostKey(key) => lost.push(key.to_vec()..successor(key).to_vec()),
-                        Exported::LostKeys(from, below) => lost.push(from.to_vec()..below.to_vec()),
+                        ExportedItem::LostKey(key) => {
+                            lost.push(key.to_vec()..next_possible_key(key).to_vec())
+                        }
+                        ExportedItem::LostKeys(from, below) => lost.push(from.to_vec()..below.to_vec()),
                     }
                     Ok::<_, ()>(())
                 };

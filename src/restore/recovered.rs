@@ -9,18 +9,18 @@ use std::path::PathBuf;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
-use raftmap_storage::{Piece, Salvaged};
+use raftmap_storage::{ContiguousLogRun, SalvagedLog};
 
-use super::evidence::Evidence;
-use super::in_file::SnapshotInFile;
-use super::lineage::Lineage;
-use super::past_damage::PastDamage;
-use super::snapshot::{ReadOptions, Snapshot};
-use super::source::{self, OpenedSource, more_up_to_date, rank};
+use super::evidence::RestoreSourceFacts;
+use super::in_file::FileBackedSnapshot;
+use super::lineage::RestoreSourceComparison;
+use super::past_damage::DamagedMapExport;
+use super::snapshot::{SourceReadOptions, SourceSnapshot};
+use super::source::{self, OpenedRestoreSource, more_up_to_date, up_to_date_rank};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
 use crate::node::snapshot::load;
-use crate::progress::Reporter;
+use crate::progress::ProgressReporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The recovered state.
@@ -31,10 +31,10 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) cluster_id: Option<ClusterUuid>,
     /// With `in_file`, it lacks its pairs.
     pub(super) map: StateMachine,
-    pub(super) in_file: Option<SnapshotInFile>,
+    pub(super) in_file: Option<FileBackedSnapshot>,
     /// Only for an export of tables that may be damaged.
-    pub(super) past_damage: Option<PastDamage>,
-    pub(super) progress: Reporter,
+    pub(super) past_damage: Option<DamagedMapExport>,
+    pub(super) progress: ProgressReporter,
     /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
     /// The highest term in any source.
@@ -42,43 +42,45 @@ pub(super) struct RecoveredState<F: Fs> {
     /// The index after the map's, if damage is why the replay ended.
     pub(super) missing: Option<Index>,
     /// Keeps the sources locked, so that no node starts from one while it is read or restored.
-    _held: Vec<OpenedSource<F>>,
+    _held: Vec<OpenedRestoreSource<F>>,
 }
 
 /// Reads the sources and merges their content.
 pub(super) fn recover_from_sources<F: Fs>(
     fs: &F,
     paths: &[PathBuf],
-    reading: &ReadOptions,
+    reading: &SourceReadOptions,
 ) -> Result<RecoveredState<F>, RestoreError> {
     let mut named = BTreeSet::new();
     let paths = paths.iter().filter(|path| named.insert(canonical_path(path)));
-    let mut opened = paths.map(|path| OpenedSource::new(fs, path, reading)).collect::<Result<Vec<_>, _>>()?;
+    let mut opened =
+        paths.map(|path| OpenedRestoreSource::new(fs, path, reading)).collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
-    let merged = merge(fs, &mut opened, reading);
+    let merged = merge_restore_sources(fs, &mut opened, reading);
     // An entry that was not read is not lost, and whatever was concluded without it is void.
     for source in &mut opened {
-        if let Some(failure) = source.log.as_mut().and_then(Salvaged::take_failure) {
+        if let Some(failure) = source.log.as_mut().and_then(SalvagedLog::take_failure) {
             return Err(RestoreError::Directory { path: source.path.clone(), source: failure });
         }
     }
     Ok(RecoveredState { _held: opened, ..merged? })
 }
 
-fn merge<F: Fs>(
+fn merge_restore_sources<F: Fs>(
     fs: &F,
-    opened: &mut [OpenedSource<F>],
-    reading: &ReadOptions,
+    opened: &mut [OpenedRestoreSource<F>],
+    reading: &SourceReadOptions,
 ) -> Result<RecoveredState<F>, RestoreError> {
-    let evidence = opened.iter_mut().map(|source| Evidence::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
-    let lineage = Lineage::of(&evidence, opened)?;
+    let evidence =
+        opened.iter_mut().map(|source| RestoreSourceFacts::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
+    let lineage = RestoreSourceComparison::of(&evidence, opened)?;
     let sources = opened.iter().enumerate().map(|(at, source)| lineage.describe(at, source)).collect();
-    let term = opened.iter().map(OpenedSource::term).max().unwrap_or_default();
+    let term = opened.iter().map(OpenedRestoreSource::term).max().unwrap_or_default();
 
     let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.is_source_used(*at));
-    let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
+    let mut used: Vec<&mut OpenedRestoreSource<F>> = used.map(|(_, source)| source).collect();
     let Some((cluster, configuration, map, in_file)) = starting_state(&mut used)? else {
         lineage.check_ignored(Position::ZERO)?;
         return Err(RestoreError::NoBeginning);
@@ -90,7 +92,7 @@ fn merge<F: Fs>(
         term,
         map,
         in_file,
-        past_damage: reading.passes_damage.then(PastDamage::default),
+        past_damage: reading.passes_damage.then(DamagedMapExport::default),
         progress: reading.progress.clone(),
         configuration,
         missing: None,
@@ -102,20 +104,22 @@ fn merge<F: Fs>(
     Ok(left)
 }
 
-type StartingState = (ClusterId, Configuration, StateMachine, Option<SnapshotInFile>);
+type StartingState = (ClusterId, Configuration, StateMachine, Option<FileBackedSnapshot>);
 
 /// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
-fn starting_state<F: Fs>(opened: &mut [&mut OpenedSource<F>]) -> Result<Option<StartingState>, RestoreError> {
+fn starting_state<F: Fs>(
+    opened: &mut [&mut OpenedRestoreSource<F>],
+) -> Result<Option<StartingState>, RestoreError> {
     let logs = opened.iter().filter_map(|source| source.log.as_ref());
     let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
-    let mut snapshots: Vec<&mut Snapshot> =
+    let mut snapshots: Vec<&mut SourceSnapshot> =
         opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
-    snapshots.sort_by_key(|snapshot| std::cmp::Reverse(rank(snapshot.position())));
+    snapshots.sort_by_key(|snapshot| std::cmp::Reverse(up_to_date_rank(snapshot.position())));
     for snapshot in snapshots {
         let stays_in_file = snapshot.needs_copy() && log_end <= snapshot.position().index;
-        let map = if stays_in_file { snapshot.outline()? } else { snapshot.map()? };
+        let map = if stays_in_file { snapshot.map_without_pairs()? } else { snapshot.map()? };
         if let (Some(map), Ok(configuration)) = (map, load::read_snapshot_configuration(&snapshot.reader)) {
-            let in_file = stays_in_file.then(|| SnapshotInFile::new(snapshot.clone()));
+            let in_file = stays_in_file.then(|| FileBackedSnapshot::new(snapshot.clone()));
             return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }
     }
@@ -125,12 +129,12 @@ fn starting_state<F: Fs>(opened: &mut [&mut OpenedSource<F>]) -> Result<Option<S
 }
 
 /// For each piece of each log, the highest entry that belongs to the recovered history. All earlier entries of the piece do too.
-type PieceLimits = BTreeMap<(usize, Piece), Index>;
+type PieceLimits = BTreeMap<(usize, ContiguousLogRun), Index>;
 
 impl<F: Fs> RecoveredState<F> {
     /// Applies the entries after the map's position, stopping at the first that no source has intact.
-    fn replay(&mut self, opened: &mut [&mut OpenedSource<F>]) -> Result<(), RestoreError> {
-        let mut logs: Vec<&mut Salvaged<F>> =
+    fn replay(&mut self, opened: &mut [&mut OpenedRestoreSource<F>]) -> Result<(), RestoreError> {
+        let mut logs: Vec<&mut SalvagedLog<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
         let base = self.map.applied();
         let (mut limit, mut is_cut_short) = (Index(u64::MAX), false);
@@ -167,7 +171,7 @@ impl<F: Fs> RecoveredState<F> {
         if let Some(past_damage) = &mut self.past_damage {
             return past_damage.execute(&mut self.map, entry);
         }
-        if let Some(configuration) = source::apply(&mut self.map, entry)? {
+        if let Some(configuration) = source::apply_entry(&mut self.map, entry)? {
             self.configuration = configuration;
         }
         Ok(())
@@ -179,7 +183,7 @@ impl<F: Fs> RecoveredState<F> {
 /// # Errors
 /// The highest index at which the sources do not determine the right entry.
 fn find_history_pieces<F: Fs>(
-    logs: &[&mut Salvaged<F>],
+    logs: &[&mut SalvagedLog<F>],
     base: Position,
     limit: Index,
 ) -> Result<(Index, PieceLimits), Index> {

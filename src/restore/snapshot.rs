@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Reader, SnapshotError};
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::table::{BlockCache, Table, TableDir, TableError};
 use raftmap_storage::types::{DiskId, Position};
 
@@ -15,52 +15,53 @@ use crate::node::snapshot::load::{self, SnapshotLoadError};
 use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
 use crate::node::start::memory;
 use crate::node::tables::sizes::TableSizeLimits;
-use crate::progress::{Reporter, Step};
+use crate::progress::{ProgressReporter, Step};
 use crate::source::SourceError;
 
 /// The block cache of each source, for the lookups of a replay.
-const CACHE_BYTES: u64 = 8 << 20;
+const RESTORE_BLOCK_CACHE_BYTES: u64 = 8 << 20;
 /// No larger snapshot is loaded into memory, however much there is.
-const LOADED_BYTES_MAX: u64 = 16 << 20;
+const IN_MEMORY_SNAPSHOT_BYTES_MAX: u64 = 16 << 20;
 /// A snapshot of this size fits in the memory of any process.
-const SMALL_BYTES: u64 = 1 << 20;
+const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
 /// The verification of tables is reported in pieces of this size.
-const REPORTED_BYTES: usize = 64 << 10;
+const BYTES_PER_PROGRESS_REPORT: usize = 64 << 10;
 
 /// How the sources are read.
 #[derive(Clone)]
-pub(super) struct ReadOptions {
+pub(super) struct SourceReadOptions {
     /// Whether a snapshot of this many bytes is loaded into memory.
     pub(super) is_loaded: fn(u64) -> bool,
     /// Whether tables are used without being verified: see [`past_damage`](super::past_damage).
     pub(super) passes_damage: bool,
-    pub(super) progress: Reporter,
+    pub(super) progress: ProgressReporter,
 }
 
-impl ReadOptions {
-    pub(super) fn new(progress: Reporter) -> Self {
-        let is_loaded = |bytes| bytes <= LOADED_BYTES_MAX && fits_in_memory(bytes);
+impl SourceReadOptions {
+    pub(super) fn new(progress: ProgressReporter) -> Self {
+        let is_loaded = |bytes| bytes <= IN_MEMORY_SNAPSHOT_BYTES_MAX && fits_in_memory(bytes);
         Self { is_loaded, passes_damage: false, progress }
     }
 }
 
 /// The rule that a node in this process would follow.
 fn fits_in_memory(bytes: u64) -> bool {
-    bytes <= SMALL_BYTES || bytes <= TableSizeLimits::for_memory(memory::usable_memory(None)).map_bytes
+    bytes <= SMALL_SNAPSHOT_BYTES
+        || bytes <= TableSizeLimits::for_memory(memory::usable_memory(None)).map_bytes
 }
 
 /// An intact snapshot file, with intact tables if it needs any.
 #[derive(Clone)]
-pub(super) struct Snapshot {
-    pub(super) reader: Reader,
+pub(super) struct SourceSnapshot {
+    pub(super) reader: SnapshotFileReader,
     /// The source that it belongs to.
     source: PathBuf,
-    pairs: Pairs,
-    progress: Reporter,
+    pairs: SnapshotPairStorage,
+    progress: ProgressReporter,
 }
 
 #[derive(Clone)]
-enum Pairs {
+enum SnapshotPairStorage {
     /// In the file, from which each use loads them.
     Small,
     /// In the file, until the first use copies them to a table.
@@ -71,48 +72,52 @@ enum Pairs {
     Copied(Box<StateMachine>),
 }
 
-impl Snapshot {
+impl SourceSnapshot {
     /// A file that was given as a backup.
     pub(super) fn from_backup(
-        reader: Reader,
+        reader: SnapshotFileReader,
         source: &Path,
-        reading: &ReadOptions,
+        reading: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
         if tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Err(RestoreError::NeedsTables { path: source.into() });
         }
-        let pairs = if (reading.is_loaded)(reader.id().length) { Pairs::Small } else { Pairs::Large };
+        let pairs = if (reading.is_loaded)(reader.id().length) {
+            SnapshotPairStorage::Small
+        } else {
+            SnapshotPairStorage::Large
+        };
         Ok(Self { reader, source: source.into(), pairs, progress: reading.progress.clone() })
     }
 
     /// A snapshot in the data directory `dir`, whose id is `disk` unless that is lost. Reads every byte of its tables.
     pub(super) fn in_directory<F: Fs>(
-        reader: Reader,
+        reader: SnapshotFileReader,
         (fs, dir, disk): (&F, &Path, Option<DiskId>),
-        reading: &ReadOptions,
+        reading: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Self::from_backup(reader, dir, reading);
         }
         let tables = open_tables(fs, dir, disk, reader.id().position).map_err(RestoreError::Snapshot)?;
         if !reading.passes_damage {
-            verify(&tables, &reading.progress).map_err(RestoreError::Snapshot)?;
+            verify_source_tables(&tables, &reading.progress).map_err(RestoreError::Snapshot)?;
         }
         Ok(Self {
             reader,
             source: dir.into(),
-            pairs: Pairs::InTables(tables),
+            pairs: SnapshotPairStorage::InTables(tables),
             progress: reading.progress.clone(),
         })
     }
 
     /// Whether [`map`](Self::map) would copy its pairs to a table.
     pub(super) fn needs_copy(&self) -> bool {
-        matches!(self.pairs, Pairs::Large)
+        matches!(self.pairs, SnapshotPairStorage::Large)
     }
 
     /// The map without its pairs. `None`: the content is no valid map.
-    pub(super) fn outline(&self) -> Result<Option<StateMachine>, RestoreError> {
+    pub(super) fn map_without_pairs(&self) -> Result<Option<StateMachine>, RestoreError> {
         let mut restore = SnapshotDecoder::for_tables();
         match self.read(|chunk| _ = restore.feed(chunk)) {
             Err(error @ SnapshotError::Io { .. }) => return Err(RestoreError::Snapshot(error)),
@@ -135,16 +140,16 @@ impl Snapshot {
     /// `None`: the content is no valid map.
     pub(super) fn map(&mut self) -> Result<Option<StateMachine>, RestoreError> {
         let loaded = match &self.pairs {
-            Pairs::Small => load::read_map_from_snapshot(&self.reader),
-            Pairs::Large => match self.copy_to_table() {
+            SnapshotPairStorage::Small => load::read_map_from_snapshot(&self.reader),
+            SnapshotPairStorage::Large => match self.copy_to_table() {
                 Err(RestoreError::Source(_)) if fits_in_memory(self.reader.id().length) => {
-                    self.pairs = Pairs::Small;
+                    self.pairs = SnapshotPairStorage::Small;
                     load::read_map_from_snapshot(&self.reader)
                 }
-                copied => copied?.inspect(|map| self.pairs = Pairs::Copied(map.clone().into())),
+                copied => copied?.inspect(|map| self.pairs = SnapshotPairStorage::Copied(map.clone().into())),
             },
-            Pairs::InTables(tables) => tables::read_map_on_tables(&self.reader, tables.clone()),
-            Pairs::Copied(map) => Ok((**map).clone()),
+            SnapshotPairStorage::InTables(tables) => tables::read_map_on_tables(&self.reader, tables.clone()),
+            SnapshotPairStorage::Copied(map) => Ok((**map).clone()),
         };
         match loaded {
             Ok(map) => Ok(Some(map.blocking_clone())),
@@ -158,7 +163,8 @@ impl Snapshot {
     /// The outer error is that of the temporary file, which says nothing about the snapshot.
     fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
         let dir = std::env::temp_dir();
-        let tables = TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(CACHE_BYTES));
+        let tables =
+            TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(RESTORE_BLOCK_CACHE_BYTES));
         let mut spilling = SnapshotToTableConverter::new(&tables, self.position().index.0);
         if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
             return Ok(Err(error.into()));
@@ -179,7 +185,7 @@ fn open_tables<F: Fs>(
     disk: Option<DiskId>,
     snapshot: Position,
 ) -> Result<Vec<Table>, SnapshotError> {
-    let cache = BlockCache::new(CACHE_BYTES);
+    let cache = BlockCache::new(RESTORE_BLOCK_CACHE_BYTES);
     let of = |disk| TableDir::new(fs.clone(), dir, disk, cache.clone());
     // Without NODE and the segments, the tables can only agree with each other.
     let of_a_table = || {
@@ -188,16 +194,16 @@ fn open_tables<F: Fs>(
             Some(Table::open(fs.open(&path, false).ok()?, &path, &cache).ok()?.disk())
         })
     };
-    of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16]))).open_cover(snapshot.index.0)
+    of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16]))).open_snapshot_tables(snapshot.index.0)
 }
 
-fn verify(tables: &[Table], progress: &Reporter) -> Result<(), SnapshotError> {
+fn verify_source_tables(tables: &[Table], progress: &ProgressReporter) -> Result<(), SnapshotError> {
     let mut report = progress.byte_counter(Step::Verifying, tables.iter().map(Table::record_bytes).sum());
     let mut unreported = 0;
     for table in tables {
         table.verify_with_progress(|bytes| {
             unreported += bytes;
-            if unreported >= REPORTED_BYTES {
+            if unreported >= BYTES_PER_PROGRESS_REPORT {
                 report(std::mem::take(&mut unreported));
             }
         })?;

@@ -4,26 +4,26 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Header, Reader, SnapshotError, read_header};
+use raftmap_storage::snapshot::{Header, SnapshotError, SnapshotFileReader, read_header};
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
-use raftmap_storage::{Salvaged, salvage};
+use raftmap_storage::{SalvagedLog, salvage};
 
 use super::RestoreError;
-use super::snapshot::{ReadOptions, Snapshot, table_read_error};
+use super::snapshot::{SourceReadOptions, SourceSnapshot, table_read_error};
 use crate::kv::{self, Limits, MultiWriteSpan, Proposal, StateMachine};
 use crate::node::snapshot::load;
 use crate::node::stop::chain;
-use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
+use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
-use crate::source::{self, IdentifiedSource};
+use crate::source::{self, BackupOrDataDirectory};
 
-pub(super) struct OpenedSource<F: Fs> {
+pub(super) struct OpenedRestoreSource<F: Fs> {
     pub(super) path: PathBuf,
     /// The backup itself, or the newest intact snapshot in a data directory.
-    pub(super) snapshot: Option<Snapshot>,
+    pub(super) snapshot: Option<SourceSnapshot>,
     /// The readable headers of all its snapshot files, intact or not, newest first.
     pub(super) headers: Vec<SnapshotHeader>,
-    pub(super) log: Option<Salvaged<F>>,
+    pub(super) log: Option<SalvagedLog<F>>,
     pub(super) damage: Option<String>,
     /// Why a node would refuse to start from this source as a stale copy. Its content is intact.
     pub(super) outdated: Option<String>,
@@ -36,43 +36,47 @@ pub(super) struct SnapshotHeader {
     pub(super) configuration: Configuration,
 }
 
-impl<F: Fs> OpenedSource<F> {
-    pub(super) fn new(fs: &F, path: &Path, reading: &ReadOptions) -> Result<Self, RestoreError> {
-        match source::identify(fs, path, &reading.progress)? {
-            IdentifiedSource::InPlace(_) => Self::open_in_place(fs, path, reading),
-            IdentifiedSource::Received(backup) => Self::from_received_backup(path, *backup, reading),
+impl<F: Fs> OpenedRestoreSource<F> {
+    pub(super) fn new(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
+        match source::identify_restore_source(fs, path, &reading.progress)? {
+            BackupOrDataDirectory::InPlace(_) => Self::open_in_place(fs, path, reading),
+            BackupOrDataDirectory::Received(backup) => Self::from_received_backup(path, *backup, reading),
         }
     }
 
     fn from_received_backup(
         path: &Path,
-        backup: Reader,
-        reading: &ReadOptions,
+        backup: SnapshotFileReader,
+        reading: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
         let headers =
             SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
         reject_later_format(&backup, path)?;
-        let snapshot = Some(Snapshot::from_backup(backup, path, reading)?);
+        let snapshot = Some(SourceSnapshot::from_backup(backup, path, reading)?);
         Ok(Self { path: path.into(), snapshot, headers, log: None, damage: None, outdated: None })
     }
 
-    fn open_in_place(fs: &F, path: &Path, reading: &ReadOptions) -> Result<Self, RestoreError> {
+    fn open_in_place(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
         let unread = |source| RestoreError::Directory { path: path.into(), source };
         let is_file = fs
             .list(path)
             .is_err_and(|error| matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound));
         let log = (!is_file).then(|| salvage(fs.clone(), path, CONFIGURATION)).transpose().map_err(unread)?;
         let files =
-            log.as_ref().map_or_else(|| Ok(vec![path.into()]), Salvaged::snapshots).map_err(unread)?;
-        let mut damage = log.as_ref().and_then(Salvaged::damage).map(ToString::to_string);
+            log.as_ref().map_or_else(|| Ok(vec![path.into()]), SalvagedLog::snapshots).map_err(unread)?;
+        let mut damage = log.as_ref().and_then(SalvagedLog::damage).map(ToString::to_string);
         let mut snapshot = None;
         let open = |file| {
-            let reader = Reader::open_file_with_progress(fs, file, reading.progress.verification_callback())
-                .map_err(RestoreError::Snapshot)?;
+            let reader = SnapshotFileReader::open_file_with_progress(
+                fs,
+                file,
+                reading.progress.verification_callback(),
+            )
+            .map_err(RestoreError::Snapshot)?;
             reject_later_format(&reader, path)?;
             match &log {
-                Some(log) => Snapshot::in_directory(reader, (fs, path, log.disk()), reading),
-                None => Snapshot::from_backup(reader, path, reading),
+                Some(log) => SourceSnapshot::in_directory(reader, (fs, path, log.disk()), reading),
+                None => SourceSnapshot::from_backup(reader, path, reading),
             }
         };
         for file in &files {
@@ -107,12 +111,12 @@ impl<F: Fs> OpenedSource<F> {
 
     /// The highest term that the source has seen.
     pub(super) fn term(&self) -> Term {
-        self.log.as_ref().map_or(Term(0), Salvaged::term).max(self.last().term)
+        self.log.as_ref().map_or(Term(0), SalvagedLog::term).max(self.last().term)
     }
 
     /// The log's first entry, and the empty map that it describes.
-    pub(super) fn bootstrap(&mut self) -> Option<(Bootstrap, StateMachine)> {
-        let bootstrap = Bootstrap::decode(&self.log.as_mut()?.entry(Index(1))?.payload).ok()?;
+    pub(super) fn bootstrap(&mut self) -> Option<(BootstrapEntry, StateMachine)> {
+        let bootstrap = BootstrapEntry::decode(&self.log.as_mut()?.entry(Index(1))?.payload).ok()?;
         let limits = Limits::decode(&bootstrap.limits).ok()?;
         Some((bootstrap, StateMachine::new(limits)))
     }
@@ -147,7 +151,7 @@ impl<F: Fs> OpenedSource<F> {
             let index = map.applied().index.next();
             let place =
                 log.place(index).filter(|(term, found)| Some(*found) == piece && *term >= map.applied().term);
-            match place.and_then(|_| log.entry(index)).map(|entry| apply(&mut map, &entry)) {
+            match place.and_then(|_| log.entry(index)).map(|entry| apply_entry(&mut map, &entry)) {
                 Some(Ok(_)) => {}
                 None | Some(Err(RestoreError::Entry { .. })) => return Ok(None),
                 Some(Err(error)) => return Err(error),
@@ -173,7 +177,7 @@ impl SnapshotHeader {
 }
 
 /// An intact snapshot that this release cannot decode must not be passed over as if it were damaged.
-fn reject_later_format(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
+fn reject_later_format(snapshot: &SnapshotFileReader, path: &Path) -> Result<(), RestoreError> {
     let first = snapshot.content().next().transpose().map_err(RestoreError::Snapshot)?.unwrap_or_default();
     let content = kv::SnapshotDecoder::new().feed(first.get(..1).unwrap_or_default());
     let what = match (load::read_snapshot_configuration(snapshot), content) {
@@ -185,14 +189,17 @@ fn reject_later_format(snapshot: &Reader, path: &Path) -> Result<(), RestoreErro
 }
 
 /// Applies the next entry to the map. Returns the configuration, if the entry is one.
-pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Configuration>, RestoreError> {
+pub(super) fn apply_entry(
+    map: &mut StateMachine,
+    entry: &Entry,
+) -> Result<Option<Configuration>, RestoreError> {
     for (position, proposal) in decode_proposals(map, entry)? {
         map.apply(position, proposal).map_err(table_read_error)?;
     }
     if map.applied() != entry.position {
         map.skip_entry(entry.position);
     }
-    let is_configuration = matches!(entry::kind(&entry.payload), Ok(Kind::Configuration));
+    let is_configuration = matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Configuration));
     is_configuration
         .then(|| Configuration::decode(&entry.payload))
         .transpose()
@@ -207,14 +214,14 @@ pub(super) fn decode_proposals(
     if entry::first_index(entry) != map.applied().index.next() {
         return Err(unsupported_entry(entry, format!("it does not follow entry {}", map.applied())));
     }
-    Ok(match entry::kind(&entry.payload).map_err(|error| unsupported_entry(entry, error))? {
-        Kind::NoOp | Kind::Bootstrap | Kind::Configuration => Vec::new(),
-        Kind::Command => {
+    Ok(match entry::entry_kind(&entry.payload).map_err(|error| unsupported_entry(entry, error))? {
+        EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration => Vec::new(),
+        EntryKind::Command => {
             let proposal = Proposal::decode(entry.payload.get(1..).unwrap_or_default(), map.limits());
             vec![(entry.position, proposal.map_err(|error| unsupported_entry(entry, error))?)]
         }
-        Kind::Span => {
-            let (count, body) = entry::span_body(&entry.payload);
+        EntryKind::Span => {
+            let (count, body) = entry::split_multi_write_payload(&entry.payload);
             let span =
                 MultiWriteSpan::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;
             entry::positions(entry).zip(span.proposals()).collect()
@@ -227,11 +234,11 @@ fn unsupported_entry(entry: &Entry, what: impl ToString) -> RestoreError {
 }
 
 /// Orders last entries as an election does: by term, and within a term by index (Raft paper 5.4.1).
-pub(super) fn rank(position: Position) -> (Term, Index) {
+pub(super) fn up_to_date_rank(position: Position) -> (Term, Index) {
     (position.term, position.index)
 }
 
-/// The position with the higher [`rank`].
+/// The position with the higher [`up_to_date_rank`].
 pub(super) fn more_up_to_date(one: Position, other: Position) -> Position {
-    if rank(one) < rank(other) { other } else { one }
+    if up_to_date_rank(one) < up_to_date_rank(other) { other } else { one }
 }

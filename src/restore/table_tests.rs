@@ -38,7 +38,7 @@ fn member(parent: &Path, id: u64) -> PathBuf {
     for (end, number) in ENDS.into_iter().zip(10_000..) {
         map = map.blocking_clone();
         for index in map.applied().index.0 + 1..=end {
-            source::apply(&mut map, &committed_entry(index)).unwrap();
+            source::apply_entry(&mut map, &committed_entry(index)).unwrap();
         }
         map.freeze();
         let target = save::SnapshotTarget { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
@@ -140,12 +140,12 @@ fn a_restore_reads_tables_without_their_log_but_refuses_their_snapshot_file_alon
     assert_eq!(look(&[dir]).unwrap().0.map.digest().unwrap(), maps()[&ENDS[2]].digest().unwrap());
 }
 
-fn look_as_large(sources: &[PathBuf], progress: Reporter) -> Found {
+fn look_as_large(sources: &[PathBuf], progress: ProgressReporter) -> Found {
     Found(
         recovered::recover_from_sources(
             &OsFs,
             sources,
-            &ReadOptions { is_loaded: |_| false, ..ReadOptions::new(progress) },
+            &SourceReadOptions { is_loaded: |_| false, ..SourceReadOptions::new(progress) },
         )
         .unwrap(),
         OsFs,
@@ -156,7 +156,7 @@ fn look_as_large(sources: &[PathBuf], progress: Reporter) -> Found {
 fn a_large_backup_is_copied_to_a_table_if_a_log_continues_it() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     let sources = [backup(temp.path(), &maps[&140]), member(temp.path(), 1)];
-    let map = look_as_large(&sources, Reporter::default()).0.map;
+    let map = look_as_large(&sources, ProgressReporter::default()).0.map;
     assert_eq!(map.tables().iter().map(|table| table.name().through).collect::<Vec<_>>(), [140]);
     assert_eq!(map.digest().unwrap(), maps[&LAST].digest().unwrap());
 }
@@ -166,11 +166,11 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
     let (mut map, temp) = (maps()[&140].clone(), tempfile::tempdir().unwrap());
     let (sources, new) = ([backup(temp.path(), &map)], temp.path().join("new"));
     let (sender, reports) = std::sync::mpsc::channel();
-    let found = look_as_large(&sources, Reporter::to(move |progress| sender.send(progress).unwrap()));
+    let found = look_as_large(&sources, ProgressReporter::to(move |progress| sender.send(progress).unwrap()));
     assert!(!found.0.map.has_tables() && found.pairs() == 40);
     let mut keys = Vec::new();
-    let take = |item: Exported<'_>| match item {
-        Exported::Pair(pair, _) => {
+    let take = |item: ExportedItem<'_>| match item {
+        ExportedItem::Pair(pair, _) => {
             keys.push(pair.key.to_vec());
             Ok(())
         }
@@ -184,7 +184,10 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
     assert_eq!(restored.digest().unwrap(), map.digest().unwrap());
     let complete = reports.try_iter().filter(|it| Some(it.done_bytes) == it.total_bytes).map(|it| it.step);
     assert_eq!(Vec::from_iter(complete), [Step::Verifying, Step::Reading, Step::Writing]);
-    assert_eq!(look_as_large(&sources, Reporter::default()).scan(&all()).unwrap(), map.scan(&all()).unwrap());
+    assert_eq!(
+        look_as_large(&sources, ProgressReporter::default()).scan(&all()).unwrap(),
+        map.scan(&all()).unwrap()
+    );
 }
 
 #[test]

@@ -5,9 +5,9 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::{OsFs, anchored, check_writable};
 use raftmap_storage::types::{NodeId, Position};
-use raftmap_storage::{Identity, Kind, OpenError};
+use raftmap_storage::{Identity, OpenError, PathKind};
 
-use super::create::address;
+use super::create::advertised_address;
 use super::recovered::RecoveredState;
 use super::{Found, RestoreError, canonical_path};
 use crate::node::{NodeOptions, StartError};
@@ -18,11 +18,11 @@ impl Found {
     /// # Errors
     /// What the restore would return for them.
     pub fn check(&self, options: &NodeOptions) -> Result<(), RestoreError> {
-        address(options)?;
+        advertised_address(options)?;
         let dir = &anchored(&options.config.dir);
         let kind = check_target_directory(&OsFs, &self.0, dir)?;
         check_writable(dir).map_err(|source| OpenError::Io { op: "write to", path: dir.clone(), source })?;
-        if kind != Some(Kind::DataDirectory) {
+        if kind != Some(PathKind::DataDirectory) {
             return Ok(());
         }
         let identity = Identity { cluster: self.0.cluster, node: NodeId(options.config.id) };
@@ -40,7 +40,7 @@ pub(super) fn check_target_directory<F: Fs>(
     fs: &F,
     left: &RecoveredState<F>,
     dir: &Path,
-) -> Result<Option<Kind>, RestoreError> {
+) -> Result<Option<PathKind>, RestoreError> {
     let kind = fs.identify(dir).ok().flatten();
     if let Some(kind) = kind.as_ref().filter(|kind| !kind.is_directory()) {
         return Err(kind.refusal("create a data directory at", dir).into());

@@ -8,7 +8,7 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{DumpLine, Identity, Options, Wal};
 
-use super::create::INDEX_GAP;
+use super::create::RESTORE_INDEX_GAP;
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
@@ -16,7 +16,7 @@ use crate::kv::{
 };
 use crate::node::snapshot::save;
 use crate::node::start::open;
-use crate::raft::entry::{self, Bootstrap};
+use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::Configuration;
 
 pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -29,7 +29,7 @@ pub(super) fn committed_entry(index: u64) -> Entry {
         1 => {
             let voters = [NodeId(1), NodeId(2), NodeId(3)].into();
             let limits = Limits::default().encode().unwrap().into();
-            Bootstrap { cluster: CLUSTER, voters, limits }.encode().unwrap()
+            BootstrapEntry { cluster: CLUSTER, voters, limits }.encode().unwrap()
         }
         2 => command(Request::Open { owner: SessionOwner::default() }),
         _ => {
@@ -47,7 +47,7 @@ pub(super) fn committed_entry(index: u64) -> Entry {
 fn command(request: Request) -> bytes::Bytes {
     let mut body = Vec::new();
     Proposal { at: LogTime(0), request }.encode_into(&mut body, &Limits::default()).unwrap();
-    entry::command(&body)
+    entry::command_payload(&body)
 }
 
 /// The map after each entry.
@@ -83,7 +83,7 @@ pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
         if random.below(4) == 0 && at < last {
             let end = committed_entry(at).position;
             let stale = (at + 1..=at + 1 + random.below(20))
-                .map(|index| Entry::new(Position::new(index, end.term.0 + 1), entry::no_op()));
+                .map(|index| Entry::new(Position::new(index, end.term.0 + 1), entry::no_op_payload()));
             push(wal, None, stale.collect());
             push(wal, Some(end), Vec::new());
         }
@@ -169,7 +169,7 @@ fn a_restore_ignores_overwritten_entries_whose_truncation_record_is_lost() {
         let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
         let hard_state = Some(HardState { term: Term(20), vote: None });
-        let stale = (6..=15).map(|index| Entry::new(Position::new(index, 3), entry::no_op()));
+        let stale = (6..=15).map(|index| Entry::new(Position::new(index, 3), entry::no_op_payload()));
         let entries = (1..=5).map(committed_entry).chain(stale).collect();
         wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
         let (truncate, entries) =
@@ -203,7 +203,7 @@ fn committed_span(first: u64, last: u64) -> Entry {
         let operation = crate::kv::WriteOperation::Command((&write.command).into());
         span.push(proposal.at, crate::kv::WriteRef { owner, id: write.id, operation });
     }
-    Entry::new(committed_entry(last).position, entry::span_of(span.count(), span.bytes()))
+    Entry::new(committed_entry(last).position, entry::multi_write_payload(span.count(), span.bytes()))
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
         let identity = Identity { cluster: CLUSTER, node: NodeId(id) };
         let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
-        wal.allow_spans(entry::span);
+        wal.allow_spans(entry::index_count);
         let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| committed_span(first, last));
         let entries = (1..=2).map(committed_entry).chain(spans).collect();
         let hard_state = Some(HardState { term: Term(20), vote: None });
@@ -243,7 +243,7 @@ fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
         let identity = Identity { cluster: CLUSTER, node: NodeId(1) };
         let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, temp.path(), identity, options).unwrap();
-        wal.allow_spans(entry::span);
+        wal.allow_spans(entry::index_count);
         let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| committed_span(first, last));
         let entries = (1..=2).map(committed_entry).chain(spans).collect();
         let hard_state = Some(HardState { term: Term(20), vote: None });
@@ -268,12 +268,12 @@ fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
 
 #[test]
 fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
-    use raftmap_storage::snapshot::{Header, Writer, file_name};
+    use raftmap_storage::snapshot::{Header, SnapshotFileWriter, file_name};
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     member(&temp.path().join("1"), 1, &mut Random::new(1), LAST, &maps);
     let membership = Configuration::first(&[NodeId(1)].into()).membership();
     let header = Header { position: committed_entry(LAST).position, cluster: CLUSTER, membership };
-    let mut writer = Writer::create(OsFs, temp.path(), header).unwrap();
+    let mut writer = SnapshotFileWriter::create(OsFs, temp.path(), header).unwrap();
     writer.write(&[200; 100]).unwrap();
     let backup = temp.path().join(file_name(writer.publish().unwrap().position));
     let refused = look(&[temp.path().join("1"), backup]).unwrap_err();
@@ -303,20 +303,20 @@ fn a_restore_creates_a_one_member_cluster_and_leaves_its_sources_unchanged() {
         .unwrap()
         .restore(&options("127.0.0.1:7001"), AcceptLostWrites)
         .unwrap();
-    assert_eq!((restored.era, restored.index, restored.pairs), (1, LAST + INDEX_GAP, 40));
+    assert_eq!((restored.era, restored.index, restored.pairs), (1, LAST + RESTORE_INDEX_GAP, 40));
     assert_eq!(files(), before);
     let again =
         look(std::slice::from_ref(&old)).unwrap().restore(&options("127.0.0.1:7001"), AcceptLostWrites);
     assert!(matches!(again, Err(RestoreError::NotEmpty { .. })));
     let both = look(&[old, new.clone()]).map(|found| found.index());
-    assert_eq!(both.unwrap(), LAST + INDEX_GAP, "the restored cluster continues its source");
+    assert_eq!(both.unwrap(), LAST + RESTORE_INDEX_GAP, "the restored cluster continues its source");
 
     raftmap_storage::forgot::note(&OsFs, &new, "it had acknowledged more").unwrap();
     let second = look(&[new]).unwrap();
     assert_eq!(second.sources()[0].damage.as_deref(), Some("it had acknowledged more"));
     assert_eq!(
         (second.index(), second.0.configuration.era, second.0.configuration.members.len()),
-        (LAST + INDEX_GAP, 1, 1)
+        (LAST + RESTORE_INDEX_GAP, 1, 1)
     );
     assert_eq!(second.0.map.scan(&all()).unwrap(), maps[&LAST].scan(&all()).unwrap());
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::at_most;
+use crate::codec::deserialize_at_most;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 
 /// The metric that counts [`NodeAddresses::wrong`]. A node that lacks it cannot read the request for its addresses.
@@ -18,10 +18,10 @@ pub struct NodeAddresses {
     /// It has found itself there.
     pub is_confirmed: bool,
     /// The addresses after `--join`.
-    #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
+    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub join: Vec<Address>,
     /// The addresses that it gives to no client.
-    #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
+    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub wrong: Vec<WrongAddress>,
 }
 

@@ -414,7 +414,8 @@ pub enum ResponseBody {
     /// The same as one [`ResponseBody::Written`] for each element, with consecutive ids from this response's id on. Only writes that
     /// came in a batch are answered so, but the responses need not be grouped as the requests were.
     WrittenBatch(
-        #[serde(deserialize_with = "codec::at_most::<WRITES_PER_BATCH_MAX, _, _>")] Vec<(Index, Reply)>,
+        #[serde(deserialize_with = "codec::deserialize_at_most::<WRITES_PER_BATCH_MAX, _, _>")]
+        Vec<(Index, Reply)>,
     ),
     /// The result of a [`Query::Snapshot`].
     Snapshot {
@@ -427,7 +428,7 @@ pub enum ResponseBody {
     Addresses(Box<NodeAddresses>),
     /// As [`ResponseBody::WrittenBatch`], with one [`ResponseBody::Transacted`] for each element.
     TransactedBatch(
-        #[serde(deserialize_with = "codec::at_most::<WRITES_PER_BATCH_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<WRITES_PER_BATCH_MAX, _, _>")]
         Vec<(Index, Result<Transacted, Aborted>)>,
     ),
     /// The turn has not begun yet: ask again.

@@ -3,7 +3,7 @@
 use raftmap_storage::types::{DiskId, Position};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::at_most;
+use crate::codec::deserialize_at_most;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 
@@ -57,7 +57,7 @@ pub struct InitialMember {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterInitRequest {
     /// All initial members, the receiver among them: the request counts for that one data directory.
-    #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
+    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<InitialMember>,
 }
 

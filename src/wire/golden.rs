@@ -32,14 +32,14 @@ use crate::kv::{
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
-use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start};
+use crate::raft::{Append, AppendOutcome, Greeting, Incarnation, Known, Message, MessageBody, Start};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[track_caller]
-fn check_message(body: Body, golden: &str) {
+fn check_message(body: MessageBody, golden: &str) {
     let message = Message { term: Term(3), body };
     let bytes = peer::encode(&message).expect("encodes").expect("is sent between members");
     assert_eq!(hex(&bytes), golden);
@@ -74,37 +74,40 @@ fn check_response(body: Result<ResponseBody, Refusal>, golden: &str) {
     }
 }
 
-fn sample_append() -> Body {
+fn sample_append() -> MessageBody {
     let entries = vec![
         Entry::new(Position::new(8, 2), Bytes::from_static(b"old")),
         Entry::new(Position::new(9, 3), Bytes::from_static(b"")),
     ];
-    Body::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries })
+    MessageBody::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries })
 }
 
 #[test]
 fn raft_messages_have_their_golden_bytes() {
-    check_message(Body::PreVote { last: Position::new(9, 2) }, "0400000003000902");
-    check_message(Body::PreVoteReply { granted: true }, "03000000030101");
-    check_message(Body::Vote { last: Position::new(9, 2), transfer: false }, "050000000302090200");
-    check_message(Body::VoteReply { granted: false }, "03000000030300");
+    check_message(MessageBody::PreVote { last: Position::new(9, 2) }, "0400000003000902");
+    check_message(MessageBody::PreVoteReply { granted: true }, "03000000030101");
+    check_message(MessageBody::Vote { last: Position::new(9, 2), transfer: false }, "050000000302090200");
+    check_message(MessageBody::VoteReply { granted: false }, "03000000030300");
     check_message(sample_append(), "150000000304040702060202fcdc60d94b0303fc68424fbf006f6c64");
     check_message(
-        Body::AppendReply(AppendOutcome::Accepted { matched: Index(9), full: false }),
+        MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(9), full: false }),
         "0400000003050900",
     );
     let conflict = Some(Position::new(4, 1));
     let rejected = AppendOutcome::Rejected { number: 4, prev: Index(7), last: Index(5), conflict };
-    check_message(Body::AppendReply(rejected), "080000000306040705010401");
-    check_message(Body::Heartbeat { commit: Index(300), round: 70_000 }, "0a0000000307fb2c01fc70110100");
-    check_message(Body::HeartbeatReply { round: 70_000, stuck: true }, "080000000308fc7011010001");
-    check_message(Body::TimeoutNow, "020000000309");
-    check_message(Body::Call { start: Start { count: 7, mark: 5 } }, "04000000030a0705");
+    check_message(MessageBody::AppendReply(rejected), "080000000306040705010401");
+    check_message(
+        MessageBody::Heartbeat { commit: Index(300), round: 70_000 },
+        "0a0000000307fb2c01fc70110100",
+    );
+    check_message(MessageBody::HeartbeatReply { round: 70_000, stuck: true }, "080000000308fc7011010001");
+    check_message(MessageBody::TimeoutNow, "020000000309");
+    check_message(MessageBody::Call { start: Start { count: 7, mark: 5 } }, "04000000030a0705");
     let voters = vec![Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) }];
     let known = Some(Known { followed: true, term: Term(3), voted: Term(2), held: Index(9) });
     let greeting = Greeting { to: Start { count: 7, mark: 5 }, last: Position::new(9, 2), voters, known };
     check_message(
-        Body::Greeting(Box::new(greeting)),
+        MessageBody::Greeting(Box::new(greeting)),
         "1d000000030b070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10101030209",
     );
 }
@@ -116,7 +119,8 @@ fn large_entry_payloads_are_encoded_in_order_without_a_copy() {
         .zip(&payloads)
         .map(|(index, payload)| Entry::new(Position::new(index, 2), payload.clone()))
         .collect();
-    let body = Body::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries });
+    let body =
+        MessageBody::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries });
     let message = Message { term: Term(3), body };
     let parts = peer::encode_parts(&message).expect("encodes").expect("is sent");
     for large in &payloads[1..3] {
@@ -142,8 +146,10 @@ fn an_entry_with_a_wrong_checksum_fails_to_decode() {
 #[test]
 fn an_install_snapshot_message_has_no_wire_encoding() {
     let snapshot = SnapshotId { position: Position::new(1, 1), length: 1, digest: [0; 32] };
-    let body =
-        Body::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&BTreeSet::new())) };
+    let body = MessageBody::InstallSnapshot {
+        snapshot,
+        configuration: Arc::new(Configuration::first(&BTreeSet::new())),
+    };
     assert_eq!(peer::encode(&Message { term: Term(1), body }), Ok(None));
 }
 

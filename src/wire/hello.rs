@@ -125,7 +125,7 @@ impl MemberHello {
     }
 
     /// Whether the sender has announced that it does not keep leadership. Releases up to 0.3.0 never do.
-    pub fn has_no_lead(&self) -> bool {
+    pub fn declines_leadership(&self) -> bool {
         self.readable_settings().ends_with(NO_LEAD_SETTINGS_SUFFIX)
     }
 
@@ -242,7 +242,7 @@ mod tests {
             MemberHello { protocol_max, ..hello().with_no_lead(true) }.with_log_state(&log, &log)
         };
         assert_eq!(of(Version::V4).settings_text, "nodes 1 2; keeps no leadership; reads version 4");
-        assert!(of(Version::V4).has_no_lead() && of(Version::V4).can_read_cluster_version_4());
+        assert!(of(Version::V4).declines_leadership() && of(Version::V4).can_read_cluster_version_4());
         assert!(!of(Version::V3).can_read_cluster_version_4());
     }
 
@@ -251,7 +251,7 @@ mod tests {
         let plain = hello().with_no_lead(false);
         let announced = MemberHello::decode(&plain.clone().with_no_lead(true).encode().unwrap()).unwrap();
         assert_eq!(announced.settings_text, "nodes 1 2; keeps no leadership");
-        assert_eq!([plain.has_no_lead(), announced.has_no_lead()], [false, true]);
+        assert_eq!([plain.declines_leadership(), announced.declines_leadership()], [false, true]);
     }
 
     #[test]

@@ -3,9 +3,9 @@
 use raftmap_storage::types::DiskId;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::at_most;
+use crate::codec::deserialize_at_most;
 use crate::kv::Limits;
-use crate::raft::membership::configuration::BARRED_MAX;
+use crate::raft::membership::configuration::CLOSED_IDS_OR_REVOKED_KEYS_MAX;
 
 pub use crate::raft::membership::configuration::{Address, Incarnation, MEMBERS_MAX};
 pub use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
@@ -37,7 +37,7 @@ pub struct Members {
     /// holds everything that was committed by then. The leader waits up to 200 ms for that.
     pub tolerates: Option<u32>,
     /// The members, ordered by id.
-    #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
+    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<MemberStatus>,
     /// What the membership change in progress is waiting for, as text; `None`: no change is in progress.
     #[serde(deserialize_with = "deserialize_optional_text")]
@@ -55,10 +55,10 @@ pub struct NodeInfo {
     #[serde(deserialize_with = "deserialize_optional_text")]
     pub forgot: Option<String>,
     /// Nodes that an operator removed. They cannot rejoin until an operator allows it.
-    #[serde(deserialize_with = "at_most::<BARRED_MAX, _, _>")]
+    #[serde(deserialize_with = "deserialize_at_most::<CLOSED_IDS_OR_REVOKED_KEYS_MAX, _, _>")]
     pub removed: Vec<u64>,
     /// Fingerprints of the revoked keys.
-    #[serde(deserialize_with = "at_most::<BARRED_MAX, _, _>")]
+    #[serde(deserialize_with = "deserialize_at_most::<CLOSED_IDS_OR_REVOKED_KEYS_MAX, _, _>")]
     pub revoked: Vec<[u8; 32]>,
     /// The cluster's limits, once it has a log.
     pub limits: Option<Limits>,

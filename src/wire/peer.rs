@@ -15,7 +15,7 @@ use raftmap_storage::types::{Entry, Index, Membership, Position, SnapshotId, Ter
 use super::WireError;
 use crate::codec;
 use crate::raft::membership::configuration::MEMBERS_MAX;
-use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start, entry};
+use crate::raft::{Append, AppendOutcome, Greeting, Incarnation, Known, Message, MessageBody, Start, entry};
 
 /// Maximum size of a head in bytes. A head with [`ENTRIES_PER_MESSAGE_MAX`] entries takes less than a tenth of it.
 const MESSAGE_HEAD_BYTES_MAX: usize = 1 << 20;
@@ -38,7 +38,7 @@ struct RaftMessageHead {
     body: RaftMessageWireBody,
 }
 
-/// The wire form of a [`Body`] in every version: a flat list of variants, with only the head of each entry.
+/// The wire form of a [`MessageBody`] in every version: a flat list of variants, with only the head of each entry.
 #[derive(Serialize, Deserialize)]
 enum RaftMessageWireBody {
     PreVote {
@@ -58,7 +58,7 @@ enum RaftMessageWireBody {
         number: u64,
         prev: Position,
         commit: Index,
-        #[serde(deserialize_with = "codec::at_most::<ENTRIES_PER_MESSAGE_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<ENTRIES_PER_MESSAGE_MAX, _, _>")]
         entries: Vec<EntryHead>,
     },
     Accepted {
@@ -86,7 +86,7 @@ enum RaftMessageWireBody {
     Greeting {
         to: Start,
         last: Position,
-        #[serde(deserialize_with = "codec::at_most::<VOTERS_PER_GREETING_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<VOTERS_PER_GREETING_MAX, _, _>")]
         voters: Vec<Incarnation>,
         known: Option<Known>,
     },
@@ -192,14 +192,14 @@ pub fn encode_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> 
 }
 
 /// Splits a body into its head and the entries whose payloads follow. `None` for messages that are never sent.
-fn to_wire_body(body: &Body) -> Option<(RaftMessageWireBody, &[Entry])> {
+fn to_wire_body(body: &MessageBody) -> Option<(RaftMessageWireBody, &[Entry])> {
     let mut following = &[][..];
     let body = match *body {
-        Body::PreVote { last } => RaftMessageWireBody::PreVote { last },
-        Body::PreVoteReply { granted } => RaftMessageWireBody::PreVoteReply { granted },
-        Body::Vote { last, transfer } => RaftMessageWireBody::Vote { last, transfer },
-        Body::VoteReply { granted } => RaftMessageWireBody::VoteReply { granted },
-        Body::Append(Append { number, prev, commit, ref entries }) => {
+        MessageBody::PreVote { last } => RaftMessageWireBody::PreVote { last },
+        MessageBody::PreVoteReply { granted } => RaftMessageWireBody::PreVoteReply { granted },
+        MessageBody::Vote { last, transfer } => RaftMessageWireBody::Vote { last, transfer },
+        MessageBody::VoteReply { granted } => RaftMessageWireBody::VoteReply { granted },
+        MessageBody::Append(Append { number, prev, commit, ref entries }) => {
             following = entries;
             RaftMessageWireBody::Append {
                 number,
@@ -208,18 +208,18 @@ fn to_wire_body(body: &Body) -> Option<(RaftMessageWireBody, &[Entry])> {
                 entries: entries.iter().map(entry_head).collect(),
             }
         }
-        Body::AppendReply(AppendOutcome::Accepted { matched, full }) => {
+        MessageBody::AppendReply(AppendOutcome::Accepted { matched, full }) => {
             RaftMessageWireBody::Accepted { matched, full }
         }
-        Body::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict }) => {
+        MessageBody::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict }) => {
             RaftMessageWireBody::Rejected { number, prev, last, conflict }
         }
-        Body::Heartbeat { commit, round } => RaftMessageWireBody::Heartbeat { commit, round },
-        Body::HeartbeatReply { round, stuck } => RaftMessageWireBody::HeartbeatReply { round, stuck },
-        Body::InstallSnapshot { .. } => return None,
-        Body::TimeoutNow => RaftMessageWireBody::TimeoutNow,
-        Body::Call { start } => RaftMessageWireBody::Call { start },
-        Body::Greeting(ref greeting) => {
+        MessageBody::Heartbeat { commit, round } => RaftMessageWireBody::Heartbeat { commit, round },
+        MessageBody::HeartbeatReply { round, stuck } => RaftMessageWireBody::HeartbeatReply { round, stuck },
+        MessageBody::InstallSnapshot { .. } => return None,
+        MessageBody::TimeoutNow => RaftMessageWireBody::TimeoutNow,
+        MessageBody::Call { start } => RaftMessageWireBody::Call { start },
+        MessageBody::Greeting(ref greeting) => {
             let Greeting { to, last, voters, known } = Greeting::clone(greeting);
             RaftMessageWireBody::Greeting { to, last, voters, known }
         }
@@ -242,28 +242,28 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
     let head: RaftMessageHead = codec::decode(head, MESSAGE_HEAD_BYTES_MAX).map_err(|_| malformed())?;
     let mut payloads = bytes.slice(4 + head_len..);
     let body = match head.body {
-        RaftMessageWireBody::PreVote { last } => Body::PreVote { last },
-        RaftMessageWireBody::PreVoteReply { granted } => Body::PreVoteReply { granted },
-        RaftMessageWireBody::Vote { last, transfer } => Body::Vote { last, transfer },
-        RaftMessageWireBody::VoteReply { granted } => Body::VoteReply { granted },
-        RaftMessageWireBody::Append { number, prev, commit, entries } => Body::Append(Append {
+        RaftMessageWireBody::PreVote { last } => MessageBody::PreVote { last },
+        RaftMessageWireBody::PreVoteReply { granted } => MessageBody::PreVoteReply { granted },
+        RaftMessageWireBody::Vote { last, transfer } => MessageBody::Vote { last, transfer },
+        RaftMessageWireBody::VoteReply { granted } => MessageBody::VoteReply { granted },
+        RaftMessageWireBody::Append { number, prev, commit, entries } => MessageBody::Append(Append {
             number,
             prev,
             commit,
             entries: decode_entries(prev.index, entries, &mut payloads, bytes.len())?,
         }),
         RaftMessageWireBody::Accepted { matched, full } => {
-            Body::AppendReply(AppendOutcome::Accepted { matched, full })
+            MessageBody::AppendReply(AppendOutcome::Accepted { matched, full })
         }
         RaftMessageWireBody::Rejected { number, prev, last, conflict } => {
-            Body::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict })
+            MessageBody::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict })
         }
-        RaftMessageWireBody::Heartbeat { commit, round } => Body::Heartbeat { commit, round },
-        RaftMessageWireBody::HeartbeatReply { round, stuck } => Body::HeartbeatReply { round, stuck },
-        RaftMessageWireBody::TimeoutNow => Body::TimeoutNow,
-        RaftMessageWireBody::Call { start } => Body::Call { start },
+        RaftMessageWireBody::Heartbeat { commit, round } => MessageBody::Heartbeat { commit, round },
+        RaftMessageWireBody::HeartbeatReply { round, stuck } => MessageBody::HeartbeatReply { round, stuck },
+        RaftMessageWireBody::TimeoutNow => MessageBody::TimeoutNow,
+        RaftMessageWireBody::Call { start } => MessageBody::Call { start },
         RaftMessageWireBody::Greeting { to, last, voters, known } => {
-            Body::Greeting(Box::new(Greeting { to, last, voters, known }))
+            MessageBody::Greeting(Box::new(Greeting { to, last, voters, known }))
         }
     };
     if !payloads.is_empty() {
@@ -286,7 +286,7 @@ fn decode_entries(
             return Err(WireError::Malformed { what: "message", length });
         }
         let payload = payloads.split_to(payload_len);
-        index = Index(index.0.saturating_add(entry::span(&payload)));
+        index = Index(index.0.saturating_add(entry::index_count(&payload)));
         let entry =
             Entry { position: Position { index, term: head.term }, payload, payload_crc: head.payload_crc };
         if !entry.is_intact() {

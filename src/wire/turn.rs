@@ -27,10 +27,10 @@ pub struct TransactionTurnId(pub u64);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionTurnKeys {
     /// Single keys. Their values come with the turn.
-    #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
     pub keys: Vec<SelectedKey>,
     /// Ranges of keys.
-    #[serde(deserialize_with = "codec::at_most::<KEY_RANGES_PER_TURN_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<KEY_RANGES_PER_TURN_MAX, _, _>")]
     pub ranges: Vec<Keys>,
 }
 

@@ -12,16 +12,16 @@ use std::io;
 use std::path::Path;
 
 use crate::error::OpenError;
-use crate::fs::{Claim, File, Fs};
+use crate::fs::{DirectoryLockMode, File, Fs};
 use crate::names;
 use crate::recover::take_lock;
 
 /// The subdirectory of the data directory that holds quarantined files.
 pub const DAMAGED: &str = "damaged";
 /// The staging directory of a quarantine in progress.
-pub(crate) const STAGING_DIR: &str = "damaged.part";
+pub(crate) const QUARANTINE_STAGING_DIR: &str = "damaged.part";
 /// Marks a quarantine in progress: while it exists, the other files must not be opened as a log.
-pub(crate) const MARK: &str = "ASIDE";
+pub(crate) const QUARANTINE_MARKER_FILE: &str = "ASIDE";
 
 /// Quarantines a log that does not open: moves its files into `damaged/`, where [`crate::verify()`] and [`crate::dump`] can
 /// inspect them. An earlier quarantine is deleted once all the new files are staged. Files that are not part of a log stay.
@@ -29,14 +29,14 @@ pub(crate) const MARK: &str = "ASIDE";
 /// # Errors
 /// [`OpenError::InUse`] if the directory is open; otherwise see [`OpenError`]. The call may be retried.
 pub fn set_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    let _lock = take_lock(fs, dir, Claim::Write)?;
+    let _lock = take_lock(fs, dir, DirectoryLockMode::Write)?;
     resume_quarantine(fs, dir)?;
     let names = list_log_files(fs, dir)?;
     if names.is_empty() {
         return Ok(());
     }
-    link_all(fs, dir, &dir.join(STAGING_DIR), &names)?;
-    let mark = dir.join(MARK);
+    hard_link_files(fs, dir, &dir.join(QUARANTINE_STAGING_DIR), &names)?;
+    let mark = dir.join(QUARANTINE_MARKER_FILE);
     let temp = fs.temp(dir).map_err(OpenError::io("make", &mark))?;
     temp.sync_data().map_err(OpenError::io("sync", &mark))?;
     fs.persist(temp, &mark).map_err(OpenError::io("name", &mark))?;
@@ -54,20 +54,22 @@ pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 
 /// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
 pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    let (part, damaged) = (dir.join(STAGING_DIR), dir.join(DAMAGED));
+    let (part, damaged) = (dir.join(QUARANTINE_STAGING_DIR), dir.join(DAMAGED));
     // Without staged files, the marker is another program's file.
-    if list(fs, dir)?.iter().any(|name| name == MARK) && !list_log_files(fs, &part)?.is_empty() {
-        remove_all(fs, dir, &list_log_files(fs, dir)?)?;
+    if list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_MARKER_FILE)
+        && !list_log_files(fs, &part)?.is_empty()
+    {
+        remove_files(fs, dir, &list_log_files(fs, dir)?)?;
         remove_log_files(fs, &damaged)?;
-        link_all(fs, &part, &damaged, &list_log_files(fs, &part)?)?;
-        remove_all(fs, dir, &[MARK.to_owned()])?;
+        hard_link_files(fs, &part, &damaged, &list_log_files(fs, &part)?)?;
+        remove_files(fs, dir, &[QUARANTINE_MARKER_FILE.to_owned()])?;
         tracing::warn!(to = %damaged.display(), "quarantined the files of the log");
     }
     remove_log_files(fs, &part)
 }
 
 /// Hard-links the files into `to`, durably.
-fn link_all<F: Fs>(fs: &F, from: &Path, to: &Path, names: &[String]) -> Result<(), OpenError> {
+fn hard_link_files<F: Fs>(fs: &F, from: &Path, to: &Path, names: &[String]) -> Result<(), OpenError> {
     fs.create_dir_all(to).map_err(OpenError::io("make", to))?;
     for name in names {
         let path = to.join(name);
@@ -76,7 +78,7 @@ fn link_all<F: Fs>(fs: &F, from: &Path, to: &Path, names: &[String]) -> Result<(
     fs.sync_dir(to).map_err(OpenError::io("sync", to))
 }
 
-fn remove_all<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenError> {
+fn remove_files<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenError> {
     for name in names {
         let path = dir.join(name);
         fs.remove(&path).map_err(OpenError::io("unlink", &path))?;
@@ -90,11 +92,11 @@ fn remove_log_files<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     if names.is_empty() {
         return Ok(());
     }
-    remove_all(fs, dir, &names)?;
+    remove_files(fs, dir, &names)?;
     fs.remove_dir(dir).map_err(OpenError::io("remove", dir))
 }
 
-fn list<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
+fn list_directory<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     fs.list(dir).map_err(OpenError::io("list", dir))
 }
 

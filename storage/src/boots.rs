@@ -24,7 +24,7 @@ pub fn count<F: Fs>(fs: &F, dir: &Path) -> io::Result<u64> {
 
 /// The counter as it stands, if it can be read.
 pub fn current<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
-    read(fs, &dir.join(FILE_NAME))
+    read_boot_count(fs, &dir.join(FILE_NAME))
 }
 
 /// The count of a start whose counter was lost: higher than any real count, so that peers do not mistake it for an earlier start.
@@ -36,15 +36,15 @@ pub const LOST: u64 = 1 << 32;
 /// As [`count`].
 pub fn count_from<F: Fs>(fs: &F, dir: &Path, unknown: u64) -> io::Result<u64> {
     let path = dir.join(FILE_NAME);
-    let boots = read(fs, &path).map_or(unknown, |boots| boots.saturating_add(1));
-    match write(fs, dir, &path, boots) {
+    let boots = read_boot_count(fs, &path).map_or(unknown, |boots| boots.saturating_add(1));
+    match write_boot_count(fs, dir, &path, boots) {
         Err(error) if is_no_space(&error) => tracing::warn!(boots, "no space to update the boot counter"),
         written => written?,
     }
     Ok(boots)
 }
 
-fn write<F: Fs>(fs: &F, dir: &Path, path: &Path, boots: u64) -> io::Result<()> {
+fn write_boot_count<F: Fs>(fs: &F, dir: &Path, path: &Path, boots: u64) -> io::Result<()> {
     let count = boots.to_le_bytes();
     let temp = fs.temp(dir)?;
     write_all_at(&temp, &count, 0)?;
@@ -54,7 +54,7 @@ fn write<F: Fs>(fs: &F, dir: &Path, path: &Path, boots: u64) -> io::Result<()> {
     fs.sync_dir(dir)
 }
 
-pub(crate) fn read<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
+pub(crate) fn read_boot_count<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
     let file = fs.open(path, false).ok()?;
     let (mut count, mut crc) = ([0; 8], [0; 4]);
     read_exact_at(&file, &mut count, 0).ok()?;
@@ -65,7 +65,7 @@ pub(crate) fn read<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Effect, ModelFs};
+    use crate::model::{FaultEffect, ModelFs};
     use crate::os::OsFs;
 
     #[test]
@@ -83,7 +83,7 @@ mod tests {
         fs.create_dir_all(dir).unwrap();
         for call in 0..6 {
             let fs = fs.kill();
-            fs.fail_nth(call, Effect::Eio);
+            fs.fail_nth(call, FaultEffect::Eio);
             assert!(count(&fs, dir).is_err() || call == 0, "call {call}");
         }
     }

@@ -39,7 +39,7 @@ impl fmt::Display for Damage {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another open store holds the directory, in this process or another.
-    #[error("{} is in use by {}", path.display(), describe_holder(*pid))]
+    #[error("{} is in use by {}", path.display(), describe_lock_holder(*pid))]
     InUse {
         /// The directory.
         path: PathBuf,
@@ -196,10 +196,10 @@ pub enum ReadError {
 }
 
 /// How [`Damage::what`] begins in a [`ReadError`] whose bytes may be intact. That enum cannot get a variant for it.
-pub(crate) const NOT_READ: &str = "the system refused a read";
+pub(crate) const UNREADABLE_TEXT: &str = "the system refused a read";
 
 fn describe_read_failure(damage: &Damage) -> String {
-    match damage.what.starts_with(NOT_READ) {
+    match damage.what.starts_with(UNREADABLE_TEXT) {
         true => format!("{damage}; fix the cause and start again"),
         false => format!("damaged: {damage}; {ADVICE}"),
     }
@@ -215,7 +215,7 @@ pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) 
     if source.get_ref().is_some_and(|inner| inner.is::<ExplainedError>()) { "" } else { advice }
 }
 
-fn describe_holder(pid: Option<u32>) -> String {
+fn describe_lock_holder(pid: Option<u32>) -> String {
     const ADVICE: &str = "which may run in another container; stop that process first";
     match pid {
         Some(pid) if pid == std::process::id() => {
@@ -227,7 +227,7 @@ fn describe_holder(pid: Option<u32>) -> String {
 }
 
 /// The process or the system is out of file descriptors. Only `open` fails this way, so the failed call had no effect.
-pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
+pub(crate) fn is_out_of_file_descriptors(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     matches!(error.raw_os_error(), Some(ENFILE | EMFILE))

@@ -6,13 +6,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::{OpenError, lacks_descriptors};
+use crate::error::{OpenError, is_out_of_file_descriptors};
 use crate::fs::{File, Fs, LOCK, read_exact_at};
-use crate::lock_file::{self, Content};
+use crate::lock_file::{self, LockFileContent};
 use crate::{aside, boots, names, node_file, segment};
 
 /// How the files of a data directory begin, but for `BOOT`, `FORGOT` and `LOCK`.
-const MAGICS: [&str; 10] = [
+const OWN_FILE_MAGICS: [&str; 10] = [
     "RAFTNODE",
     "RAFTMAP\x01",
     "RAFTSNP\x01",
@@ -30,33 +30,35 @@ const MAGICS: [&str; 10] = [
 /// # Errors
 /// The directory exists, and cannot be listed.
 pub fn foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenError> {
-    let listed = list(fs, dir)?;
-    if has_node(&listed) && has_segment(&listed) {
+    let listed = list_directory(fs, dir)?;
+    if has_node_file(&listed) && has_segment(&listed) {
         // A log may lack these, or be older than their names.
         let is_binary =
             |name: &str| name == boots::FILE_NAME || names::ALL.contains(&name) && name != names::FENCED;
         let mut replaced = listed.iter().filter(|name| is_binary(name)).map(|name| dir.join(name));
-        return Ok(replaced.find(|path| read_head(fs, path).is_some_and(|head| is_text(&head))));
+        return Ok(replaced.find(|path| read_first_bytes(fs, path).is_some_and(|head| is_text(&head))));
     }
     let mut taken: Vec<&str> =
         listed.iter().map(String::as_str).filter(|name| is_reserved_name(name)).collect();
     // The list has no directories, and on some file systems `node` is `NODE`.
-    let fixed = names::OF_LOG.into_iter().chain(names::ALL).chain([LOCK, aside::MARK]);
+    let fixed = names::OF_LOG.into_iter().chain(names::ALL).chain([LOCK, aside::QUARANTINE_MARKER_FILE]);
     taken.extend(fixed.filter(|name| fs.open(&dir.join(name), false).is_ok()));
-    match read_head(fs, &dir.join(LOCK)).as_deref().map(Content::of) {
-        Some(Content::Padded(_)) => return Ok(None),
-        Some(Content::Blank) => taken.retain(|name| *name != LOCK),
-        Some(Content::Plain(_) | Content::Other) | None => {}
+    match read_first_bytes(fs, &dir.join(LOCK)).as_deref().map(LockFileContent::of) {
+        Some(LockFileContent::Padded(_)) => return Ok(None),
+        Some(LockFileContent::Blank) => taken.retain(|name| *name != LOCK),
+        Some(LockFileContent::Plain(_) | LockFileContent::Other) | None => {}
     }
     let Some(first) = taken.first() else { return Ok(None) };
     let is_quarantine =
-        |name| fs.list(&dir.join(name)).is_ok_and(|names| has_node(&names) || has_segment(&names));
-    let is_ours = taken.iter().any(|name| is_recognized(fs, &dir.join(name)))
-        || [aside::DAMAGED, aside::STAGING_DIR].into_iter().any(is_quarantine);
+        |name| fs.list(&dir.join(name)).is_ok_and(|names| has_node_file(&names) || has_segment(&names));
+    let is_ours = taken.iter().any(|name| is_own_file(fs, &dir.join(name)))
+        || [aside::DAMAGED, aside::QUARANTINE_STAGING_DIR].into_iter().any(is_quarantine);
     let path = dir.join(first);
     match (!is_ours).then(|| fs.open(&path, false)) {
         // A file that could not be looked at may be ours.
-        Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied || lacks_descriptors(&error) => {
+        Some(Err(error))
+            if error.kind() == io::ErrorKind::PermissionDenied || is_out_of_file_descriptors(&error) =>
+        {
             Err(OpenError::io("open", &path)(error))
         }
         opened => Ok(opened.map(|_| path)),
@@ -68,10 +70,10 @@ pub fn foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenEr
 /// # Errors
 /// The directory exists, and cannot be listed.
 pub fn has_log<F: Fs>(fs: &F, dir: &Path) -> Result<bool, OpenError> {
-    list(fs, dir).map(|names| has_node(&names) || has_segment(&names))
+    list_directory(fs, dir).map(|names| has_node_file(&names) || has_segment(&names))
 }
 
-fn list<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
+fn list_directory<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     match fs.list(dir) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(Vec::new())
@@ -80,8 +82,8 @@ fn list<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     }
 }
 
-fn has_node(names: &[String]) -> bool {
-    names.iter().any(|name| name == node_file::NAME)
+fn has_node_file(names: &[String]) -> bool {
+    names.iter().any(|name| name == node_file::NODE_FILE_NAME)
 }
 
 fn has_segment(names: &[String]) -> bool {
@@ -89,31 +91,33 @@ fn has_segment(names: &[String]) -> bool {
 }
 
 fn is_reserved_name(name: &str) -> bool {
-    names::is_of_node(name) || [LOCK, aside::MARK, aside::DAMAGED, aside::STAGING_DIR].contains(&name)
+    names::is_of_node(name)
+        || [LOCK, aside::QUARANTINE_MARKER_FILE, aside::DAMAGED, aside::QUARANTINE_STAGING_DIR]
+            .contains(&name)
 }
 
-fn is_recognized<F: Fs>(fs: &F, path: &Path) -> bool {
+fn is_own_file<F: Fs>(fs: &F, path: &Path) -> bool {
     match path.ends_with(boots::FILE_NAME) {
-        true => boots::read(fs, path).is_some(),
-        false => read_head(fs, path).is_some_and(|head| has_magic(&head)),
+        true => boots::read_boot_count(fs, path).is_some(),
+        false => read_first_bytes(fs, path).is_some_and(|head| has_magic(&head)),
     }
 }
 
 /// Whether `head` is how a file of a data directory begins.
 pub(crate) fn has_magic(head: &[u8]) -> bool {
-    MAGICS.iter().any(|magic| head.starts_with(magic.as_bytes()))
+    OWN_FILE_MAGICS.iter().any(|magic| head.starts_with(magic.as_bytes()))
 }
 
 /// Each binary file of a node has zeros among its first bytes. One that was cut short before them still begins as a magic does.
 fn is_text(head: &[u8]) -> bool {
-    let is_cut_short = MAGICS.iter().any(|magic| magic.as_bytes().starts_with(head));
+    let is_cut_short = OWN_FILE_MAGICS.iter().any(|magic| magic.as_bytes().starts_with(head));
     head.len() > 1
         && !is_cut_short
         && head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
 }
 
-fn read_head<F: Fs>(fs: &F, path: &Path) -> Option<Vec<u8>> {
+fn read_first_bytes<F: Fs>(fs: &F, path: &Path) -> Option<Vec<u8>> {
     let file = fs.open(path, false).ok()?;
-    let mut bytes = vec![0; file.len().ok()?.min(lock_file::LEN as u64 + 1) as usize];
+    let mut bytes = vec![0; file.len().ok()?.min(lock_file::LOCK_FILE_LEN as u64 + 1) as usize];
     read_exact_at(&file, &mut bytes, 0).ok().map(|()| bytes)
 }

@@ -9,7 +9,7 @@ use crate::fs::{File, Fs, read_exact_at, write_all_at};
 
 pub(crate) const NAME: &str = "FORGOT";
 /// Most bytes of the reason that are read back.
-const REASON_MAX: u64 = 1_024;
+const STALE_REASON_BYTES_MAX: u64 = 1_024;
 
 /// Writes the marker with the reason `reason`, while the directory is open. If it is lost, peers will report the rollback again.
 ///
@@ -31,13 +31,13 @@ pub fn words<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
-    let mut reason = vec![0; file.len()?.min(REASON_MAX) as usize];
+    let mut reason = vec![0; file.len()?.min(STALE_REASON_BYTES_MAX) as usize];
     read_exact_at(&file, &mut reason, 0)?;
     Ok(Some(String::from_utf8_lossy(&reason).into_owned()))
 }
 
 /// Rejects a directory that has the marker as damaged.
-pub(crate) fn check<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn refuse_if_marked_stale<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(NAME);
     match words(fs, dir).map_err(OpenError::io("read", &path))? {
         Some(reason) => Err(OpenError::damaged(&path, 0, reason)),

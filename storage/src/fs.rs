@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::kind::Kind;
+use crate::kind::PathKind;
 
 /// An open file with positioned reads and writes. Offsets are absolute; there is no cursor.
 #[expect(clippy::len_without_is_empty, reason = "a file's length is asked for, never whether it has one")]
@@ -37,7 +37,7 @@ pub trait File: Send + Sync + 'static {
     fn map(&self) -> io::Result<Bytes>;
 
     /// As [`File::map`], but read range by range. Consumes the open file, so that no additional descriptor is needed.
-    fn mapped(self) -> io::Result<Arc<dyn Mapped>>
+    fn mapped(self) -> io::Result<Arc<dyn MappedFile>>
     where
         Self: Sized,
     {
@@ -47,7 +47,7 @@ pub trait File: Send + Sync + 'static {
 
 /// A read-only view of a file that is no longer written.
 #[expect(clippy::len_without_is_empty, reason = "as for files")]
-pub trait Mapped: Send + Sync {
+pub trait MappedFile: Send + Sync {
     /// Bytes in the file.
     fn len(&self) -> usize;
 
@@ -56,7 +56,7 @@ pub trait Mapped: Send + Sync {
 }
 
 /// A file that is entirely in memory.
-impl Mapped for Bytes {
+impl MappedFile for Bytes {
     fn len(&self) -> usize {
         self.len()
     }
@@ -68,7 +68,7 @@ impl Mapped for Bytes {
 }
 
 /// Omits the content, which may be megabytes.
-impl fmt::Debug for dyn Mapped {
+impl fmt::Debug for dyn MappedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Mapped").field("len", &self.len()).finish_non_exhaustive()
     }
@@ -80,7 +80,7 @@ pub const LOCK: &str = "LOCK";
 /// What a directory is locked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Claim {
+pub enum DirectoryLockMode {
     /// For writing. Waits several seconds for a holder that may be exiting.
     Write,
     /// For inspection while there is no writer. Changes nothing, so it works on a read-only mount.
@@ -150,7 +150,7 @@ pub trait Fs: Clone + Send + Sync + 'static {
     fn lock(&self, path: &Path) -> Result<Self::Lock, LockError>;
 
     /// Locks `dir` exclusively. Where the file system allows, the lock holds even if the files in `dir` are replaced.
-    fn claim(&self, dir: &Path, _claim: Claim) -> Result<Self::Lock, LockError> {
+    fn claim(&self, dir: &Path, _claim: DirectoryLockMode) -> Result<Self::Lock, LockError> {
         self.lock(&dir.join(LOCK))
     }
 
@@ -160,7 +160,7 @@ pub trait Fs: Clone + Send + Sync + 'static {
     }
 
     /// What `path` is. `None`: there is nothing, or this file system cannot tell. Changes nothing.
-    fn identify(&self, _path: &Path) -> io::Result<Option<Kind>> {
+    fn identify(&self, _path: &Path) -> io::Result<Option<PathKind>> {
         Ok(None)
     }
 
@@ -202,6 +202,12 @@ pub fn read_exact_at(file: &(impl File + ?Sized), mut buf: &mut [u8], mut offset
     }
     Ok(())
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::DirectoryLockMode as Claim;
+#[doc(hidden)]
+pub use self::MappedFile as Mapped;
 
 #[cfg(test)]
 mod tests {

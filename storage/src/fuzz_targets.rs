@@ -9,12 +9,12 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 
 use crate::lsn::{Lsn, SegmentId};
-use crate::model::{Cut, ModelFs};
+use crate::model::{ModelFs, PowerCutEffect};
 use crate::node_file::Identity;
-use crate::record::{self, ChecksumSeed, Found};
+use crate::record::{self, ChecksumSeed, FrameReadResult};
 use crate::recover::{Recovered, open, open_keeping};
 use crate::salvage::salvage;
-use crate::segment::{self, Header};
+use crate::segment::{self, SegmentHeader};
 use crate::snapshot;
 use crate::types::{
     Batch, ClusterId, DiskId, Entry, FRAME_HEADER, HardState, Index, Membership, NodeId, Position,
@@ -30,7 +30,7 @@ pub fn record(data: &[u8]) {
     let Some((head, file)) = data.split_first_chunk::<16>() else { return };
     let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     let salt = u64::from(number(0)) | u64::from(number(4)) << 32;
-    let header = Header {
+    let header = SegmentHeader {
         disk: DiskId::default(),
         id: SegmentId(u64::from(number(8))),
         salt,
@@ -43,7 +43,7 @@ pub fn record(data: &[u8]) {
     // Few inputs have valid checksums, so test again with the checksums fixed.
     let mut sealed = file.to_vec();
     if fix_frame_checksums(&seed, &mut sealed, offset) {
-        let Found::Valid(frame) = record::read(&seed, &sealed, offset) else {
+        let FrameReadResult::Valid(frame) = record::read_frame_at(&seed, &sealed, offset) else {
             panic!("a sealed frame is not valid");
         };
         let witness = frame.durable <= header.id.at(offset);
@@ -54,10 +54,10 @@ pub fn record(data: &[u8]) {
 }
 
 fn check_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) {
-    let Found::Valid(frame) = record::read(seed, file, offset) else { return };
+    let FrameReadResult::Valid(frame) = record::read_frame_at(seed, file, offset) else { return };
     let Ok(record_read) = frame.record() else { return };
     let mut again = Vec::new();
-    record::encode(&record_read, frame.durable, seed, offset, &mut again);
+    record::encode_wal_frame(&record_read, frame.durable, seed, offset, &mut again);
     let start = offset as usize;
     assert_eq!(
         file.get(start..start + again.len()),
@@ -104,27 +104,28 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
 pub fn wal_open(data: &[u8]) -> u64 {
     let Some((&first, rest)) = data.split_first() else { return 0 };
     let (fs, damaged) = match first {
-        128.. if first % 2 == 1 => (raw_directory(rest), None),
+        128.. if first % 2 == 1 => (directory_from_fuzz_input(rest), None),
         _ => {
-            let templates = templates();
+            let templates = wal_templates();
             let template = &templates[usize::from(first) % templates.len()];
             let (fs, steps) = (template.fs.kill(), rest.as_chunks::<8>().0);
             let steps = &steps[..steps.len().min(64)];
             steps.iter().for_each(|step| apply_edit(&fs, step));
-            let forged = steps.iter().any(|[kind, ..]| FORGING.contains(&(kind % EDITS)));
+            let forged =
+                steps.iter().any(|[kind, ..]| CHECKSUM_FORGING_EDITS.contains(&(kind % EDIT_KIND_COUNT)));
             (fs, (!forged).then_some(template))
         }
     };
     let size = fs.used();
     let proven = damaged.map(|template| template.proven_durable(&fs)).unwrap_or_default();
     check_salvage(&fs, damaged);
-    let checked = verify(fs.kill(), dir(), |_| ());
+    let checked = verify(fs.kill(), fuzz_directory(), |_| ());
     let once = open_and_read(&fs);
     let again = open_and_read(&fs.kill());
     assert_eq!(once, again, "a second open finds another state");
     assert_eq!(
         once.is_ok(),
-        open_and_read(&fs.cut(Cut::LoseAll)).is_ok(),
+        open_and_read(&fs.cut(PowerCutEffect::LoseAll)).is_ok(),
         "a power cut has changed the opened state"
     );
     if let Ok((_, _, snapshot, entries)) = &once {
@@ -144,7 +145,10 @@ pub fn wal_open(data: &[u8]) -> u64 {
         (_, Err(refused)) if refused.contains(" belongs to node ") => {}
         (Err(error), Err(refused)) => {
             assert_eq!(&error.to_string(), refused, "the offline check gives another error");
-            assert!(refused.contains(&*dir().to_string_lossy()), "the error lacks the location: {refused}");
+            assert!(
+                refused.contains(&*fuzz_directory().to_string_lossy()),
+                "the error lacks the location: {refused}"
+            );
         }
         // The directory is empty or its creation was interrupted: opening creates the log.
         (Err(_), Ok(opened)) => assert_eq!(opened.1, Position::ZERO, "refused offline, opened with entries"),
@@ -154,8 +158,8 @@ pub fn wal_open(data: &[u8]) -> u64 {
 }
 
 /// Checks that entries salvaged from a damaged log equal the written ones, unless they were replaced.
-fn check_salvage(fs: &ModelFs, damaged: Option<&Template>) {
-    let Ok(mut found) = salvage(fs.kill(), dir(), KEEP) else { return };
+fn check_salvage(fs: &ModelFs, damaged: Option<&WalTemplate>) {
+    let Ok(mut found) = salvage(fs.kill(), fuzz_directory(), KEPT_ENTRY_TAG) else { return };
     let last = found.last(Index(u64::MAX));
     let mut read =
         |position: Position| found.entry(position.index).filter(|entry| entry.position == position);
@@ -181,10 +185,11 @@ type OpenedState = (HardState, Position, Option<crate::types::SnapshotId>, Vec<E
 
 fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
     let (wal, recovered, kept) =
-        open_keeping(fs.clone(), dir(), identity(), options(), KEEP).map_err(|error| error.to_string())?;
+        open_keeping(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options(), KEPT_ENTRY_TAG)
+            .map_err(|error| error.to_string())?;
     drop(wal);
     let entries = every_entry(&recovered);
-    let to_keep = entries.iter().filter(|entry| entry.payload.first() == Some(&KEEP));
+    let to_keep = entries.iter().filter(|entry| entry.payload.first() == Some(&KEPT_ENTRY_TAG));
     assert!(to_keep.eq(&kept), "kept {kept:?} of {entries:?}");
     Ok((recovered.hard_state, recovered.last, recovered.snapshot, entries))
 }
@@ -207,35 +212,35 @@ fn every_entry(recovered: &Recovered) -> Vec<Entry> {
 }
 
 /// The first payload byte of entry 9 in each template log.
-const KEEP: u8 = 9;
+const KEPT_ENTRY_TAG: u8 = 9;
 
-fn dir() -> &'static Path {
+fn fuzz_directory() -> &'static Path {
     Path::new("/data")
 }
 
-fn identity() -> Identity {
+fn fuzz_identity() -> Identity {
     Identity { cluster: ClusterId([7; 16]), node: NodeId(1) }
 }
 
-fn options() -> Options {
+fn fuzz_wal_options() -> Options {
     Options { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 }
 }
 
 /// The names that files in a directory may have.
 fn file_name_for(number: u8) -> PathBuf {
-    dir().join(match number % 12 {
+    fuzz_directory().join(match number % 12 {
         0 => "NODE".to_owned(),
         1..=6 => segment::file_name(SegmentId(u64::from(number % 12))),
         7 => snapshot::file_name(Position::new(8, 1)),
         8 => snapshot::file_name(Position::new(3, 1)),
-        9 => crate::temp_names::name(1),
+        9 => crate::temp_names::temp_file_name(1),
         10 => "LOCK".to_owned(),
         _ => "seg-1.wal".to_owned(),
     })
 }
 
 /// An empty directory and files: name number, length (2 bytes), content; and so on.
-fn raw_directory(mut data: &[u8]) -> ModelFs {
+fn directory_from_fuzz_input(mut data: &[u8]) -> ModelFs {
     let fs = ModelFs::new(1);
     while let Some(([number, low, high], rest)) = data.split_first_chunk::<3>() {
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(rest.len());
@@ -247,8 +252,8 @@ fn raw_directory(mut data: &[u8]) -> ModelFs {
 }
 
 /// Kinds of edits, and those that fix the checksums, which may produce a different valid log.
-const EDITS: u8 = 10;
-const FORGING: [u8; 2] = [8, 9];
+const EDIT_KIND_COUNT: u8 = 10;
+const CHECKSUM_FORGING_EDITS: [u8; 2] = [8, 9];
 
 /// One edit: what (1 byte), name number (1), value (2), offset (4).
 fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
@@ -257,53 +262,62 @@ fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
     let offset = u32::from_le_bytes(at) as usize;
     let Some(bytes) = fs.peek(&path) else { return };
     let offset = offset % (bytes.len() + 1);
-    match kind % EDITS {
+    match kind % EDIT_KIND_COUNT {
         0 => drop(fs.flip(&path, offset, low)),
-        1 => change(fs, &path, |bytes| put(bytes, offset, &[low])),
-        2 => change(fs, &path, |bytes| put(bytes, offset, &value.to_le_bytes())),
-        3 => change(fs, &path, |bytes| bytes.truncate(offset)),
-        4 => change(fs, &path, |bytes| bytes.resize(bytes.len() + usize::from(value), 0)),
+        1 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &[low])),
+        2 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &value.to_le_bytes())),
+        3 => edit_file(fs, &path, |bytes| bytes.truncate(offset)),
+        4 => edit_file(fs, &path, |bytes| bytes.resize(bytes.len() + usize::from(value), 0)),
         5 => fs.delete(&path),
         6 => fs.put(&file_name_for(low), bytes),
-        7 => change(fs, &path, |bytes| put(bytes, offset, &vec![0; usize::from(value)])),
-        8 => change(fs, &path, |bytes| fix_checksums_in_segment(bytes, offset as u64 / 8 * 8)),
-        _ => change(fs, &path, |bytes| {
+        7 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &vec![0; usize::from(value)])),
+        8 => edit_file(fs, &path, |bytes| fix_checksums_in_segment(bytes, offset as u64 / 8 * 8)),
+        _ => edit_file(fs, &path, |bytes| {
             let crc = bytes.get(..60).map(crc32fast::hash).unwrap_or_default();
-            put(bytes, 60, &crc.to_le_bytes());
+            overwrite_bytes(bytes, 60, &crc.to_le_bytes());
         }),
     }
 }
 
-fn change(fs: &ModelFs, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+fn edit_file(fs: &ModelFs, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     fs.damage(path, |bytes| {
         change(bytes);
         true
     });
 }
 
-fn put(bytes: &mut [u8], offset: usize, new: &[u8]) {
+fn overwrite_bytes(bytes: &mut [u8], offset: usize, new: &[u8]) {
     let there = bytes.get_mut(offset..).unwrap_or_default();
     let length = there.len().min(new.len());
     there[..length].copy_from_slice(&new[..length]);
 }
 
 fn fix_checksums_in_segment(bytes: &mut [u8], offset: u64) {
-    if let Ok(header) = Header::decode(bytes.get(..segment::HEADER_LEN as usize).unwrap_or_default()) {
+    if let Ok(header) =
+        SegmentHeader::decode(bytes.get(..segment::SEGMENT_HEADER_LEN as usize).unwrap_or_default())
+    {
         fix_frame_checksums(&ChecksumSeed::new(&header), bytes, offset);
     }
 }
 
 /// The template logs: just created, a few entries, several segments with a snapshot, one that was killed, one that ends in a
 /// recycled segment and has a recycled spare, and one of spans.
-fn templates() -> &'static [Template] {
-    static TEMPLATES: OnceLock<Vec<Template>> = OnceLock::new();
-    let made =
-        |fs: Option<ModelFs>| Template::of(fs.unwrap_or_else(|| panic!("a template log cannot be written")));
-    TEMPLATES.get_or_init(|| (0..4).map(template).chain([recycled(), spans()]).map(made).collect())
+fn wal_templates() -> &'static [WalTemplate] {
+    static TEMPLATES: OnceLock<Vec<WalTemplate>> = OnceLock::new();
+    let made = |fs: Option<ModelFs>| {
+        WalTemplate::of(fs.unwrap_or_else(|| panic!("a template log cannot be written")))
+    };
+    TEMPLATES.get_or_init(|| {
+        (0..4)
+            .map(build_wal_template)
+            .chain([wal_with_recycled_segments(), wal_with_multi_write_entries()])
+            .map(made)
+            .collect()
+    })
 }
 
 /// A log, its entries, and the locations of its frames.
-struct Template {
+struct WalTemplate {
     fs: ModelFs,
     entries: Vec<Entry>,
     frames: Vec<LocatedFrame>,
@@ -318,7 +332,7 @@ struct LocatedFrame {
     durable: Lsn,
 }
 
-impl Template {
+impl WalTemplate {
     fn of(fs: ModelFs) -> Self {
         let mut frames = Vec::new();
         let show = |line| {
@@ -327,7 +341,7 @@ impl Template {
                 frames.push(LocatedFrame { at, bytes, position, durable });
             }
         };
-        assert!(dump(fs.kill(), dir(), show).is_ok(), "a template log is intact");
+        assert!(dump(fs.kill(), fuzz_directory(), show).is_ok(), "a template log is intact");
         let entries = open_and_read(&fs.kill()).map_or_else(|error| panic!("{error}"), |opened| opened.3);
         Self { fs, entries, frames }
     }
@@ -347,14 +361,14 @@ impl Template {
 }
 
 fn bytes_at(fs: &ModelFs, at: Lsn, length: u64) -> Option<Vec<u8>> {
-    let bytes = fs.peek(&dir().join(segment::file_name(at.segment_id())))?;
+    let bytes = fs.peek(&fuzz_directory().join(segment::file_name(at.segment_id())))?;
     let start = at.offset() as usize;
     bytes.get(start..start + length as usize).map(<[u8]>::to_vec)
 }
 
-fn template(number: u64) -> Option<ModelFs> {
+fn build_wal_template(number: u64) -> Option<ModelFs> {
     let fs = ModelFs::new(number);
-    let (mut wal, _) = open(fs.clone(), dir(), identity(), options()).ok()?;
+    let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
     let entries = [0, 3, 20, 9][number as usize % 4];
     for index in 1..=entries {
         append(&mut wal, index)?;
@@ -370,14 +384,19 @@ fn template(number: u64) -> Option<ModelFs> {
     }
     wal.idle().ok()?;
     drop(wal);
-    Some(fs.cut(Cut::LoseAll))
+    Some(fs.cut(PowerCutEffect::LoseAll))
 }
 
 /// The segments have a second page of frames, which keeps its old bytes.
-fn recycled() -> Option<ModelFs> {
+fn wal_with_recycled_segments() -> Option<ModelFs> {
     let fs = ModelFs::new(4);
-    let (mut wal, _) =
-        open(fs.clone(), dir(), identity(), Options { segment_bytes: 12288, ..options() }).ok()?;
+    let (mut wal, _) = open(
+        fs.clone(),
+        fuzz_directory(),
+        fuzz_identity(),
+        Options { segment_bytes: 12288, ..fuzz_wal_options() },
+    )
+    .ok()?;
     wal.recycle_segments(u64::MAX);
     for index in 1..=56 {
         append(&mut wal, index)?;
@@ -389,9 +408,9 @@ fn recycled() -> Option<ModelFs> {
     Some(fs.kill())
 }
 
-fn spans() -> Option<ModelFs> {
+fn wal_with_multi_write_entries() -> Option<ModelFs> {
     let fs = ModelFs::new(5);
-    let (mut wal, _) = open(fs.clone(), dir(), identity(), options()).ok()?;
+    let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
     wal.allow_spans(|payload| if payload.first() > Some(&1) { 3 } else { 1 });
     for index in (1..=58).step_by(3) {
         append(&mut wal, index)?;
@@ -423,8 +442,9 @@ fn sync(wal: &mut Wal<ModelFs>) -> Option<()> {
 fn mark_snapshot(fs: &ModelFs, wal: &mut Wal<ModelFs>, index: u64, roster: &[u8]) -> Option<()> {
     let membership = Membership { voters: [NodeId(1)].into() };
     let header =
-        snapshot::Header { position: Position::new(index, 1), cluster: identity().cluster, membership };
-    let mut writer = snapshot::Writer::with_roster(fs.clone(), dir(), header, roster).ok()?;
+        snapshot::Header { position: Position::new(index, 1), cluster: fuzz_identity().cluster, membership };
+    let mut writer =
+        snapshot::SnapshotFileWriter::with_roster(fs.clone(), fuzz_directory(), header, roster).ok()?;
     writer.write(b"content").ok()?;
     let mark = SnapshotMark { snapshot: writer.publish().ok()?, reset: false };
     wal.push(50 + index, Batch { snapshot: Some(mark), ..Batch::default() }).ok()?;

@@ -12,7 +12,7 @@ use crate::snapshot::{self, TrailerLocation};
 /// What a path leads to, or what some bytes are. Displays as the words that follow "it is".
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Kind {
+pub enum PathKind {
     /// A directory that has a log, a part of one, or its lock.
     DataDirectory,
     /// A directory without a log, whose subdirectories of these names have one.
@@ -62,57 +62,57 @@ pub enum Kind {
 }
 
 /// Bytes of a file's end in which a backup's trailer is looked for, and of its start in which its magic is.
-const END_SEARCH_BYTES: usize = 4096;
+const TRAILER_SEARCH_BYTES: usize = 4096;
 /// Bytes of a file's end in which an intact trailer is looked for: a tape or `dd conv=sync` pads a backup to a whole block.
-const PADDING_MAX: usize = 4 << 20;
+const TRAILING_PADDING_BYTES_MAX: usize = 4 << 20;
 /// The shortest first line that is taken for base64, and not for a word.
 const BASE64_LINE_MIN: usize = 60;
 
 /// The first bytes of each kind of file.
-const MAGICS: &[(&[u8], Kind)] = &[
-    (b"RAFTSNP", Kind::Backup),
-    (b"RAFTTBL", Kind::Table),
-    (b"\xff\xfeR\0A\0F\0T\0S\0N\0P\0", Kind::AlteredBackup),
-    (b"\x1f\x8b", Kind::Gzip),
-    (b"\x28\xb5\x2f\xfd", Kind::Compressed("zstd")),
-    (b"\x50\x2a\x4d\x18", Kind::Compressed("zstd")),
-    (b"\xfd7zXZ\0", Kind::Compressed("xz")),
-    (b"\x04\x22\x4d\x18", Kind::Compressed("lz4")),
-    (b"PK\x03\x04", Kind::Archive("zip")),
-    (b"7z\xbc\xaf\x27\x1c", Kind::Archive("7z")),
-    (b"age-encryption.org/", Kind::Encrypted("age")),
-    (b"-----BEGIN AGE ", Kind::Encrypted("age")),
-    (b"-----BEGIN PGP MESSAGE", Kind::Encrypted("gpg")),
-    (b"Salted__", Kind::Encrypted("openssl")),
-    (b"U2FsdGVkX1", Kind::Encrypted("openssl")),
-    (b"-----BEGIN ", Kind::Foreign("a certificate or a key")),
-    (b"REDIS00", Kind::Foreign("a Redis dump")),
-    (b"SQLite format 3\0", Kind::Foreign("an SQLite database")),
-    (b"{\"key\":", Kind::Export),
-    (b"{\"key_base64\":", Kind::Export),
-    (b"{\"for_ms\":", Kind::Export),
-    (b"{\"index\":", Kind::Export),
-    (b"{\"pairs\":", Kind::Export),
+const FILE_KIND_MAGICS: &[(&[u8], PathKind)] = &[
+    (b"RAFTSNP", PathKind::Backup),
+    (b"RAFTTBL", PathKind::Table),
+    (b"\xff\xfeR\0A\0F\0T\0S\0N\0P\0", PathKind::AlteredBackup),
+    (b"\x1f\x8b", PathKind::Gzip),
+    (b"\x28\xb5\x2f\xfd", PathKind::Compressed("zstd")),
+    (b"\x50\x2a\x4d\x18", PathKind::Compressed("zstd")),
+    (b"\xfd7zXZ\0", PathKind::Compressed("xz")),
+    (b"\x04\x22\x4d\x18", PathKind::Compressed("lz4")),
+    (b"PK\x03\x04", PathKind::Archive("zip")),
+    (b"7z\xbc\xaf\x27\x1c", PathKind::Archive("7z")),
+    (b"age-encryption.org/", PathKind::Encrypted("age")),
+    (b"-----BEGIN AGE ", PathKind::Encrypted("age")),
+    (b"-----BEGIN PGP MESSAGE", PathKind::Encrypted("gpg")),
+    (b"Salted__", PathKind::Encrypted("openssl")),
+    (b"U2FsdGVkX1", PathKind::Encrypted("openssl")),
+    (b"-----BEGIN ", PathKind::Foreign("a certificate or a key")),
+    (b"REDIS00", PathKind::Foreign("a Redis dump")),
+    (b"SQLite format 3\0", PathKind::Foreign("an SQLite database")),
+    (b"{\"key\":", PathKind::Export),
+    (b"{\"key_base64\":", PathKind::Export),
+    (b"{\"for_ms\":", PathKind::Export),
+    (b"{\"index\":", PathKind::Export),
+    (b"{\"pairs\":", PathKind::Export),
 ];
 
-impl Kind {
+impl PathKind {
     /// Bytes of a file's start that [`of_head`](Self::of_head) should be given.
     pub const HEAD: usize = 64 * 1024;
 
     /// The kind of the file or stream that begins with `head`.
     ///
     /// ```
-    /// use raftmap_storage::Kind;
+    /// use raftmap_storage::PathKind;
     ///
-    /// assert_eq!(Kind::of_head(b"age-encryption.org/v1\n").to_string(), "encrypted with age");
+    /// assert_eq!(PathKind::of_head(b"age-encryption.org/v1\n").to_string(), "encrypted with age");
     /// ```
     pub fn of_head(head: &[u8]) -> Self {
         let has_at = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
         // An archive begins with the name of its first file, which may be anything.
-        if (has_at(257, b"ustar\0") || has_at(257, b"ustar  \0")) && !has_at(0, &snapshot::MAGIC) {
+        if (has_at(257, b"ustar\0") || has_at(257, b"ustar  \0")) && !has_at(0, &snapshot::SNAPSHOT_MAGIC) {
             return Self::Archive("tar");
         }
-        if let Some((_, kind)) = MAGICS.iter().find(|(magic, _)| head.starts_with(magic)) {
+        if let Some((_, kind)) = FILE_KIND_MAGICS.iter().find(|(magic, _)| head.starts_with(magic)) {
             return kind.clone();
         }
         match head {
@@ -126,7 +126,11 @@ impl Kind {
             _ if has_at(16, b"\xed\xda\x0c\xed") => Self::EtcdSnapshot,
             _ if crate::foreign::has_magic(head) && !is_text(head) => Self::PartOfDirectory,
             // A login banner or a warning went into the same pipe.
-            _ if head.windows(8).take(END_SEARCH_BYTES).any(|bytes| bytes == snapshot::MAGIC) => {
+            _ if head
+                .windows(8)
+                .take(TRAILER_SEARCH_BYTES)
+                .any(|bytes| bytes == snapshot::SNAPSHOT_MAGIC) =>
+            {
                 Self::AlteredBackup
             }
             _ if is_base64(head) => Self::Base64,
@@ -148,14 +152,14 @@ impl Kind {
             let at = length - tail.len() as u64;
             read_exact_at(file, &mut tail, at).map(|()| tail).unwrap_or_default()
         };
-        let ending = match TrailerLocation::of(&tail(END_SEARCH_BYTES), length) {
-            TrailerLocation::Absent if head.starts_with(&snapshot::MAGIC) => {
-                TrailerLocation::before_padding(&tail(PADDING_MAX), length)
+        let ending = match TrailerLocation::of(&tail(TRAILER_SEARCH_BYTES), length) {
+            TrailerLocation::Absent if head.starts_with(&snapshot::SNAPSHOT_MAGIC) => {
+                TrailerLocation::before_padding(&tail(TRAILING_PADDING_BYTES_MAX), length)
             }
             ending => ending,
         };
         Ok(match (Self::of_head(&head), ending) {
-            (Self::Backup, _) if snapshot::is_later(&head) => Self::Backup,
+            (Self::Backup, _) if snapshot::is_snapshot_of_later_format(&head) => Self::Backup,
             (Self::Backup | Self::Text | Self::Unknown, TrailerLocation::Moved) => Self::AlteredBackup,
             (_, TrailerLocation::InPlace) => Self::Backup,
             (kind, TrailerLocation::Moved | TrailerLocation::Absent) => kind,
@@ -164,7 +168,7 @@ impl Kind {
 
     /// Whether this is a directory of any kind.
     pub fn is_directory(&self) -> bool {
-        use Kind::{Certificates, DataDirectories, DataDirectory, Directory, EtcdDirectory};
+        use PathKind::{Certificates, DataDirectories, DataDirectory, Directory, EtcdDirectory};
         matches!(self, DataDirectory | DataDirectories(_) | Certificates | EtcdDirectory | Directory)
     }
 
@@ -201,7 +205,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for PathKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::DataDirectory => "a data directory",
@@ -236,10 +240,10 @@ impl fmt::Display for Kind {
 }
 
 /// Names what `dir` is, if it is known to be something else than a data directory.
-pub(crate) fn expect_log(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn require_log_directory(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
     match fs.identify(dir) {
         // The calls that follow report an error more precisely.
-        Ok(Some(Kind::DataDirectory | Kind::Directory) | None) | Err(_) => Ok(()),
+        Ok(Some(PathKind::DataDirectory | PathKind::Directory) | None) | Err(_) => Ok(()),
         Ok(Some(kind)) => Err(kind.refusal("read a log from", dir)),
     }
 }
@@ -264,7 +268,7 @@ mod tests {
     #[test]
     fn the_kind_of_a_file_is_detected_from_its_first_bytes() {
         let check =
-            |head: &[u8], text: &str| assert!(Kind::of_head(head).to_string().contains(text), "{text}");
+            |head: &[u8], text: &str| assert!(PathKind::of_head(head).to_string().contains(text), "{text}");
         let at = |offset: usize, magic: &[u8]| [&vec![0; offset], magic].concat();
         check(b"\x28\xb5\x2f\xfd\x04", "zstd");
         check(b"\xfd7zXZ\0\0", "xz");
@@ -292,25 +296,25 @@ mod tests {
         fs.create_dir_all(dir).unwrap();
         let header =
             snapshot::Header { position, cluster: ClusterId([1; 16]), membership: Membership::default() };
-        let mut writer = snapshot::Writer::create(fs.clone(), dir, header).unwrap();
+        let mut writer = snapshot::SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
         writer.write(b"two\nlines\n").unwrap();
         writer.publish().unwrap();
         let sound = fs.peek(&dir.join(snapshot::file_name(position))).unwrap();
         let kind = |bytes: Vec<u8>| {
             fs.put(&dir.join("file"), bytes);
-            Kind::of_file(&fs.open(&dir.join("file"), false).unwrap()).unwrap()
+            PathKind::of_file(&fs.open(&dir.join("file"), false).unwrap()).unwrap()
         };
         for at in 0..sound.len() {
             let mut flipped = sound.clone();
             flipped[at] ^= 4;
-            assert_eq!(kind(flipped), Kind::Backup, "flipped at {at}");
-            assert_eq!(kind(sound[..at.max(8)].into()), Kind::Backup, "cut at {at}");
+            assert_eq!(kind(flipped), PathKind::Backup, "flipped at {at}");
+            assert_eq!(kind(sound[..at.max(8)].into()), PathKind::Backup, "cut at {at}");
         }
         let inserted = [&sound[..75], b"\r", &sound[75..]].concat();
         for altered in
             [inserted, sound.repeat(2), [&sound[..], b"done\n"].concat(), [&sound[..], &[0; 10_240]].concat()]
         {
-            assert_eq!(kind(altered), Kind::AlteredBackup);
+            assert_eq!(kind(altered), PathKind::AlteredBackup);
         }
     }
 }

@@ -73,12 +73,18 @@ mod wal;
 pub use aside::{DAMAGED, clear_aside, set_aside};
 pub use error::{ADVICE, Damage, OpenError, ReadError, StoreError};
 pub use foreign::{foreign_file, has_log};
-pub use kind::Kind;
+pub use kind::PathKind;
+#[doc(hidden)]
+pub use kind::PathKind as Kind;
 pub use lsn::Lsn;
 pub use node_file::{Format, Identity, disk_of, identity_of};
 pub use options::{Options, segment_bytes};
 pub use recover::{Recovered, open, open_keeping};
-pub use salvage::{Piece, Salvaged, salvage};
+#[doc(hidden)]
+pub use salvage::ContiguousLogRun as Piece;
+#[doc(hidden)]
+pub use salvage::SalvagedLog as Salvaged;
+pub use salvage::{ContiguousLogRun, SalvagedLog, salvage};
 pub use sealed::{SealedSegment, find};
 pub use verify::{DumpLine, Finding, Part, Summary, TableFinding, dump, in_use, verify, verify_with_tables};
 pub use wal::{Chore, ChoreDone, Counters, DirGuard, Reclaim, Reclaimed, Stats, Synced, Wal};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// A segment's number: from 1, in write order, below [`crate::segment::ID_END`].
+/// A segment's number: from 1, in write order, below [`crate::segment::SEGMENT_ID_LIMIT`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentId(pub(crate) u64);
 

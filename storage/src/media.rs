@@ -9,9 +9,9 @@ use crate::fs::{File, read_exact_at};
 
 /// A bad sector, and a failed check of a file system or an integrity layer.
 #[cfg(target_os = "linux")]
-const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::UCLEAN];
+const MEDIA_ERRNOS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::UCLEAN];
 #[cfg(not(target_os = "linux"))]
-const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
+const MEDIA_ERRNOS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
 
 /// Why a read failed.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(crate) enum ReadFailure {
 impl From<io::Error> for ReadFailure {
     fn from(error: io::Error) -> Self {
         let is_lost = match Errno::from_io_error(&error) {
-            Some(errno) => LOST.contains(&errno),
+            Some(errno) => MEDIA_ERRNOS.contains(&errno),
             // The file was cut short, or is not the operating system's.
             None => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::Other),
         };
@@ -34,7 +34,11 @@ impl From<io::Error> for ReadFailure {
 }
 
 /// Fills `buf` from `offset`. Bytes count as lost only if a second read fails too: a path to the disk may be down for a moment.
-pub(crate) fn read(file: &(impl File + ?Sized), buf: &mut [u8], offset: u64) -> Result<(), ReadFailure> {
+pub(crate) fn read_detecting_media_errors(
+    file: &(impl File + ?Sized),
+    buf: &mut [u8],
+    offset: u64,
+) -> Result<(), ReadFailure> {
     match read_exact_at(file, buf, offset).map_err(ReadFailure::from) {
         Err(ReadFailure::Media(first)) => {
             Err(read_exact_at(file, buf, offset)

@@ -22,7 +22,7 @@ pub const SCRUB: &str = "SCRUB";
 
 pub(crate) const ALL: [&str; 8] = [CLOCK, CLUSTER, COMMIT, FENCED, LEASES, LINEAGE, PEERS, SCRUB];
 /// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
-pub(crate) const OF_LOG: [&str; 3] = [node_file::NAME, boots::FILE_NAME, forgot::NAME];
+pub(crate) const OF_LOG: [&str; 3] = [node_file::NODE_FILE_NAME, boots::FILE_NAME, forgot::NAME];
 
 /// Whether `name` is that of a file of the log, or of one that a node keeps beside it.
 pub fn is_of_node(name: &str) -> bool {

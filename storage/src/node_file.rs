@@ -15,16 +15,16 @@
 use std::io;
 use std::path::Path;
 
-use crate::error::{OpenError, lacks_descriptors};
+use crate::error::{OpenError, is_out_of_file_descriptors};
 use crate::fs::{File, Fs, read_exact_at, write_all_at};
 use crate::segment::IoFailure;
 use crate::types::{ClusterId, DiskId, NodeId};
 
-pub(crate) const NAME: &str = "NODE";
-const LEN: usize = 64;
-const MAGIC: [u8; 8] = *b"RAFTNODE";
-const FIRST: u32 = Format::First as u32;
-const LATEST: u32 = Format::Fourth as u32;
+pub(crate) const NODE_FILE_NAME: &str = "NODE";
+const NODE_FILE_LEN: usize = 64;
+const NODE_FILE_MAGIC: [u8; 8] = *b"RAFTNODE";
+const FIRST_FORMAT_VERSION: u32 = Format::First as u32;
+const LATEST_FORMAT_VERSION: u32 = Format::Fourth as u32;
 
 /// The format versions of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +59,7 @@ pub(crate) struct NodeFile {
 impl NodeFile {
     /// A NODE file of format version 1.
     pub(crate) fn new(disk: DiskId, identity: Identity) -> Self {
-        Self { version: FIRST, disk, identity }
+        Self { version: FIRST_FORMAT_VERSION, disk, identity }
     }
 
     /// Whether the directory may hold what `format` has introduced.
@@ -67,9 +67,9 @@ impl NodeFile {
         self.version >= format as u32
     }
 
-    fn encode(&self) -> [u8; LEN] {
-        let mut bytes = [0; LEN];
-        bytes[0..8].copy_from_slice(&MAGIC);
+    fn encode(&self) -> [u8; NODE_FILE_LEN] {
+        let mut bytes = [0; NODE_FILE_LEN];
+        bytes[0..8].copy_from_slice(&NODE_FILE_MAGIC);
         bytes[8..12].copy_from_slice(&self.version.to_le_bytes());
         bytes[16..32].copy_from_slice(&self.disk.0);
         bytes[32..48].copy_from_slice(&self.identity.cluster.0);
@@ -79,20 +79,24 @@ impl NodeFile {
         bytes
     }
 
-    fn decode(bytes: &[u8; LEN], path: &Path) -> Result<Self, OpenError> {
+    fn decode(bytes: &[u8; NODE_FILE_LEN], path: &Path) -> Result<Self, OpenError> {
         let mut crc = [0; 4];
         crc.copy_from_slice(&bytes[60..64]);
         if crc32fast::hash(&bytes[..60]) != u32::from_le_bytes(crc) {
             return Err(OpenError::damaged(path, 0, "the file does not match its checksum"));
         }
-        if bytes[0..8] != MAGIC {
+        if bytes[0..8] != NODE_FILE_MAGIC {
             return Err(OpenError::damaged(path, 0, "wrong magic"));
         }
         let mut version = [0; 4];
         version.copy_from_slice(&bytes[8..12]);
         let version = u32::from_le_bytes(version);
-        if !(FIRST..=LATEST).contains(&version) {
-            return Err(OpenError::Version { path: path.to_owned(), found: version, supported: LATEST });
+        if !(FIRST_FORMAT_VERSION..=LATEST_FORMAT_VERSION).contains(&version) {
+            return Err(OpenError::Version {
+                path: path.to_owned(),
+                found: version,
+                supported: LATEST_FORMAT_VERSION,
+            });
         }
         let (mut disk, mut cluster, mut node) = (DiskId::default(), ClusterId::default(), [0; 8]);
         disk.0.copy_from_slice(&bytes[16..32]);
@@ -103,8 +107,8 @@ impl NodeFile {
 }
 
 /// Publishes the file: sync, rename, directory sync.
-pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Result<(), IoFailure> {
-    let path = dir.join(NAME);
+pub(crate) fn write_node_file<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Result<(), IoFailure> {
+    let path = dir.join(NODE_FILE_NAME);
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
     write_all_at(&temp, &node.encode(), 0).map_err(IoFailure::without_effect("write", &path))?;
     temp.sync_data().map_err(IoFailure::without_effect("sync", &path))?;
@@ -114,14 +118,19 @@ pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Result<(), Io
 
 /// Upgrades NODE to at least `format`, so that earlier readers refuse the directory. If there is no space or no file descriptor
 /// for that, the next segment or open does it.
-pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId, format: Format) -> Result<(), IoFailure> {
+pub(crate) fn raise_directory_format<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    disk: DiskId,
+    format: Format,
+) -> Result<(), IoFailure> {
     let version = format as u32;
     let raised = read_if_same_disk(fs, dir, disk).and_then(|node| match node.version < version {
-        true => write(fs, dir, &NodeFile { version, ..node }),
+        true => write_node_file(fs, dir, &NodeFile { version, ..node }),
         false => Ok(()),
     });
     match raised {
-        Err(failed) if failed.lacks_space() || lacks_descriptors(&failed.source) => {
+        Err(failed) if failed.lacks_space() || is_out_of_file_descriptors(&failed.source) => {
             tracing::warn!(dir = %dir.display(), error = %failed.source, "cannot upgrade NODE to format version {version} yet, so older releases are not kept out");
             Ok(())
         }
@@ -131,7 +140,7 @@ pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId, format: Format) -> 
 
 /// The disk id that the directory got when it was created, if it can be read.
 pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
-    read(fs, dir).ok().map(|node| node.disk)
+    read_node_file(fs, dir).ok().map(|node| node.disk)
 }
 
 /// The cluster and the node that the directory belongs to. Takes no lock.
@@ -139,24 +148,29 @@ pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
 /// # Errors
 /// NODE is missing, damaged or of a later format.
 pub fn identity_of<F: Fs>(fs: &F, dir: &Path) -> Result<Identity, OpenError> {
-    read(fs, dir).map(|node| node.identity)
+    read_node_file(fs, dir).map(|node| node.identity)
 }
 
 /// Reads NODE, which must exist.
-pub(crate) fn read<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
-    let path = dir.join(NAME);
+pub(crate) fn read_node_file<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
+    let path = dir.join(NODE_FILE_NAME);
     let file = fs.open(&path, false).map_err(OpenError::io("open", &path))?;
     let len = file.len().map_err(OpenError::io("read", &path))?;
-    let wrong_length =
-        || OpenError::damaged(&path, len.min(LEN as u64), format!("{len} bytes instead of {LEN}"));
-    if len < LEN as u64 {
+    let wrong_length = || {
+        OpenError::damaged(
+            &path,
+            len.min(NODE_FILE_LEN as u64),
+            format!("{len} bytes instead of {NODE_FILE_LEN}"),
+        )
+    };
+    if len < NODE_FILE_LEN as u64 {
         return Err(wrong_length());
     }
-    let mut bytes = [0; LEN];
+    let mut bytes = [0; NODE_FILE_LEN];
     read_exact_at(&file, &mut bytes, 0).map_err(OpenError::io("read", &path))?;
     match NodeFile::decode(&bytes, &path) {
         // A later format may be longer.
-        Ok(_) | Err(OpenError::Damaged(_)) if len > LEN as u64 => Err(wrong_length()),
+        Ok(_) | Err(OpenError::Damaged(_)) if len > NODE_FILE_LEN as u64 => Err(wrong_length()),
         decoded => decoded,
     }
 }
@@ -165,7 +179,7 @@ pub(crate) fn read<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
 /// and created another at its path, whose files must not be replaced or unlinked.
 pub(crate) fn read_if_same_disk<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<NodeFile, IoFailure> {
     let failed = IoFailure::without_effect("verify the identity of", dir);
-    match read(fs, dir) {
+    match read_node_file(fs, dir) {
         Ok(node) if node.disk == disk => Ok(node),
         Ok(_) => Err(failed(io::Error::other("another directory was put in its place while in use"))),
         Err(OpenError::Io { op, path, source }) => Err(IoFailure::without_effect(op, &path)(source)),
@@ -189,7 +203,7 @@ mod tests {
              c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1070000000000000000000000e9927c2a"
         );
         assert_eq!(NodeFile::decode(&bytes, Path::new("NODE")).unwrap(), node);
-        for bit in 0..LEN * 8 {
+        for bit in 0..NODE_FILE_LEN * 8 {
             let mut bad = bytes;
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(NodeFile::decode(&bad, Path::new("NODE")).is_err(), "bit {bit}");

@@ -23,14 +23,14 @@ use base::{BaseDir, TempName};
 use bytes::Bytes;
 pub use dir::{DirFile, OsDir, anchored};
 #[doc(hidden)]
-pub use identify::{STDIN, open_stream, unnamed_file};
+pub use identify::{STDIN_PATH, open_stream, unnamed_file};
 pub use lock::{OsLock, lock_holder, stays_open_here};
 #[doc(hidden)]
-pub use owner::{Owner, check_writable};
+pub use owner::{DirectoryOwner, check_writable};
 use rustix::process::{Resource, getrlimit};
 
-use crate::fs::{Claim, File, Fs, LockError, Mapped};
-use crate::kind::Kind;
+use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
+use crate::kind::PathKind;
 
 /// The host's file system. Each call resolves its path anew; [`OsDir`] holds on to a directory.
 #[derive(Clone, Copy, Debug, Default)]
@@ -62,7 +62,7 @@ impl File for OsFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        sync::data(&self.0)
+        sync::sync_file_data(&self.0)
     }
 
     #[cfg(target_os = "linux")]
@@ -74,12 +74,12 @@ impl File for OsFile {
     }
 
     fn map(&self) -> io::Result<Bytes> {
-        let mapped = map::map(self.0.try_clone()?)?;
+        let mapped = map::map_file(self.0.try_clone()?)?;
         mapped.read(0, mapped.len())
     }
 
-    fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
-        map::map(self.0)
+    fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
+        map::map_file(self.0)
     }
 }
 
@@ -105,8 +105,8 @@ impl File for OsTemp {
     }
 
     /// The name goes with the temporary file, and the bytes stay with the map.
-    fn mapped(self) -> io::Result<std::sync::Arc<dyn crate::fs::Mapped>> {
-        map::map(self.file.0.try_clone()?)
+    fn mapped(self) -> io::Result<std::sync::Arc<dyn crate::fs::MappedFile>> {
+        map::map_file(self.file.0.try_clone()?)
     }
 }
 
@@ -168,19 +168,19 @@ impl Fs for OsFs {
     }
 
     fn lock(&self, path: &Path) -> Result<OsLock, LockError> {
-        lock::file(path)
+        lock::lock_file_at(path)
     }
 
-    fn claim(&self, dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
-        lock::directory(&BaseDir::CURRENT, dir, dir, lock::LockRequest::new(claim, None))
+    fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<OsLock, LockError> {
+        lock::lock_directory(&BaseDir::CURRENT, dir, dir, lock::LockRequest::new(claim, None))
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
-        mounts::fleeting(&BaseDir::CURRENT.open_dir(dir).ok()?)
+        mounts::volatile_storage_reason(&BaseDir::CURRENT.open_dir(dir).ok()?)
     }
 
-    fn identify(&self, path: &Path) -> io::Result<Option<Kind>> {
-        identify::path(path)
+    fn identify(&self, path: &Path) -> io::Result<Option<PathKind>> {
+        identify::identify_path(path)
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {

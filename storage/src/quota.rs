@@ -11,17 +11,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::aside::DAMAGED;
-use crate::fs::{Claim, File, Fs, LockError, Mapped};
-use crate::kind::Kind;
+use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
+use crate::kind::PathKind;
 
 /// A file system that limits the size of each directory.
 #[derive(Clone, Copy, Debug)]
-pub struct Quota<F> {
+pub struct QuotaFs<F> {
     inner: F,
     bytes: u64,
 }
 
-impl<F: Fs> Quota<F> {
+impl<F: Fs> QuotaFs<F> {
     /// Limits the sum of the file lengths in each directory to `bytes`.
     pub fn new(inner: F, bytes: u64) -> Self {
         Self { inner, bytes }
@@ -50,21 +50,21 @@ impl<F: Fs> Quota<F> {
         Ok(taken)
     }
 
-    fn limit_file<T>(&self, file: T, path: &Path) -> Bounded<T, F> {
+    fn limit_file<T>(&self, file: T, path: &Path) -> QuotaFile<T, F> {
         let dir = path.parent().unwrap_or(Path::new(".")).to_owned();
-        Bounded { file, fs: self.clone(), dir }
+        QuotaFile { file, fs: self.clone(), dir }
     }
 }
 
 /// A file whose growth is limited by its directory's quota.
 #[derive(Debug)]
-pub struct Bounded<T, F> {
+pub struct QuotaFile<T, F> {
     file: T,
-    fs: Quota<F>,
+    fs: QuotaFs<F>,
     dir: PathBuf,
 }
 
-impl<T: File, F: Fs> File for Bounded<T, F> {
+impl<T: File, F: Fs> File for QuotaFile<T, F> {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
@@ -98,14 +98,14 @@ impl<T: File, F: Fs> File for Bounded<T, F> {
         self.file.map()
     }
 
-    fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
+    fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
         self.file.mapped()
     }
 }
 
-impl<F: Fs> Fs for Quota<F> {
-    type File = Bounded<F::File, F>;
-    type Temp = Bounded<F::Temp, F>;
+impl<F: Fs> Fs for QuotaFs<F> {
+    type File = QuotaFile<F::File, F>;
+    type Temp = QuotaFile<F::Temp, F>;
     type Lock = F::Lock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -121,7 +121,7 @@ impl<F: Fs> Fs for Quota<F> {
     }
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
-        Ok(Bounded { file: self.inner.temp(dir)?, fs: self.clone(), dir: dir.to_owned() })
+        Ok(QuotaFile { file: self.inner.temp(dir)?, fs: self.clone(), dir: dir.to_owned() })
     }
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
@@ -152,7 +152,7 @@ impl<F: Fs> Fs for Quota<F> {
         self.inner.lock(path)
     }
 
-    fn claim(&self, dir: &Path, claim: Claim) -> Result<Self::Lock, LockError> {
+    fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<Self::Lock, LockError> {
         self.inner.claim(dir, claim)
     }
 
@@ -160,7 +160,7 @@ impl<F: Fs> Fs for Quota<F> {
         self.inner.fleeting(dir)
     }
 
-    fn identify(&self, path: &Path) -> io::Result<Option<Kind>> {
+    fn identify(&self, path: &Path) -> io::Result<Option<PathKind>> {
         self.inner.identify(path)
     }
 
@@ -173,6 +173,12 @@ impl<F: Fs> Fs for Quota<F> {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+pub use self::QuotaFile as Bounded;
+#[doc(hidden)]
+pub use self::QuotaFs as Quota;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -182,7 +188,7 @@ mod tests {
     #[test]
     fn files_stop_growing_at_the_directory_quota_and_resume_when_space_is_freed() {
         let dir = tempfile::tempdir().unwrap();
-        let fs = Quota::new(OsFs, 100);
+        let fs = QuotaFs::new(OsFs, 100);
         let (path, ballast) = (dir.path().join("a"), dir.path().join("ballast"));
         let file = fs.persist(fs.temp(dir.path()).unwrap(), &path).unwrap();
         std::fs::write(&ballast, [0; 60]).unwrap();
@@ -208,7 +214,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         std::fs::write(&path, [7; 200]).unwrap();
-        let fs = Quota::new(OsFs, 100);
+        let fs = QuotaFs::new(OsFs, 100);
         let file = fs.open(&path, true).unwrap();
         assert_eq!((fs.available_space(dir.path()).unwrap(), file.len().unwrap()), (0, 200));
         assert_eq!(file.write_at(&[8; 10], 190).unwrap(), 10);
@@ -220,7 +226,7 @@ mod tests {
     #[test]
     fn the_quota_ignores_a_vanished_file_but_reports_other_open_errors() {
         let dir = tempfile::tempdir().unwrap();
-        let fs = Quota::new(OsFs, 100);
+        let fs = QuotaFs::new(OsFs, 100);
         std::fs::write(dir.path().join("a"), [7; 60]).unwrap();
         // A listed name without a file, as after a concurrent unlink.
         std::os::unix::fs::symlink("nothing", dir.path().join("gone")).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! | offset | bytes | field       | note                                                                  |
 //! |--------|-------|-------------|-----------------------------------------------------------------------|
-//! | 0      | 1     | kind        | see [`Record`]; 0 where nothing was written                           |
+//! | 0      | 1     | kind        | see [`WalRecord`]; 0 where nothing was written                           |
 //! | 1      | 1     | earlier     | how many indexes before `index` an entry spans, else 0                |
 //! | 2      | 2     | reserved    | 0                                                                     |
 //! | 4      | 4     | payload_len | bytes of payload; checked against the file before use                 |
@@ -19,29 +19,29 @@
 use std::ops::RangeInclusive;
 
 use crate::lsn::{Lsn, SegmentId};
-use crate::segment::Header;
+use crate::segment::SegmentHeader;
 use crate::types::{
     FRAME_ALIGN, FRAME_HEADER, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, Term, frame_len,
     payload_crc,
 };
 
-pub(crate) const HEADER: usize = FRAME_HEADER as usize;
-const OPEN_PAYLOAD: usize = 96;
-const HARD_STATE_PAYLOAD: usize = 16;
-const SNAPSHOT_PAYLOAD: usize = 48;
-const SEAL_PAYLOAD: usize = 8;
-pub(crate) const OPEN_LEN: u64 = frame_len(OPEN_PAYLOAD as u64);
-pub(crate) const HARD_STATE_LEN: u64 = frame_len(HARD_STATE_PAYLOAD as u64);
-pub(crate) const TRUNCATE_LEN: u64 = frame_len(0);
-pub(crate) const SNAPSHOT_LEN: u64 = frame_len(SNAPSHOT_PAYLOAD as u64);
-pub(crate) const SYNCED_LEN: u64 = frame_len(0);
-pub(crate) const SEAL_LEN: u64 = frame_len(SEAL_PAYLOAD as u64);
+pub(crate) const FRAME_HEADER_BYTES: usize = FRAME_HEADER as usize;
+const OPEN_RECORD_PAYLOAD_BYTES: usize = 96;
+const HARD_STATE_PAYLOAD_BYTES: usize = 16;
+const SNAPSHOT_MARK_PAYLOAD_BYTES: usize = 48;
+const SEAL_RECORD_PAYLOAD_BYTES: usize = 8;
+pub(crate) const OPEN_FRAME_LEN: u64 = frame_len(OPEN_RECORD_PAYLOAD_BYTES as u64);
+pub(crate) const HARD_STATE_FRAME_LEN: u64 = frame_len(HARD_STATE_PAYLOAD_BYTES as u64);
+pub(crate) const TRUNCATE_FRAME_LEN: u64 = frame_len(0);
+pub(crate) const SNAPSHOT_MARK_FRAME_LEN: u64 = frame_len(SNAPSHOT_MARK_PAYLOAD_BYTES as u64);
+pub(crate) const SYNCED_FRAME_LEN: u64 = frame_len(0);
+pub(crate) const SEAL_FRAME_LEN: u64 = frame_len(SEAL_RECORD_PAYLOAD_BYTES as u64);
 /// Space kept free after every other frame, so that a witness can always be written and the segment sealed.
-pub(crate) const RESERVE: u64 = SYNCED_LEN + SEAL_LEN;
+pub(crate) const SEGMENT_END_RESERVE_BYTES: u64 = SYNCED_FRAME_LEN + SEAL_FRAME_LEN;
 
 /// The first frame of a segment: the log's state at the start of the segment, so that replay needs no older segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Open {
+pub(crate) struct SegmentOpenRecord {
     /// The end of the previous segment, after its SEAL; 0:0 in the first segment.
     pub(crate) previous: Lsn,
     /// The log's last entry.
@@ -52,9 +52,9 @@ pub(crate) struct Open {
 
 /// A decoded frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Record<'a> {
+pub(crate) enum WalRecord<'a> {
     /// 1. First in its segment, and only there.
-    Open(Open),
+    Open(SegmentOpenRecord),
     /// 2. New term or vote. The commit index is not kept: Raft does not need it, and a torn batch could contradict it.
     HardState(HardState),
     /// 3. The log's new last entry: the only way to roll the log back.
@@ -69,17 +69,17 @@ pub(crate) enum Record<'a> {
     Seal { next: SegmentId },
 }
 
-impl Record<'_> {
+impl WalRecord<'_> {
     /// The kind's number on disk.
     pub(crate) fn kind(&self) -> u8 {
         match self {
-            Record::Open(_) => 1,
-            Record::HardState(_) => 2,
-            Record::Truncate(_) => 3,
-            Record::Entry { .. } => 4,
-            Record::Snapshot(_) => 5,
-            Record::Synced => 6,
-            Record::Seal { .. } => 7,
+            WalRecord::Open(_) => 1,
+            WalRecord::HardState(_) => 2,
+            WalRecord::Truncate(_) => 3,
+            WalRecord::Entry { .. } => 4,
+            WalRecord::Snapshot(_) => 5,
+            WalRecord::Synced => 6,
+            WalRecord::Seal { .. } => 7,
         }
     }
 }
@@ -106,7 +106,7 @@ pub(crate) struct ChecksumSeed {
 }
 
 impl ChecksumSeed {
-    pub(crate) fn new(header: &Header) -> Self {
+    pub(crate) fn new(header: &SegmentHeader) -> Self {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&header.salt.to_le_bytes());
         hasher.update(&header.id.0.to_le_bytes());
@@ -122,17 +122,23 @@ impl ChecksumSeed {
 }
 
 /// Appends `record` to `out`, encoded as the frame at `offset` of the file.
-pub(crate) fn encode(record: &Record<'_>, durable: Lsn, seed: &ChecksumSeed, offset: u64, out: &mut Vec<u8>) {
+pub(crate) fn encode_wal_frame(
+    record: &WalRecord<'_>,
+    durable: Lsn,
+    seed: &ChecksumSeed,
+    offset: u64,
+    out: &mut Vec<u8>,
+) {
     let start = out.len();
-    out.resize(start + HEADER, 0);
+    out.resize(start + FRAME_HEADER_BYTES, 0);
     let (position, crc) = encode_payload(record, out);
-    let payload_len = out.len() - start - HEADER;
-    let crc = crc.unwrap_or_else(|| payload_crc(position, &out[start + HEADER..]));
+    let payload_len = out.len() - start - FRAME_HEADER_BYTES;
+    let crc = crc.unwrap_or_else(|| payload_crc(position, &out[start + FRAME_HEADER_BYTES..]));
     out.resize(start + frame_len(payload_len as u64) as usize, 0);
 
-    let header = &mut out[start..start + HEADER];
+    let header = &mut out[start..start + FRAME_HEADER_BYTES];
     header[0] = record.kind();
-    if let Record::Entry { earlier, .. } = record {
+    if let WalRecord::Entry { earlier, .. } = record {
         header[1] = *earlier;
     }
     header[4..8].copy_from_slice(&(payload_len as u32).to_le_bytes());
@@ -145,59 +151,62 @@ pub(crate) fn encode(record: &Record<'_>, durable: Lsn, seed: &ChecksumSeed, off
 }
 
 /// Appends the payload to `out`. Returns the header's index and term, and the payload checksum if the record brings its own.
-fn encode_payload(record: &Record<'_>, out: &mut Vec<u8>) -> (Position, Option<u32>) {
+fn encode_payload(record: &WalRecord<'_>, out: &mut Vec<u8>) -> (Position, Option<u32>) {
     match record {
-        Record::Open(open) => {
+        WalRecord::Open(open) => {
             let snapshot = open.snapshot.unwrap_or(NO_SNAPSHOT);
-            put(out, open.previous.0);
+            put_u64(out, open.previous.0);
             put_hard_state(out, &open.hard_state, open.snapshot.is_some());
-            put(out, open.hard_state.term.0);
-            put(out, snapshot.position.index.0);
-            put(out, snapshot.position.term.0);
-            put(out, snapshot.length);
+            put_u64(out, open.hard_state.term.0);
+            put_u64(out, snapshot.position.index.0);
+            put_u64(out, snapshot.position.term.0);
+            put_u64(out, snapshot.length);
             out.extend_from_slice(&snapshot.digest);
-            put(out, 0);
+            put_u64(out, 0);
             (open.last, None)
         }
-        Record::HardState(hard_state) => {
+        WalRecord::HardState(hard_state) => {
             put_hard_state(out, hard_state, false);
             (Position { index: Index(0), term: hard_state.term }, None)
         }
-        Record::Truncate(to) => (*to, None),
-        Record::Entry { position, payload, payload_crc, .. } => {
+        WalRecord::Truncate(to) => (*to, None),
+        WalRecord::Entry { position, payload, payload_crc, .. } => {
             out.extend_from_slice(payload);
             (*position, Some(*payload_crc))
         }
-        Record::Snapshot(mark) => {
-            put(out, mark.snapshot.length);
+        WalRecord::Snapshot(mark) => {
+            put_u64(out, mark.snapshot.length);
             out.extend_from_slice(&mark.snapshot.digest);
-            put(out, u64::from(mark.reset));
+            put_u64(out, u64::from(mark.reset));
             (mark.snapshot.position, None)
         }
-        Record::Synced => (Position::ZERO, None),
-        Record::Seal { next } => {
-            put(out, next.0);
+        WalRecord::Synced => (Position::ZERO, None),
+        WalRecord::Seal { next } => {
+            put_u64(out, next.0);
             (Position::ZERO, None)
         }
     }
 }
 
 const NO_SNAPSHOT: SnapshotId = SnapshotId { position: Position::ZERO, length: 0, digest: [0; 32] };
-const HAS_VOTE: u64 = 1;
-const HAS_SNAPSHOT: u64 = 2;
+const HAS_VOTE_FLAG: u64 = 1;
+const HAS_SNAPSHOT_FLAG: u64 = 2;
 
-fn put(out: &mut Vec<u8>, number: u64) {
+fn put_u64(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
 fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState, snapshot: bool) {
-    put(out, hard_state.vote.map_or(0, |node| node.0));
-    put(out, u64::from(hard_state.vote.is_some()) * HAS_VOTE + u64::from(snapshot) * HAS_SNAPSHOT);
+    put_u64(out, hard_state.vote.map_or(0, |node| node.0));
+    put_u64(
+        out,
+        u64::from(hard_state.vote.is_some()) * HAS_VOTE_FLAG + u64::from(snapshot) * HAS_SNAPSHOT_FLAG,
+    );
 }
 
 /// A frame whose header and payload match their checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Frame<'a> {
+pub(crate) struct WalFrame<'a> {
     pub(crate) kind: u8,
     pub(crate) earlier: u8,
     pub(crate) position: Position,
@@ -208,8 +217,8 @@ pub(crate) struct Frame<'a> {
 
 /// The result of reading a frame at some offset of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found<'a> {
-    Valid(Frame<'a>),
+pub(crate) enum FrameReadResult<'a> {
+    Valid(WalFrame<'a>),
     /// Never written: the header is all zeros.
     Zero,
     /// Neither valid nor zeros. `kind` and `position` are known if the header is intact.
@@ -221,31 +230,31 @@ pub(crate) enum Found<'a> {
 }
 
 /// Reads the frame at `offset` of `file`, which is a whole segment including its header.
-pub(crate) fn read<'a>(seed: &ChecksumSeed, file: &'a [u8], offset: u64) -> Found<'a> {
+pub(crate) fn read_frame_at<'a>(seed: &ChecksumSeed, file: &'a [u8], offset: u64) -> FrameReadResult<'a> {
     read_frame(seed, usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default(), offset)
 }
 
-/// As [`read`], where `rest` is the available part of the file from `offset` on.
-pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -> Found<'a> {
-    let Some(header) = rest.first_chunk::<HEADER>() else {
+/// As [`read_frame_at`], where `rest` is the available part of the file from `offset` on.
+pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -> FrameReadResult<'a> {
+    let Some(header) = rest.first_chunk::<FRAME_HEADER_BYTES>() else {
         return match rest.iter().all(|&byte| byte == 0) {
-            true => Found::Zero,
-            false => Found::Bad { kind: None, position: None, what: "bytes after the last frame" },
+            true => FrameReadResult::Zero,
+            false => FrameReadResult::Bad { kind: None, position: None, what: "bytes after the last frame" },
         };
     };
     if header.iter().all(|&byte| byte == 0) {
-        return Found::Zero;
+        return FrameReadResult::Zero;
     }
     let Some(fields) = decode_header_fields(seed, header, offset) else {
-        return Found::Bad {
+        return FrameReadResult::Bad {
             kind: None,
             position: None,
             what: "the frame header does not match its checksum",
         };
     };
-    let bad = |what| Found::Bad { kind: Some(fields.kind), position: Some(fields.position), what };
+    let bad = |what| FrameReadResult::Bad { kind: Some(fields.kind), position: Some(fields.position), what };
     let whole = fields.payload_len.next_multiple_of(FRAME_ALIGN as usize);
-    let Some(padded) = rest.get(HEADER..).and_then(|behind| behind.get(..whole)) else {
+    let Some(padded) = rest.get(FRAME_HEADER_BYTES..).and_then(|behind| behind.get(..whole)) else {
         return bad("the frame reaches beyond the end of the file");
     };
     let (payload, padding) = padded.split_at(fields.payload_len);
@@ -255,42 +264,44 @@ pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -
     if padding.iter().any(|&byte| byte != 0) {
         return bad("the padding after the payload is not zero");
     }
-    let Fields { kind, earlier, position, durable, payload_crc, .. } = fields;
-    Found::Valid(Frame { kind, earlier, position, durable, payload, payload_crc })
+    let FrameHeaderFields { kind, earlier, position, durable, payload_crc, .. } = fields;
+    FrameReadResult::Valid(WalFrame { kind, earlier, position, durable, payload, payload_crc })
 }
 
 /// Whether the frame at `offset` has an intact header, and a kind or fields that this release never writes. It is neither torn nor
 /// damaged then. Only for the offset at which a frame must begin: other bytes may pass for a header by chance.
-pub(crate) fn is_later(seed: &ChecksumSeed, file: &[u8], offset: u64) -> bool {
+pub(crate) fn is_frame_of_later_format(seed: &ChecksumSeed, file: &[u8], offset: u64) -> bool {
     let rest = usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default();
-    let Some(header) = rest.first_chunk::<HEADER>() else { return false };
+    let Some(header) = rest.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
     seed.header_crc(offset, &header[..36]) == le32(header, 36)
         && match read_frame(seed, rest, offset) {
-            Found::Valid(frame) => frame.record().is_err(),
-            Found::Bad { kind: Some(1), .. } => claimed_len(header) as u64 != OPEN_LEN,
-            Found::Bad { kind: Some(2..=7), .. } | Found::Zero => false,
-            Found::Bad { .. } => true,
+            FrameReadResult::Valid(frame) => frame.record().is_err(),
+            FrameReadResult::Bad { kind: Some(1), .. } => {
+                frame_len_in_header(header) as u64 != OPEN_FRAME_LEN
+            }
+            FrameReadResult::Bad { kind: Some(2..=7), .. } | FrameReadResult::Zero => false,
+            FrameReadResult::Bad { .. } => true,
         }
 }
 
 /// The frame length that `header` claims, unverified.
-pub(crate) fn claimed_len(header: &[u8]) -> usize {
-    header.first_chunk::<HEADER>().map_or(HEADER, |header| {
-        (le32(header, 4) as usize).next_multiple_of(FRAME_ALIGN as usize).saturating_add(HEADER)
+pub(crate) fn frame_len_in_header(header: &[u8]) -> usize {
+    header.first_chunk::<FRAME_HEADER_BYTES>().map_or(FRAME_HEADER_BYTES, |header| {
+        (le32(header, 4) as usize).next_multiple_of(FRAME_ALIGN as usize).saturating_add(FRAME_HEADER_BYTES)
     })
 }
 
 /// The number of earlier indexes that `header` claims for its entry, unverified.
-pub(crate) fn claimed_earlier(header: &[u8]) -> u8 {
+pub(crate) fn extra_indexes_in_header(header: &[u8]) -> u8 {
     header.get(1).copied().unwrap_or(0)
 }
 
 /// The indexes of an entry at `position` that spans `earlier` ones before it.
-pub(crate) fn indexes(position: Position, earlier: u8) -> RangeInclusive<u64> {
+pub(crate) fn indexes_of_entry(position: Position, earlier: u8) -> RangeInclusive<u64> {
     position.index.0.saturating_sub(earlier.into())..=position.index.0
 }
 
-struct Fields {
+struct FrameHeaderFields {
     kind: u8,
     earlier: u8,
     payload_len: usize,
@@ -299,7 +310,11 @@ struct Fields {
     payload_crc: u32,
 }
 
-fn decode_header_fields(seed: &ChecksumSeed, header: &[u8; HEADER], offset: u64) -> Option<Fields> {
+fn decode_header_fields(
+    seed: &ChecksumSeed,
+    header: &[u8; FRAME_HEADER_BYTES],
+    offset: u64,
+) -> Option<FrameHeaderFields> {
     // Cheap tests first: recovery tries this at every eighth byte.
     if header[0] == 0 || header[2..4] != [0; 2] {
         return None;
@@ -307,7 +322,7 @@ fn decode_header_fields(seed: &ChecksumSeed, header: &[u8; HEADER], offset: u64)
     if seed.header_crc(offset, &header[..36]) != le32(header, 36) {
         return None;
     }
-    Some(Fields {
+    Some(FrameHeaderFields {
         kind: header[0],
         earlier: header[1],
         payload_len: le32(header, 4) as usize,
@@ -317,13 +332,13 @@ fn decode_header_fields(seed: &ChecksumSeed, header: &[u8; HEADER], offset: u64)
     })
 }
 
-fn le32(bytes: &[u8; HEADER], at: usize) -> u32 {
+fn le32(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u32 {
     let mut number = [0; 4];
     number.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(number)
 }
 
-fn le64(bytes: &[u8; HEADER], at: usize) -> u64 {
+fn le64(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u64 {
     let mut number = [0; 8];
     number.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(number)
@@ -338,15 +353,19 @@ pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64)
 }
 
 /// The end of the last frame from `offset` on whose header is intact, as that header claims it.
-pub(crate) fn claimed_end(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<u64> {
+pub(crate) fn frame_end_by_header(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<u64> {
     intact_headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
 }
 
 /// Every intact frame header of `file` from `offset` on, with its offset.
-fn intact_headers(seed: &ChecksumSeed, file: &[u8], offset: u64) -> impl Iterator<Item = (u64, Fields)> {
+fn intact_headers(
+    seed: &ChecksumSeed,
+    file: &[u8],
+    offset: u64,
+) -> impl Iterator<Item = (u64, FrameHeaderFields)> {
     let mut next = offset.next_multiple_of(FRAME_ALIGN) as usize;
     std::iter::from_fn(move || {
-        while let Some(header) = file.get(next..).and_then(|rest| rest.first_chunk::<HEADER>()) {
+        while let Some(header) = file.get(next..).and_then(|rest| rest.first_chunk::<FRAME_HEADER_BYTES>()) {
             // Most of a file is zeros: skip them in blocks.
             if file[next..].starts_with(&[0; 256]) {
                 next += 256;
@@ -365,14 +384,14 @@ fn intact_headers(seed: &ChecksumSeed, file: &[u8], offset: u64) -> impl Iterato
     })
 }
 
-impl<'a> Frame<'a> {
+impl<'a> WalFrame<'a> {
     /// Bytes of the frame, padding included.
     pub(crate) fn len(&self) -> u64 {
         frame_len(self.payload.len() as u64)
     }
 
     /// Decodes the frame. An error means valid checksums but invalid fields: a later format.
-    pub(crate) fn record(&self) -> Result<Record<'a>, String> {
+    pub(crate) fn record(&self) -> Result<WalRecord<'a>, String> {
         let wrong = || {
             format!(
                 "{} frame with fields that are never written, {} bytes of payload",
@@ -382,19 +401,19 @@ impl<'a> Frame<'a> {
         };
         match self.kind {
             kind if kind != 4 && self.earlier > 0 => Err(wrong()),
-            1 => decode_open(self.position, self.payload).map(Record::Open).ok_or_else(wrong),
-            2 if self.position.index == Index(0) => {
-                decode_hard_state(self.position.term, self.payload).map(Record::HardState).ok_or_else(wrong)
-            }
-            3 if self.payload.is_empty() => Ok(Record::Truncate(self.position)),
-            4 => Ok(Record::Entry {
+            1 => decode_open(self.position, self.payload).map(WalRecord::Open).ok_or_else(wrong),
+            2 if self.position.index == Index(0) => decode_hard_state(self.position.term, self.payload)
+                .map(WalRecord::HardState)
+                .ok_or_else(wrong),
+            3 if self.payload.is_empty() => Ok(WalRecord::Truncate(self.position)),
+            4 => Ok(WalRecord::Entry {
                 position: self.position,
                 earlier: self.earlier,
                 payload: self.payload,
                 payload_crc: self.payload_crc,
             }),
-            5 => decode_snapshot(self.position, self.payload).map(Record::Snapshot).ok_or_else(wrong),
-            6 if self.payload.is_empty() && self.position == Position::ZERO => Ok(Record::Synced),
+            5 => decode_snapshot(self.position, self.payload).map(WalRecord::Snapshot).ok_or_else(wrong),
+            6 if self.payload.is_empty() && self.position == Position::ZERO => Ok(WalRecord::Synced),
             7 if self.position == Position::ZERO => decode_seal(self.payload).ok_or_else(wrong),
             2 | 3 | 6 | 7 => Err(wrong()),
             kind => Err(format!("frame of unknown kind {kind}")),
@@ -419,12 +438,14 @@ impl FieldReader<'_> {
     /// The vote, and whether the snapshot flag is set.
     fn vote(&mut self) -> Option<(Option<NodeId>, bool)> {
         let (vote, flags) = (self.number()?, self.number()?);
-        let known = flags & !(HAS_VOTE | HAS_SNAPSHOT) == 0 && (flags & HAS_VOTE != 0 || vote == 0);
-        known.then_some(((flags & HAS_VOTE != 0).then_some(NodeId(vote)), flags & HAS_SNAPSHOT != 0))
+        let known =
+            flags & !(HAS_VOTE_FLAG | HAS_SNAPSHOT_FLAG) == 0 && (flags & HAS_VOTE_FLAG != 0 || vote == 0);
+        known
+            .then_some(((flags & HAS_VOTE_FLAG != 0).then_some(NodeId(vote)), flags & HAS_SNAPSHOT_FLAG != 0))
     }
 }
 
-fn decode_open(last: Position, payload: &[u8]) -> Option<Open> {
+fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
     let mut take = FieldReader(payload);
     let previous = Lsn(take.number()?);
     let (vote, has_snapshot) = take.vote()?;
@@ -433,7 +454,12 @@ fn decode_open(last: Position, payload: &[u8]) -> Option<Open> {
     let snapshot = SnapshotId { position, length: take.number()?, digest: take.bytes()? };
     let reserved = take.number()?;
     let sound = take.0.is_empty() && reserved == 0 && (has_snapshot || snapshot == NO_SNAPSHOT);
-    sound.then_some(Open { previous, last, hard_state, snapshot: has_snapshot.then_some(snapshot) })
+    sound.then_some(SegmentOpenRecord {
+        previous,
+        last,
+        hard_state,
+        snapshot: has_snapshot.then_some(snapshot),
+    })
 }
 
 fn decode_hard_state(term: Term, payload: &[u8]) -> Option<HardState> {
@@ -449,10 +475,10 @@ fn decode_snapshot(position: Position, payload: &[u8]) -> Option<SnapshotMark> {
     (take.0.is_empty() && flags <= 1).then_some(SnapshotMark { snapshot, reset: flags == 1 })
 }
 
-fn decode_seal(payload: &[u8]) -> Option<Record<'static>> {
+fn decode_seal(payload: &[u8]) -> Option<WalRecord<'static>> {
     let mut take = FieldReader(payload);
     let next = take.number()?;
-    take.0.is_empty().then_some(Record::Seal { next: SegmentId(next) })
+    take.0.is_empty().then_some(WalRecord::Seal { next: SegmentId(next) })
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 //! The order of the steps matters (FORMAT.md gives the reasons):
 //!
 //! 1. lock the directory;
-//! 2. read NODE and all segment headers, delete unfinished files ([`survey`]);
+//! 2. read NODE and all segment headers, delete unfinished files ([`survey_data_dir`]);
 //! 3. sync the files before reading them: a killed process leaves bytes that are visible but not durable;
-//! 4. walk the frames from the log's start to the first offset without a valid frame ([`walk`]), replaying them ([`replay`]);
+//! 4. walk the frames from the log's start to the first offset without a valid frame ([`walk_log`]), replaying them ([`replay`]);
 //! 5. look for a witness after that offset (a frame that proves it was synced), to tell damage from a torn tail ([`cases`]);
 //! 6. sync the snapshot and verify it;
 //! 7. rewrite the tail, zero the rest of the segment, and write a witness ([`repair`]);
@@ -27,18 +27,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::{Damage, OpenError};
-use crate::fs::{Claim, File, Fs, LockError};
+use crate::fs::{DirectoryLockMode, File, Fs, LockError};
 use crate::lsn::Lsn;
 use crate::node_file::{self, Format, Identity};
 use crate::options::Options;
 use crate::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
 use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
-use crate::wal::{ActiveSegment, LiveSegment, ResumeState, Wal};
+use crate::wal::{ActiveSegment, LiveSegment, RecoveredWalState, Wal};
 use crate::{aside, forgot};
-use repair::ObsoleteCleanup;
-pub(crate) use survey::{Survey, survey};
-pub(crate) use walk::{WalkedLog, load, walk};
+use repair::ObsoleteFileCleanup;
+pub(crate) use survey::{DataDirSurvey, survey_data_dir};
+pub(crate) use walk::{WalkedLog, load_segment, walk_log};
 
 /// The state recovered from a data directory.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ pub fn open<F: Fs>(
     identity: Identity,
     options: Options,
 ) -> Result<(Wal<F>, Recovered), OpenError> {
-    open_and_keep(fs, dir, identity, options, None).map(|(wal, recovered, _)| (wal, recovered))
+    open_wal_collecting_entries(fs, dir, identity, options, None).map(|(wal, recovered, _)| (wal, recovered))
 }
 
 /// As [`open`], and also returns every entry above the snapshot whose payload begins with `keep`: with payloads, in order,
@@ -90,10 +90,10 @@ pub fn open_keeping<F: Fs>(
     options: Options,
     keep: u8,
 ) -> Result<(Wal<F>, Recovered, Vec<Entry>), OpenError> {
-    open_and_keep(fs, dir, identity, options, Some(keep))
+    open_wal_collecting_entries(fs, dir, identity, options, Some(keep))
 }
 
-fn open_and_keep<F: Fs>(
+fn open_wal_collecting_entries<F: Fs>(
     fs: F,
     dir: &Path,
     identity: Identity,
@@ -102,7 +102,7 @@ fn open_and_keep<F: Fs>(
 ) -> Result<(Wal<F>, Recovered, Vec<Entry>), OpenError> {
     options.validate()?;
     fs.create_dir_all(dir).map_err(OpenError::io("make", dir))?;
-    let lock = take_lock(&fs, dir, Claim::Write)?;
+    let lock = take_lock(&fs, dir, DirectoryLockMode::Write)?;
     if let Some(why) = fs.fleeting(dir) {
         tracing::error!(
             dir = %dir.display(),
@@ -111,46 +111,46 @@ fn open_and_keep<F: Fs>(
         );
     }
     aside::resume_quarantine(&fs, dir)?;
-    forgot::check(&fs, dir)?;
+    forgot::refuse_if_marked_stale(&fs, dir)?;
     let fresh = create::create_if_absent(&fs, dir, identity, &options)?;
-    let survey = survey(&fs, dir)?;
+    let survey = survey_data_dir(&fs, dir)?;
     survey.check_identity(identity)?;
     survey.remove_unfinished(&fs)?;
     survey.sync(&fs)?;
-    let mut walked = walk(&fs, &survey, keep)?;
+    let mut walked = walk_log(&fs, &survey, keep)?;
     let ending = cases::decide_tail_repair(&walked)?;
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
     let roster = verify_snapshot(&fs, dir, walked.replay.state.snapshot.as_ref())?;
 
     let dropped_tail_bytes = walked.bytes_after_end();
-    repair::apply(&fs, &mut walked, ending)?;
-    let cleared = repair::remove_superfluous(&fs, &survey, &walked)?;
+    repair::apply_tail_repair(&fs, &mut walked, ending)?;
+    let cleared = repair::remove_obsolete_files(&fs, &survey, &walked)?;
     if dropped_tail_bytes > 0 {
         tracing::info!(dir = %dir.display(), "tail of {dropped_tail_bytes} unsynced bytes dropped");
     }
     let recovered = build_recovered(&fs, &survey, &walked, fresh, dropped_tail_bytes)?;
     let kept = std::mem::take(&mut walked.replay.kept);
     if walked.replay.has_spans {
-        node_file::raise(&fs, dir, survey.node.disk, Format::Spans)?;
+        node_file::raise_directory_format(&fs, dir, survey.node.disk, Format::Spans)?;
     } else if !kept.is_empty() || !roster.is_empty() {
-        node_file::raise(&fs, dir, survey.node.disk, Format::Configurations)?;
+        node_file::raise_directory_format(&fs, dir, survey.node.disk, Format::Configurations)?;
     }
-    Ok((resume(fs, options, keep, &survey, walked, cleared, lock)?, recovered, kept))
+    Ok((resume_wal(fs, options, keep, &survey, walked, cleared, lock)?, recovered, kept))
 }
 
 /// The end of the log in a directory that the caller has locked. Changes nothing.
-pub(crate) fn end<F: Fs>(fs: &F, dir: &Path) -> Result<Lsn, OpenError> {
-    let walked = walk(fs, &survey(fs, dir)?, None)?;
-    check(&walked).map(|()| walked.end)
+pub(crate) fn find_log_end<F: Fs>(fs: &F, dir: &Path) -> Result<Lsn, OpenError> {
+    let walked = walk_log(fs, &survey_data_dir(fs, dir)?, None)?;
+    check_log_is_recoverable(&walked).map(|()| walked.end)
 }
 
 /// Checks that a walked log is intact; the error is the one that [`open`] returns.
-pub(crate) fn check(walked: &WalkedLog) -> Result<(), OpenError> {
+pub(crate) fn check_log_is_recoverable(walked: &WalkedLog) -> Result<(), OpenError> {
     cases::decide_tail_repair(walked).map(|_| ())
 }
 
 /// Locks the directory. If it is in use, the error names the holder.
-pub(crate) fn take_lock<F: Fs>(fs: &F, dir: &Path, claim: Claim) -> Result<F::Lock, OpenError> {
+pub(crate) fn take_lock<F: Fs>(fs: &F, dir: &Path, claim: DirectoryLockMode) -> Result<F::Lock, OpenError> {
     fs.claim(dir, claim).map_err(|error| match error {
         LockError::Held { pid } => OpenError::InUse { path: dir.to_owned(), pid },
         LockError::Io(source) => OpenError::io("lock", dir)(source),
@@ -205,7 +205,7 @@ impl OpenError {
 
 fn build_recovered<F: Fs>(
     fs: &F,
-    survey: &Survey,
+    survey: &DataDirSurvey,
     walked: &WalkedLog,
     fresh: bool,
     dropped_tail_bytes: u64,
@@ -232,13 +232,13 @@ fn build_recovered<F: Fs>(
     })
 }
 
-fn resume<F: Fs>(
+fn resume_wal<F: Fs>(
     fs: F,
     options: Options,
     keep: Option<u8>,
-    survey: &Survey,
+    survey: &DataDirSurvey,
     walked: WalkedLog,
-    cleared: ObsoleteCleanup,
+    cleared: ObsoleteFileCleanup,
     lock: F::Lock,
 ) -> Result<Wal<F>, OpenError> {
     let mut live = VecDeque::new();
@@ -263,8 +263,8 @@ fn resume<F: Fs>(
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
     let (dir, disk) = (survey.dir.clone(), survey.node.disk);
     // The first purge deletes whatever recovery could not.
-    let swept = if cleared == ObsoleteCleanup::Complete { replay.state.base() } else { Position::ZERO };
-    Ok(Wal::resume(ResumeState {
+    let swept = if cleared == ObsoleteFileCleanup::Complete { replay.state.base() } else { Position::ZERO };
+    Ok(Wal::resume(RecoveredWalState {
         fs,
         dir,
         options,

@@ -1,8 +1,8 @@
 //! Salvages the readable part of a log, damaged or not, for a restore that takes from each log what the others have lost.
 //!
 //! An intact log is read up to its end. In a damaged log, every frame that verifies at its offset is used. A gap may have held a
-//! truncation and new entries, so a log with gaps is split into [`Piece`]s. Entries of one piece were in the log together, in
-//! that order; for entries of different pieces that is unknown.
+//! truncation and new entries, so a log with gaps is split into [`ContiguousLogRun`]s. Entries of one piece were in the log
+//! together, in that order; for entries of different pieces that is unknown.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,27 +13,27 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use crate::error::{Damage, OpenError};
-use crate::fs::{Claim, File, Fs};
+use crate::fs::{DirectoryLockMode, File, Fs};
 use crate::lsn::{Lsn, SegmentId};
 use crate::media::{self, ReadFailure};
 use crate::node_file::{self, Identity};
-use crate::record::{self, ChecksumSeed, Found, Frame, Record};
+use crate::record::{self, ChecksumSeed, FrameReadResult, WalFrame, WalRecord};
 use crate::recover;
-use crate::segment::{self, HEADER_LEN, Header};
+use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, Entry, Index, Position, Term};
 
 /// The readable part of an offline log. Holds the directory's lock until it is dropped, and changes nothing in the directory.
-pub struct Salvaged<F: Fs> {
+pub struct SalvagedLog<F: Fs> {
     fs: F,
     dir: PathBuf,
     identity: Option<Identity>,
     disk: Option<DiskId>,
     damage: Option<Damage>,
     term: Term,
-    entries: BTreeMap<Index, KnownEntry>,
+    entries: BTreeMap<Index, SalvagedEntry>,
     /// The piece that is being read.
-    piece: Piece,
+    piece: ContiguousLogRun,
     pieces: u64,
     next: Lsn,
     /// Frames that may have been entries are lost after the last known entry.
@@ -50,40 +50,41 @@ pub struct Salvaged<F: Fs> {
 
 /// Identifies a range of a log without gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Piece(u64);
+pub struct ContiguousLogRun(u64);
 
 /// A log entry that is known to have been written, even if its frame is now lost or unreadable.
 #[derive(Clone, Copy, Debug)]
-struct KnownEntry {
+struct SalvagedEntry {
     term: Term,
-    piece: Piece,
+    piece: ContiguousLogRun,
     /// The frame's LSN; `None` if the entry cannot be read.
     at: Option<Lsn>,
 }
 
-/// Scans the log in `dir`. Entries whose payload begins with `keep` are loaded at once, see [`Salvaged::kept`].
+/// Scans the log in `dir`. Entries whose payload begins with `keep` are loaded at once, see [`SalvagedLog::kept`].
 ///
 /// # Errors
 /// [`OpenError::InUse`], [`OpenError::Empty`], [`OpenError::Version`], [`OpenError::Unsupported`] and [`OpenError::Io`], never
 /// [`OpenError::Damaged`].
-pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenError> {
-    crate::kind::expect_log(&fs, dir)?;
-    let lock = recover::take_lock(&fs, dir, Claim::Look)?;
+pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, OpenError> {
+    crate::kind::require_log_directory(&fs, dir)?;
+    let lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let ids: Vec<SegmentId> = names.iter().filter_map(|name| segment::parse_file_name(name)).collect();
     if ids.is_empty() && !names.iter().any(|name| snapshot::parse_file_name(name).is_some()) {
         return Err(OpenError::Empty { path: dir.to_owned() });
     }
-    let (end, damage) = match recover::end(&fs, dir) {
+    let (end, damage) = match recover::find_log_end(&fs, dir) {
         Ok(end) => (end, None),
         Err(OpenError::Damaged(damage)) => (Lsn(u64::MAX), Some(damage)),
         Err(error) => return Err(error),
     };
-    let node = node_file::read(&fs, dir).ok();
+    let node = node_file::read_node_file(&fs, dir).ok();
     let (identity, disk) = node.map(|node| (node.identity, node.disk)).unzip();
     let (dir, entries) = (dir.to_owned(), BTreeMap::new());
-    let (term, piece, pieces, next, kept, loaded) = (Term(0), Piece(0), 0, Lsn(0), Vec::new(), None);
-    let mut log = Salvaged {
+    let (term, piece, pieces, next, kept, loaded) =
+        (Term(0), ContiguousLogRun(0), 0, Lsn(0), Vec::new(), None);
+    let mut log = SalvagedLog {
         fs,
         dir,
         identity,
@@ -102,7 +103,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
         _lock: lock,
     };
     for id in ids {
-        if let Some((header, bytes)) = load(&log.fs, &log.dir, id)? {
+        if let Some((header, bytes)) = load_segment(&log.fs, &log.dir, id)? {
             log.sealed_to.take_if(|next| *next == id);
             log.disk.get_or_insert(header.disk);
             log.scan(id, &ChecksumSeed::new(&header), &bytes, end, keep)?;
@@ -111,7 +112,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
     Ok(log)
 }
 
-impl<F: Fs> Salvaged<F> {
+impl<F: Fs> SalvagedLog<F> {
     /// The cluster and node that the log belongs to; `None` if NODE is lost.
     pub fn identity(&self) -> Option<Identity> {
         self.identity
@@ -137,7 +138,7 @@ impl<F: Fs> Salvaged<F> {
         self.damage.is_some() && (self.has_lost_end || self.sealed_to.is_some())
     }
 
-    /// The error, if [`entry`](Self::entry) has returned `None` for a cause other than damage, such as a lack of memory.
+    /// The error, if [`entry_from_frame`](Self::entry) has returned `None` for a cause other than damage, such as a lack of memory.
     pub fn take_failure(&mut self) -> Option<OpenError> {
         self.failure.take()
     }
@@ -154,7 +155,7 @@ impl<F: Fs> Salvaged<F> {
     }
 
     /// The term and the piece of the entry at `index`, even if the entry itself cannot be read.
-    pub fn place(&self, index: Index) -> Option<(Term, Piece)> {
+    pub fn place(&self, index: Index) -> Option<(Term, ContiguousLogRun)> {
         self.entries.get(&index).map(|place| (place.term, place.piece))
     }
 
@@ -174,16 +175,18 @@ impl<F: Fs> Salvaged<F> {
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
         let at = self.entries.get(&index)?.at?;
         if self.loaded.as_ref().is_none_or(|(id, ..)| *id != at.segment_id()) {
-            let loaded = load(&self.fs, &self.dir, at.segment_id());
+            let loaded = load_segment(&self.fs, &self.dir, at.segment_id());
             let (header, bytes) = loaded.map_err(|error| *self.failure = Some(error)).ok()??;
             self.loaded = Some((at.segment_id(), ChecksumSeed::new(&header), bytes));
         }
         let (_, seed, bytes) = self.loaded.as_ref()?;
-        match record::read(seed, bytes, at.offset()) {
-            Found::Valid(frame) if record::indexes(frame.position, frame.earlier).contains(&index.0) => {
-                Some(entry(&frame))
+        match record::read_frame_at(seed, bytes, at.offset()) {
+            FrameReadResult::Valid(frame)
+                if record::indexes_of_entry(frame.position, frame.earlier).contains(&index.0) =>
+            {
+                Some(entry_from_frame(&frame))
             }
-            Found::Valid(_) | Found::Zero | Found::Bad { .. } => None,
+            FrameReadResult::Valid(_) | FrameReadResult::Zero | FrameReadResult::Bad { .. } => None,
         }
     }
 
@@ -196,51 +199,54 @@ impl<F: Fs> Salvaged<F> {
         end: Lsn,
         keep: u8,
     ) -> Result<(), OpenError> {
-        let mut offset = HEADER_LEN;
+        let mut offset = SEGMENT_HEADER_LEN;
         while id.at(offset) < end && offset < bytes.len() as u64 {
-            if id.at(offset) == self.next && self.damage.is_some() && record::is_later(seed, bytes, offset) {
+            if id.at(offset) == self.next
+                && self.damage.is_some()
+                && record::is_frame_of_later_format(seed, bytes, offset)
+            {
                 return Err(OpenError::later_frame_error(&self.dir.join(segment::file_name(id))));
             }
             let rest = bytes.get(offset as usize..).unwrap_or_default();
-            offset += match record::read(seed, bytes, offset) {
-                Found::Valid(frame) => {
+            offset += match record::read_frame_at(seed, bytes, offset) {
+                FrameReadResult::Valid(frame) => {
                     self.start_piece_after_gap(id.at(offset), frame.len(), frame.record().ok());
                     self.record_frame(id.at(offset), &frame, keep);
                     frame.len()
                 }
                 // The header is intact, so the entry's position and length are reliable.
-                Found::Bad { kind: Some(4), position: Some(position), .. } => {
-                    let len = record::claimed_len(rest) as u64;
+                FrameReadResult::Bad { kind: Some(4), position: Some(position), .. } => {
+                    let len = record::frame_len_in_header(rest) as u64;
                     self.start_piece_after_gap(id.at(offset), len, None);
-                    self.put(position, record::claimed_earlier(rest), None);
+                    self.put(position, record::extra_indexes_in_header(rest), None);
                     len
                 }
                 // Most of a spare is zeros: skip them in blocks.
-                Found::Zero if rest.starts_with(&[0; 256]) => 256,
-                Found::Zero | Found::Bad { .. } => STEP,
+                FrameReadResult::Zero if rest.starts_with(&[0; 256]) => 256,
+                FrameReadResult::Zero | FrameReadResult::Bad { .. } => STEP,
             };
         }
         Ok(())
     }
 
     /// Starts a new piece if there is a gap before the frame at `at`.
-    fn start_piece_after_gap(&mut self, at: Lsn, len: u64, record: Option<Record<'_>>) {
+    fn start_piece_after_gap(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
         let follows = match record {
-            Some(Record::Open(open)) => open.previous == self.next,
+            Some(WalRecord::Open(open)) => open.previous == self.next,
             _ => at == self.next,
         };
         if !follows {
             // No entry is as short as SYNCED.
-            self.has_lost_end |= at.0.saturating_sub(self.next.0) > record::SYNCED_LEN;
+            self.has_lost_end |= at.0.saturating_sub(self.next.0) > record::SYNCED_FRAME_LEN;
             self.pieces += 1;
-            self.piece = Piece(self.pieces);
+            self.piece = ContiguousLogRun(self.pieces);
         }
         self.next = Lsn(at.0 + len);
     }
 
-    fn record_frame(&mut self, at: Lsn, frame: &Frame<'_>, keep: u8) {
+    fn record_frame(&mut self, at: Lsn, frame: &WalFrame<'_>, keep: u8) {
         match frame.record() {
-            Ok(Record::Open(open)) => {
+            Ok(WalRecord::Open(open)) => {
                 self.term = self.term.max(open.hard_state.term);
                 self.truncate(open.last.index);
                 // Two logs that share an entry agree on everything before it (Log Matching), and so do two pieces of one log.
@@ -252,31 +258,31 @@ impl<F: Fs> Salvaged<F> {
                 self.note_position(open.last);
                 (self.has_lost_end, self.sealed_to) = (false, None);
             }
-            Ok(Record::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
-            Ok(Record::Truncate(to)) => self.truncate(to.index),
-            Ok(Record::Entry { position, earlier, payload, .. }) => {
+            Ok(WalRecord::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
+            Ok(WalRecord::Truncate(to)) => self.truncate(to.index),
+            Ok(WalRecord::Entry { position, earlier, payload, .. }) => {
                 self.put(position, earlier, Some(at));
                 if payload.first() == Some(&keep) {
-                    self.kept.push(entry(frame));
+                    self.kept.push(entry_from_frame(frame));
                 }
             }
-            Ok(Record::Snapshot(mark)) => {
+            Ok(WalRecord::Snapshot(mark)) => {
                 if mark.reset {
                     self.truncate(Index(0));
                 }
                 self.note_position(mark.snapshot.position);
             }
-            Ok(Record::Seal { next }) => self.sealed_to = Some(next),
-            Ok(Record::Synced) | Err(_) => {}
+            Ok(WalRecord::Seal { next }) => self.sealed_to = Some(next),
+            Ok(WalRecord::Synced) | Err(_) => {}
         }
     }
 
     /// Records an entry, which replaces all entries from its first index on: the TRUNCATE frame before it may be lost.
     fn put(&mut self, position: Position, earlier: u8, at: Option<Lsn>) {
-        let indexes = record::indexes(position, earlier);
+        let indexes = record::indexes_of_entry(position, earlier);
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
-        let place = KnownEntry { term: position.term, piece: self.piece, at };
+        let place = SalvagedEntry { term: position.term, piece: self.piece, at };
         self.entries.extend(indexes.map(|index| (Index(index), place)));
         (self.has_lost_end, self.sealed_to) = (false, None);
     }
@@ -284,7 +290,7 @@ impl<F: Fs> Salvaged<F> {
     /// Records that an entry existed at `position`, even if its frame was not found.
     fn note_position(&mut self, position: Position) {
         if position != Position::ZERO {
-            let place = KnownEntry { term: position.term, piece: self.piece, at: None };
+            let place = SalvagedEntry { term: position.term, piece: self.piece, at: None };
             let there = self.entries.entry(position.index).or_insert(place);
             if there.term != position.term {
                 *there = place;
@@ -303,13 +309,17 @@ impl<F: Fs> Salvaged<F> {
 /// The scan's step: frames are aligned to it.
 const STEP: u64 = crate::types::FRAME_ALIGN;
 
-fn entry(frame: &Frame<'_>) -> Entry {
+fn entry_from_frame(frame: &WalFrame<'_>) -> Entry {
     let (position, payload_crc) = (frame.position, frame.payload_crc);
     Entry { position, payload: Bytes::copy_from_slice(frame.payload), payload_crc }
 }
 
 /// Loads a segment, with zeros for lost sectors. `None` if its header is lost, and with it the salt that its frames need.
-fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Result<Option<(Header, Vec<u8>)>, OpenError> {
+fn load_segment<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    id: SegmentId,
+) -> Result<Option<(SegmentHeader, Vec<u8>)>, OpenError> {
     let path = dir.join(segment::file_name(id));
     let mut bytes = match fs.open(&path, false).and_then(|file| read_with_lost_sectors_zeroed(&file)) {
         Ok(bytes) => bytes,
@@ -322,20 +332,20 @@ fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Result<Option<(Header, Vec<
             }
         },
     };
-    let Some(block) = bytes.get_mut(..HEADER_LEN as usize) else { return Ok(None) };
+    let Some(block) = bytes.get_mut(..SEGMENT_HEADER_LEN as usize) else { return Ok(None) };
     // The rest of the header block is padding: ignore damage there.
-    block[segment::FIELDS_LEN..].fill(0);
-    Ok(Header::decode(block).ok().filter(|header| header.id == id).map(|header| (header, bytes)))
+    block[segment::HEADER_FIELDS_LEN..].fill(0);
+    Ok(SegmentHeader::decode(block).ok().filter(|header| header.id == id).map(|header| (header, bytes)))
 }
 
 /// The whole file, with zeros for lost sectors; nothing if it is too long for a segment.
 fn read_with_lost_sectors_zeroed(file: &impl File) -> io::Result<Vec<u8>> {
-    let is_lost = |buf: &mut [u8], at| match media::read(file, buf, at) {
+    let is_lost = |buf: &mut [u8], at| match media::read_detecting_media_errors(file, buf, at) {
         Ok(()) => Ok(false),
         Err(ReadFailure::Media(_)) => Ok(true),
         Err(ReadFailure::Other(error)) => Err(error),
     };
-    let length = Some(file.len()?).filter(|length| *length <= segment::CAPACITY_MAX);
+    let length = Some(file.len()?).filter(|length| *length <= segment::SEGMENT_CAPACITY_MAX);
     let mut bytes = vec![0; length.unwrap_or(0) as usize];
     for (part, at) in bytes.chunks_mut(PART).zip((0..).step_by(PART)) {
         if is_lost(part, at)? {
@@ -352,7 +362,7 @@ fn read_with_lost_sectors_zeroed(file: &impl File) -> io::Result<Vec<u8>> {
 const PART: usize = 1 << 20;
 const SECTOR: usize = 512;
 
-impl<F: Fs> fmt::Debug for Salvaged<F> {
+impl<F: Fs> fmt::Debug for SalvagedLog<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut out = f.debug_struct("Salvaged");
         out.field("dir", &self.dir).field("term", &self.term).field("damage", &self.damage);

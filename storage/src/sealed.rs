@@ -8,11 +8,11 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
-use crate::error::{Damage, NOT_READ, ReadError};
-use crate::fs::Mapped;
+use crate::error::{Damage, ReadError, UNREADABLE_TEXT};
+use crate::fs::MappedFile;
 use crate::lsn::SegmentId;
 use crate::media::ReadFailure;
-use crate::record::{self, ChecksumSeed, Found, Record, read_frame};
+use crate::record::{self, ChecksumSeed, FrameReadResult, WalRecord, read_frame};
 use crate::types::{Entry, Index};
 
 /// Read-ahead for consecutive entries, since each read is a system call.
@@ -20,12 +20,12 @@ const READ_AHEAD_BYTES: usize = 64 * 1024;
 
 /// The offset of the entry at each index in one segment. Entries that a later frame of the same segment truncated are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OffsetTable {
+pub(crate) struct EntryOffsetTable {
     first: Index,
     offsets: Vec<u32>,
 }
 
-impl OffsetTable {
+impl EntryOffsetTable {
     /// Records the next entry's offset.
     pub(crate) fn push(&mut self, indexes: RangeInclusive<u64>, offset: u64) {
         if self.offsets.is_empty() {
@@ -70,9 +70,9 @@ pub struct SealedSegment {
     path: PathBuf,
     id: SegmentId,
     seed: ChecksumSeed,
-    table: OffsetTable,
+    table: EntryOffsetTable,
     /// No slice of it may outlive `self`: entries are copied out.
-    file: Arc<dyn Mapped>,
+    file: Arc<dyn MappedFile>,
     /// Declared after `file`, and so dropped after it.
     mapping: Arc<()>,
 }
@@ -86,8 +86,8 @@ impl SealedSegment {
         path: PathBuf,
         id: SegmentId,
         seed: ChecksumSeed,
-        table: OffsetTable,
-        file: Arc<dyn Mapped>,
+        table: EntryOffsetTable,
+        file: Arc<dyn MappedFile>,
     ) -> Self {
         Self { path, id, seed, table, file, mapping: Arc::new(()) }
     }
@@ -130,8 +130,8 @@ impl SealedSegment {
 
     /// The frame at `offset`, with the length that its header claims, or up to the end of the file.
     fn frame(&self, offset: usize) -> io::Result<Bytes> {
-        let header = self.file.read(offset, record::HEADER)?;
-        self.file.read(offset, record::claimed_len(&header))
+        let header = self.file.read(offset, record::FRAME_HEADER_BYTES)?;
+        self.file.read(offset, record::frame_len_in_header(&header))
     }
 
     /// Reads the entry that spans `index`, verifies both checksums and copies the payload to the heap. Blocks on the disk.
@@ -182,17 +182,17 @@ impl SealedSegment {
                 return damaged(None, format!("entry {index} cannot be read: {error}"));
             }
             Err(ReadFailure::Other(error)) => {
-                return damaged(None, format!("{NOT_READ} of entry {index}: {error}"));
+                return damaged(None, format!("{UNREADABLE_TEXT} of entry {index}: {error}"));
             }
         };
         let frame = match read_frame(&self.seed, &bytes, offset) {
-            Found::Valid(frame) => frame,
-            Found::Zero => return damaged(None, format!("zeros instead of entry {index}")),
-            Found::Bad { position, what, .. } => return damaged(position, what.to_owned()),
+            FrameReadResult::Valid(frame) => frame,
+            FrameReadResult::Zero => return damaged(None, format!("zeros instead of entry {index}")),
+            FrameReadResult::Bad { position, what, .. } => return damaged(position, what.to_owned()),
         };
         match frame.record() {
-            Ok(Record::Entry { position, earlier, payload, payload_crc })
-                if record::indexes(position, earlier).contains(&index.0) =>
+            Ok(WalRecord::Entry { position, earlier, payload, payload_crc })
+                if record::indexes_of_entry(position, earlier).contains(&index.0) =>
             {
                 Ok(Entry { position, payload: Bytes::copy_from_slice(payload), payload_crc })
             }
@@ -206,7 +206,7 @@ impl SealedSegment {
 /// The frame at `at`, if `bytes` contains all of its claimed length.
 fn whole_frame(bytes: &Bytes, at: usize) -> Option<Bytes> {
     let rest = bytes.get(at..)?;
-    let length = record::claimed_len(rest.get(..record::HEADER)?);
+    let length = record::frame_len_in_header(rest.get(..record::FRAME_HEADER_BYTES)?);
     (length <= rest.len()).then(|| bytes.slice(at..at + length))
 }
 

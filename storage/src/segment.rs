@@ -28,26 +28,27 @@ use crate::types::{DiskId, frame_len};
 use crate::wal::ChoreProgress;
 
 /// The format this code writes and reads.
-pub(crate) const VERSION: u32 = 1;
+pub(crate) const SEGMENT_FORMAT_VERSION: u32 = 1;
 /// Bytes before the first frame.
-pub(crate) const HEADER_LEN: u64 = 4096;
+pub(crate) const SEGMENT_HEADER_LEN: u64 = 4096;
 /// Bytes of the header block that hold fields.
-pub(crate) const FIELDS_LEN: usize = 64;
-const MAGIC: [u8; 8] = *b"RAFTMAP\x01";
+pub(crate) const HEADER_FIELDS_LEN: usize = 64;
+const SEGMENT_MAGIC: [u8; 8] = *b"RAFTMAP\x01";
 /// Exclusive upper bound of segment ids, so that an id and an offset fit into 64 bits.
-pub(crate) const ID_END: SegmentId = SegmentId(1 << 32);
+pub(crate) const SEGMENT_ID_LIMIT: SegmentId = SegmentId(1 << 32);
 /// The largest segment; offsets must fit 32 bits with room to spare.
-pub(crate) const CAPACITY_MAX: u64 = 1 << 30;
+pub(crate) const SEGMENT_CAPACITY_MAX: u64 = 1 << 30;
 /// The smallest valid segment: header, OPEN, and the space reserved for SYNCED and SEAL.
-pub(crate) const CAPACITY_MIN: u64 = HEADER_LEN + record::OPEN_LEN + record::RESERVE;
+pub(crate) const SEGMENT_CAPACITY_MIN: u64 =
+    SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN + record::SEGMENT_END_RESERVE_BYTES;
 /// The last bytes of a recycled file, until the log overwrites them: what follows the frames may be of an earlier use.
-pub(crate) const RECYCLED: [u8; 8] = *b"RECYCLED";
+pub(crate) const RECYCLED_SEGMENT_MARK: [u8; 8] = *b"RECYCLED";
 /// Zeros are written in pieces of this many bytes. Linux caches each piece as one folio, and a small write to a large folio costs
 /// more CPU time at every sync.
-const ZEROS_STEP: usize = 64 << 10;
+const ZERO_FILL_CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct SegmentHeader {
     pub(crate) disk: DiskId,
     pub(crate) id: SegmentId,
     pub(crate) salt: u64,
@@ -56,7 +57,7 @@ pub(crate) struct Header {
 
 /// Why a header block was rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum HeaderError {
+pub(crate) enum SegmentHeaderError {
     /// Written by another version of this format.
     Version(u32),
     /// Intact, with values that only a later version writes.
@@ -65,12 +66,12 @@ pub(crate) enum HeaderError {
     Bad(&'static str),
 }
 
-impl Header {
-    pub(crate) fn encode(&self) -> [u8; FIELDS_LEN] {
-        let mut block = [0; FIELDS_LEN];
-        block[0..8].copy_from_slice(&MAGIC);
-        block[8..12].copy_from_slice(&VERSION.to_le_bytes());
-        block[12..16].copy_from_slice(&(HEADER_LEN as u32).to_le_bytes());
+impl SegmentHeader {
+    pub(crate) fn encode(&self) -> [u8; HEADER_FIELDS_LEN] {
+        let mut block = [0; HEADER_FIELDS_LEN];
+        block[0..8].copy_from_slice(&SEGMENT_MAGIC);
+        block[8..12].copy_from_slice(&SEGMENT_FORMAT_VERSION.to_le_bytes());
+        block[12..16].copy_from_slice(&(SEGMENT_HEADER_LEN as u32).to_le_bytes());
         block[16..32].copy_from_slice(&self.disk.0);
         block[32..40].copy_from_slice(&self.id.0.to_le_bytes());
         block[40..48].copy_from_slice(&self.salt.to_le_bytes());
@@ -80,52 +81,55 @@ impl Header {
         block
     }
 
-    /// Reads the header block: `HEADER_LEN` bytes.
-    pub(crate) fn decode(block: &[u8]) -> Result<Self, HeaderError> {
-        let Some((fields, rest)) = block.split_first_chunk::<FIELDS_LEN>() else {
-            return Err(HeaderError::Bad("the file is shorter than a segment header"));
+    /// Reads the header block: `SEGMENT_HEADER_LEN` bytes.
+    pub(crate) fn decode(block: &[u8]) -> Result<Self, SegmentHeaderError> {
+        let Some((fields, rest)) = block.split_first_chunk::<HEADER_FIELDS_LEN>() else {
+            return Err(SegmentHeaderError::Bad("the file is shorter than a segment header"));
         };
         if crc32fast::hash(&fields[..60]) != u32_at(fields, 60) {
-            return Err(HeaderError::Bad("the segment header does not match its checksum"));
+            return Err(SegmentHeaderError::Bad("the segment header does not match its checksum"));
         }
-        if fields[0..7] != MAGIC[0..7] {
-            return Err(HeaderError::Bad("this is not a segment: wrong magic"));
+        if fields[0..7] != SEGMENT_MAGIC[0..7] {
+            return Err(SegmentHeaderError::Bad("this is not a segment: wrong magic"));
         }
         // Check the version before the other fields: a later version may have moved them.
-        if u32_at(fields, 8) != VERSION {
-            return Err(HeaderError::Version(u32_at(fields, 8)));
+        if u32_at(fields, 8) != SEGMENT_FORMAT_VERSION {
+            return Err(SegmentHeaderError::Version(u32_at(fields, 8)));
         }
-        if fields[7] != MAGIC[7] || u64::from(u32_at(fields, 12)) != HEADER_LEN || u32_at(fields, 56) != 0 {
-            return Err(HeaderError::Later);
+        if fields[7] != SEGMENT_MAGIC[7]
+            || u64::from(u32_at(fields, 12)) != SEGMENT_HEADER_LEN
+            || u32_at(fields, 56) != 0
+        {
+            return Err(SegmentHeaderError::Later);
         }
-        if *rest != [0; HEADER_LEN as usize - FIELDS_LEN] {
-            return Err(HeaderError::Bad("the segment header is not followed by zeros"));
+        if *rest != [0; SEGMENT_HEADER_LEN as usize - HEADER_FIELDS_LEN] {
+            return Err(SegmentHeaderError::Bad("the segment header is not followed by zeros"));
         }
         let mut disk = DiskId::default();
         disk.0.copy_from_slice(&fields[16..32]);
         let (id, salt, capacity) = (SegmentId(u64_at(fields, 32)), u64_at(fields, 40), u64_at(fields, 48));
         let header = Self { disk, id, salt, capacity };
-        let sized =
-            (CAPACITY_MIN..=CAPACITY_MAX).contains(&header.capacity) && header.capacity.is_multiple_of(8);
-        match sized && (SegmentId::FIRST..ID_END).contains(&header.id) {
+        let sized = (SEGMENT_CAPACITY_MIN..=SEGMENT_CAPACITY_MAX).contains(&header.capacity)
+            && header.capacity.is_multiple_of(8);
+        match sized && (SegmentId::FIRST..SEGMENT_ID_LIMIT).contains(&header.id) {
             true => Ok(header),
-            false => Err(HeaderError::Bad("the segment header has values that are never written")),
+            false => Err(SegmentHeaderError::Bad("the segment header has values that are never written")),
         }
     }
 
     /// The offset by which frames must end. The space after it is reserved for SYNCED and SEAL.
     pub(crate) fn frames_end(&self) -> u64 {
-        self.capacity - record::RESERVE
+        self.capacity - record::SEGMENT_END_RESERVE_BYTES
     }
 }
 
-fn u32_at(fields: &[u8; FIELDS_LEN], at: usize) -> u32 {
+fn u32_at(fields: &[u8; HEADER_FIELDS_LEN], at: usize) -> u32 {
     let mut bytes = [0; 4];
     bytes.copy_from_slice(&fields[at..at + 4]);
     u32::from_le_bytes(bytes)
 }
 
-fn u64_at(fields: &[u8; FIELDS_LEN], at: usize) -> u64 {
+fn u64_at(fields: &[u8; HEADER_FIELDS_LEN], at: usize) -> u64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&fields[at..at + 8]);
     u64::from_le_bytes(bytes)
@@ -139,12 +143,12 @@ pub(crate) fn file_name(id: SegmentId) -> String {
 pub(crate) fn parse_file_name(name: &str) -> Option<SegmentId> {
     let digits = name.strip_prefix("seg-")?.strip_suffix(".wal")?;
     let id = SegmentId(u64::from_str_radix(digits, 16).ok()?);
-    ((SegmentId::FIRST..ID_END).contains(&id) && file_name(id) == name).then_some(id)
+    ((SegmentId::FIRST..SEGMENT_ID_LIMIT).contains(&id) && file_name(id) == name).then_some(id)
 }
 
 /// The smallest segment size that fits an entry of `payload_max` bytes besides the mandatory frames.
-pub(crate) fn capacity_for(payload_max: u32) -> u64 {
-    (CAPACITY_MIN + frame_len(u64::from(payload_max))).next_multiple_of(HEADER_LEN)
+pub(crate) fn segment_capacity_for(payload_max: u32) -> u64 {
+    (SEGMENT_CAPACITY_MIN + frame_len(u64::from(payload_max))).next_multiple_of(SEGMENT_HEADER_LEN)
 }
 
 /// A failed file system call, with its operation and path.
@@ -189,41 +193,41 @@ impl From<IoFailure> for OpenError {
 pub(crate) fn create_segment<F: Fs>(
     fs: &F,
     dir: &Path,
-    header: &Header,
+    header: &SegmentHeader,
     frames: &[u8],
     progress: &ChoreProgress,
 ) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
-    let mut head = vec![0; HEADER_LEN as usize];
-    head[..FIELDS_LEN].copy_from_slice(&header.encode());
+    let mut head = vec![0; SEGMENT_HEADER_LEN as usize];
+    head[..HEADER_FIELDS_LEN].copy_from_slice(&header.encode());
     head.extend_from_slice(frames);
     write_all_at(&temp, &head, 0).map_err(IoFailure::without_effect("write", &path))?;
     fill_zeros(&temp, head.len() as u64..header.capacity, Some(progress))
         .map_err(IoFailure::without_effect("write", &path))?;
-    publish(fs, dir, temp, &path)
+    rename_into_place(fs, dir, temp, &path)
 }
 
 /// Makes a segment durably of `temp`, a purged segment whose old name is durably gone. `header` differs from the file's old one
 /// in its id alone, which is what makes every old frame fail its checksum (FORMAT.md has the proof).
-pub(crate) fn recycle<F: Fs>(
+pub(crate) fn recycle_segment<F: Fs>(
     fs: &F,
     dir: &Path,
-    header: &Header,
+    header: &SegmentHeader,
     temp: F::Temp,
 ) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
     // The block after the header is cleared too: a spare has zeros where OPEN belongs.
-    let mut head = vec![0; 2 * HEADER_LEN as usize];
-    head[..FIELDS_LEN].copy_from_slice(&header.encode());
+    let mut head = vec![0; 2 * SEGMENT_HEADER_LEN as usize];
+    head[..HEADER_FIELDS_LEN].copy_from_slice(&header.encode());
     write_all_at(&temp, &head, 0).map_err(IoFailure::without_effect("write", &path))?;
-    write_all_at(&temp, &RECYCLED, header.capacity - RECYCLED.len() as u64)
+    write_all_at(&temp, &RECYCLED_SEGMENT_MARK, header.capacity - RECYCLED_SEGMENT_MARK.len() as u64)
         .map_err(IoFailure::without_effect("write", &path))?;
-    publish(fs, dir, temp, &path)
+    rename_into_place(fs, dir, temp, &path)
 }
 
 /// Gives a segment its name once its content is durable.
-fn publish<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::File, IoFailure> {
+fn rename_into_place<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::File, IoFailure> {
     temp.sync_data().map_err(IoFailure::without_effect("sync", path))?;
     let file = fs.persist(temp, path).map_err(IoFailure::on_single_name("name", path))?;
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))?;
@@ -231,7 +235,7 @@ fn publish<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::F
 }
 
 /// A random per-file salt for frame checksums, so that frames of another file never verify, even with the same segment id.
-pub(crate) fn salt<F: Fs>(fs: &F) -> io::Result<u64> {
+pub(crate) fn random_checksum_salt<F: Fs>(fs: &F) -> io::Result<u64> {
     let [a, b, c, d, e, f, g, h, ..] = fs.entropy()?;
     Ok(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
 }
@@ -244,7 +248,7 @@ pub(crate) fn fill_zeros(
     progress: Option<&ChoreProgress>,
 ) -> io::Result<()> {
     let Range { start: mut from, end: to } = range;
-    let zeros = vec![0; ZEROS_STEP.min(to.saturating_sub(from) as usize)];
+    let zeros = vec![0; ZERO_FILL_CHUNK_BYTES.min(to.saturating_sub(from) as usize)];
     let mut unsynced = 0;
     while from < to {
         let step = zeros.len().min((to - from) as usize);
@@ -265,15 +269,20 @@ pub(crate) fn fill_zeros(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{ModelFs, Op};
+    use crate::model::{FsOperation, ModelFs};
 
-    fn header() -> Header {
-        Header { disk: DiskId([0xAB; 16]), id: SegmentId(3), salt: 0x1122_3344_5566_7788, capacity: 65536 }
+    fn header() -> SegmentHeader {
+        SegmentHeader {
+            disk: DiskId([0xAB; 16]),
+            id: SegmentId(3),
+            salt: 0x1122_3344_5566_7788,
+            capacity: 65536,
+        }
     }
 
-    fn block(header: &Header) -> Vec<u8> {
+    fn block(header: &SegmentHeader) -> Vec<u8> {
         let mut block = header.encode().to_vec();
-        block.resize(HEADER_LEN as usize, 0);
+        block.resize(SEGMENT_HEADER_LEN as usize, 0);
         block
     }
 
@@ -285,7 +294,7 @@ mod tests {
             "524146544d4150010100000000100000abababababababababababababababab\
              03000000000000008877665544332211000001000000000000000000d6b2a18f"
         );
-        assert_eq!(Header::decode(&block(&header())), Ok(header()));
+        assert_eq!(SegmentHeader::decode(&block(&header())), Ok(header()));
     }
 
     #[test]
@@ -294,15 +303,15 @@ mod tests {
         for bit in 0..whole.len() * 8 {
             let mut bytes = whole.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(Header::decode(&bytes), Err(HeaderError::Bad(_))), "bit {bit}");
+            assert!(matches!(SegmentHeader::decode(&bytes), Err(SegmentHeaderError::Bad(_))), "bit {bit}");
         }
     }
 
     #[test]
     fn a_truncated_segment_header_is_refused() {
-        for len in [0, 1, FIELDS_LEN - 1] {
-            let cut = Header::decode(&block(&header())[..len]);
-            assert_eq!(cut, Err(HeaderError::Bad("the file is shorter than a segment header")));
+        for len in [0, 1, HEADER_FIELDS_LEN - 1] {
+            let cut = SegmentHeader::decode(&block(&header())[..len]);
+            assert_eq!(cut, Err(SegmentHeaderError::Bad("the file is shorter than a segment header")));
         }
     }
 
@@ -311,12 +320,12 @@ mod tests {
     fn a_large_segment_is_synced_in_steps_while_it_is_zero_filled() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
-        let header = Header {
-            capacity: 3 * ChoreProgress::default().sync_interval_bytes() as u64 + HEADER_LEN,
+        let header = SegmentHeader {
+            capacity: 3 * ChoreProgress::default().sync_interval_bytes() as u64 + SEGMENT_HEADER_LEN,
             ..header()
         };
         let file = create_segment(&fs, dir, &header, &[], &ChoreProgress::default()).unwrap();
-        assert_eq!((file.len().unwrap(), fs.count(Op::SyncData)), (header.capacity, 3));
+        assert_eq!((file.len().unwrap(), fs.count(FsOperation::SyncData)), (header.capacity, 3));
     }
 
     #[test]
@@ -325,7 +334,7 @@ mod tests {
         bytes[8] = 2;
         let crc = crc32fast::hash(&bytes[..60]);
         bytes[60..64].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(Header::decode(&bytes), Err(HeaderError::Version(2)));
+        assert_eq!(SegmentHeader::decode(&bytes), Err(SegmentHeaderError::Version(2)));
     }
 
     #[test]

@@ -7,45 +7,53 @@
 use std::path::Path;
 
 use crate::fs::{File, Fs, read_exact_at};
-use crate::segment::{self, HEADER_LEN, Header};
+use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
 use crate::types::DiskId;
 
-const PREFIX: &str = "tmp-";
+const TEMP_FILE_PREFIX: &str = "tmp-";
 
-pub(crate) fn name(number: u64) -> String {
-    format!("{PREFIX}{number:016x}-{:08x}", crc32fast::hash(format!("raftmap {number:016x}").as_bytes()))
+pub(crate) fn temp_file_name(number: u64) -> String {
+    format!(
+        "{TEMP_FILE_PREFIX}{number:016x}-{:08x}",
+        crc32fast::hash(format!("raftmap {number:016x}").as_bytes())
+    )
 }
 
 fn is_temporary(found: &str) -> bool {
-    let number = found.strip_prefix(PREFIX).and_then(|rest| u64::from_str_radix(rest.get(..16)?, 16).ok());
-    number.is_some_and(|number| name(number) == found)
+    let number =
+        found.strip_prefix(TEMP_FILE_PREFIX).and_then(|rest| u64::from_str_radix(rest.get(..16)?, 16).ok());
+    number.is_some_and(|number| temp_file_name(number) == found)
 }
 
 /// Whether the file is certainly a temporary file that was left in the data directory `dir`, whose id is `disk`.
-pub(crate) fn is_leftover(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> bool {
+pub(crate) fn is_leftover_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> bool {
     is_temporary(name) || is_of_earlier_release(fs, dir, name, disk) == Some(true)
 }
 
 /// Only large files are recognized: a purged segment, an unused one, and a snapshot without its end. A whole snapshot or a used
 /// segment may be an operator's copy.
 fn is_of_earlier_release(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> Option<bool> {
-    let (random, purged) = name.strip_prefix(PREFIX)?.split_at_checked(6)?;
+    let (random, purged) = name.strip_prefix(TEMP_FILE_PREFIX)?.split_at_checked(6)?;
     let is_purged = segment::parse_file_name(purged).is_some();
     if !random.bytes().all(|byte| byte.is_ascii_alphanumeric()) || !is_purged && !purged.is_empty() {
         return None;
     }
     let file = fs.open(&dir.join(name), false).ok()?;
     let length = file.len().ok()?;
-    let mut head = vec![0; length.min(2 * HEADER_LEN) as usize];
+    let mut head = vec![0; length.min(2 * SEGMENT_HEADER_LEN) as usize];
     read_exact_at(&file, &mut head, 0).ok()?;
-    if head.starts_with(&snapshot::MAGIC) {
+    if head.starts_with(&snapshot::SNAPSHOT_MAGIC) {
         let mut end = [0; snapshot::TRAILER_MAGIC.len()];
-        read_exact_at(&file, &mut end, length.saturating_sub(snapshot::TRAILER as u64)).ok()?;
+        read_exact_at(&file, &mut end, length.saturating_sub(snapshot::SNAPSHOT_TRAILER_BYTES as u64))
+            .ok()?;
         return Some(end != snapshot::TRAILER_MAGIC);
     }
-    let (header, frames) = head.split_at_checked(HEADER_LEN as usize)?;
-    Some(Header::decode(header).ok()?.disk == disk && (is_purged || frames.iter().all(|byte| *byte == 0)))
+    let (header, frames) = head.split_at_checked(SEGMENT_HEADER_LEN as usize)?;
+    Some(
+        SegmentHeader::decode(header).ok()?.disk == disk
+            && (is_purged || frames.iter().all(|byte| *byte == 0)),
+    )
 }
 
 #[cfg(test)]
@@ -60,21 +68,23 @@ mod tests {
         let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
         fs.create_dir_all(dir).unwrap();
         fs.put(&dir.join(name), content.to_vec());
-        is_leftover(&fs, dir, name, DISK)
+        is_leftover_temp_file(&fs, dir, name, DISK)
     }
 
     fn segment(disk: DiskId, frames: u8) -> Vec<u8> {
-        let mut bytes = Header { disk, id: SegmentId(2), salt: 3, capacity: 65_536 }.encode().to_vec();
-        bytes.resize(HEADER_LEN as usize, 0);
+        let mut bytes = SegmentHeader { disk, id: SegmentId(2), salt: 3, capacity: 65_536 }.encode().to_vec();
+        bytes.resize(SEGMENT_HEADER_LEN as usize, 0);
         bytes.resize(65_536, frames);
         bytes
     }
 
     #[test]
     fn only_temporary_names_with_a_valid_checksum_count_as_leftovers() {
-        assert_eq!(name(0xAB), "tmp-00000000000000ab-e15d21c1");
-        assert!(is_deleted(&name(0xAB), b""));
-        for other in ["tmp-", "tmp-report", "tmp-00000000000000ab-00000000", &format!("{}.bak", name(0xAB))] {
+        assert_eq!(temp_file_name(0xAB), "tmp-00000000000000ab-e15d21c1");
+        assert!(is_deleted(&temp_file_name(0xAB), b""));
+        for other in
+            ["tmp-", "tmp-report", "tmp-00000000000000ab-00000000", &format!("{}.bak", temp_file_name(0xAB))]
+        {
             assert!(!is_deleted(other, b"") && !is_deleted(other, b"text"), "{other}");
         }
     }
@@ -88,7 +98,7 @@ mod tests {
             !is_deleted("tmp-backup", &segment(DISK, 7)) && !is_deleted("tmp-backups", &segment(DISK, 0))
         );
 
-        let unfinished = [&snapshot::MAGIC[..], &[7; 500]].concat();
+        let unfinished = [&snapshot::SNAPSHOT_MAGIC[..], &[7; 500]].concat();
         let whole = [&unfinished[..], &snapshot::TRAILER_MAGIC, &[7; 56]].concat();
         assert!(is_deleted("tmp-sdcLIO", &unfinished) && !is_deleted("tmp-backup", &whole));
     }

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use crate::error::OpenError;
-use crate::fs::{Claim, Fs};
+use crate::fs::{DirectoryLockMode, Fs};
 use crate::lsn::Lsn;
 use crate::node_file::{Format, Identity};
-use crate::record::{self, Found, kind_name};
-use crate::recover::{self, Survey};
-use crate::segment::HEADER_LEN;
-use crate::snapshot::{Reader, SnapshotError};
+use crate::record::{self, FrameReadResult, kind_name};
+use crate::recover::{self, DataDirSurvey};
+use crate::segment::SEGMENT_HEADER_LEN;
+use crate::snapshot::{SnapshotError, SnapshotFileReader};
 use crate::table::{self, BlockCache, Table, TableDir};
 use crate::types::{HardState, Position, SnapshotId};
 use crate::{kind, snapshot};
@@ -75,7 +75,9 @@ pub struct Summary {
 
 /// Returns [`OpenError::InUse`], with the holder, if `dir` is open. Changes nothing, and waits at most 250 ms.
 pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
-    recover::take_lock(fs, dir, Claim::Look).err().filter(|error| matches!(error, OpenError::InUse { .. }))
+    recover::take_lock(fs, dir, DirectoryLockMode::Look)
+        .err()
+        .filter(|error| matches!(error, OpenError::InUse { .. }))
 }
 
 /// Checks a directory as [`crate::open`] does, without changing it, and also reads every byte of its snapshot's tables. Calls
@@ -83,7 +85,7 @@ pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
 ///
 /// # Errors
 /// The error that opening would return; [`OpenError::InUse`] if the directory is open; [`OpenError::Empty`] if it holds no log;
-/// [`OpenError::Io`], with its [`Kind`](crate::Kind) in words, if it is something else than a data directory.
+/// [`OpenError::Io`], with its [`Kind`](crate::PathKind) in words, if it is something else than a data directory.
 pub fn verify<F: Fs>(fs: F, dir: &Path, report: impl FnMut(Finding)) -> Result<Summary, OpenError> {
     verify_with_tables(fs, dir, report, drop)
 }
@@ -98,12 +100,12 @@ pub fn verify_with_tables<F: Fs>(
     mut report: impl FnMut(Finding),
     report_table: impl FnMut(TableFinding),
 ) -> Result<Summary, OpenError> {
-    kind::expect_log(&fs, dir)?;
-    let _lock = recover::take_lock(&fs, dir, Claim::Look)?;
-    crate::forgot::check(&fs, dir)?;
-    let survey = recover::survey(&fs, dir)?;
-    let walked = recover::walk(&fs, &survey, None)?;
-    recover::check(&walked)?;
+    kind::require_log_directory(&fs, dir)?;
+    let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
+    crate::forgot::refuse_if_marked_stale(&fs, dir)?;
+    let survey = recover::survey_data_dir(&fs, dir)?;
+    let walked = recover::walk_log(&fs, &survey, None)?;
+    recover::check_log_is_recoverable(&walked)?;
     let end = walked.end.segment_id();
     for (&id, segment) in &survey.segments {
         let part = match id {
@@ -133,7 +135,7 @@ pub fn verify_with_tables<F: Fs>(
 /// Damage in a snapshot that the log does not refer to is not an error: a crash may leave such a file.
 fn report_snapshots<F: Fs>(
     fs: &F,
-    survey: &Survey,
+    survey: &DataDirSurvey,
     in_force: Option<&SnapshotId>,
     report: &mut impl FnMut(Finding),
 ) {
@@ -149,7 +151,7 @@ fn report_snapshots<F: Fs>(
 /// Damage in a table that the snapshot does not need is not an error: no start reads that table.
 fn verify_tables<F: Fs>(
     fs: &F,
-    survey: &Survey,
+    survey: &DataDirSurvey,
     snapshot: Option<&SnapshotId>,
     mut report: impl FnMut(TableFinding),
 ) -> Result<(), SnapshotError> {
@@ -161,9 +163,10 @@ fn verify_tables<F: Fs>(
     }
     let mut needed = Vec::new();
     if let Some(snapshot) = snapshot {
-        let start = Reader::open_verified(fs, &survey.dir, snapshot)?.content().next().transpose()?;
-        if start.is_some_and(|start| table::are_needed_by(&start)) {
-            needed = tables.open_cover(snapshot.position.index.0)?;
+        let start =
+            SnapshotFileReader::open_verified(fs, &survey.dir, snapshot)?.content().next().transpose()?;
+        if start.is_some_and(|start| table::snapshot_needs_tables(&start)) {
+            needed = tables.open_snapshot_tables(snapshot.position.index.0)?;
         }
     }
     needed.iter().try_for_each(Table::verify)?;
@@ -215,16 +218,16 @@ pub enum DumpLine {
 /// # Errors
 /// As [`verify`], but only for NODE and segment headers: a damaged frame is shown, and is not an error.
 pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<(), OpenError> {
-    kind::expect_log(&fs, dir)?;
-    let _lock = recover::take_lock(&fs, dir, Claim::Look)?;
-    let survey = recover::survey(&fs, dir)?;
+    kind::require_log_directory(&fs, dir)?;
+    let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
+    let survey = recover::survey_data_dir(&fs, dir)?;
     for &id in survey.segments.keys() {
-        let segment = recover::load(&fs, &survey, id)?;
+        let segment = recover::load_segment(&fs, &survey, id)?;
         show(DumpLine::Segment { path: segment.path.clone(), id: id.0, capacity: segment.header.capacity });
-        let mut offset = HEADER_LEN;
+        let mut offset = SEGMENT_HEADER_LEN;
         let what = loop {
-            match record::read(&segment.seed, &segment.bytes, offset) {
-                Found::Valid(frame) => {
+            match record::read_frame_at(&segment.seed, &segment.bytes, offset) {
+                FrameReadResult::Valid(frame) => {
                     show(DumpLine::Frame {
                         at: id.at(offset),
                         kind: if frame.earlier > 0 { "SPAN" } else { kind_name(frame.kind) },
@@ -234,11 +237,15 @@ pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<
                     });
                     offset += frame.len();
                 }
-                Found::Zero => break None,
-                Found::Bad { .. } if record::is_later(&segment.seed, &segment.bytes, offset) => {
+                FrameReadResult::Zero => break None,
+                FrameReadResult::Bad { .. }
+                    if record::is_frame_of_later_format(&segment.seed, &segment.bytes, offset) =>
+                {
                     break Some("a record of a later format");
                 }
-                Found::Bad { what, .. } => break (segment.written_from(offset) > 0).then_some(what),
+                FrameReadResult::Bad { what, .. } => {
+                    break (segment.written_from(offset) > 0).then_some(what);
+                }
             }
         };
         show(DumpLine::End { at: id.at(offset), what });

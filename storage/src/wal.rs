@@ -37,21 +37,21 @@ use crate::error::StoreError;
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
 use crate::node_file::{self, Format};
-use crate::options::{Options, PAYLOAD_MAX};
+use crate::options::{ENTRY_PAYLOAD_BYTES_MAX, Options};
 use crate::record::ChecksumSeed;
-use crate::sealed::{OffsetTable, SealedSegment};
-use crate::segment::{self, HEADER_LEN, Header, IoFailure};
+use crate::sealed::{EntryOffsetTable, SealedSegment};
+use crate::segment::{self, IoFailure, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot::SnapshotError;
 use crate::state::LogState;
 use crate::types::{Batch, DiskId, Entry, Index, Position};
-use growth::Growth;
-use queue::Queue;
-use reclaim::Reclaiming;
-use recycle::RecyclePool;
-use write::Write;
+use growth::SegmentGrowth;
+use queue::WalWriteQueue;
+use reclaim::SpaceReclaimState;
+use recycle::SegmentRecyclePool;
+use write::PendingWalWrite;
 
 /// A disk with room for this many more segments is not nearly full: no node accepts more than that before it writes.
-const ROOMY_SEGMENTS: u64 = 8;
+const AMPLE_SPACE_SEGMENTS: u64 = 8;
 /// Bytes reserved for hard states and no-ops once the log accepts no other entries: enough for a few dozen elections.
 const VOTE_RESERVE_BYTES: u64 = 4096;
 
@@ -62,8 +62,8 @@ pub struct Wal<F: Fs> {
     dir: PathBuf,
     options: Options,
     /// `None`: all new segments have one size.
-    growth: Option<Growth>,
-    reclaiming: Option<Reclaiming>,
+    growth: Option<SegmentGrowth>,
+    reclaiming: Option<SpaceReclaimState>,
     /// The first payload byte of entries that require [`Format::Configurations`].
     keep: Option<u8>,
     /// The format that one of those entries announces.
@@ -76,29 +76,29 @@ pub struct Wal<F: Fs> {
     /// The segments that recovery would replay, oldest first, the active one last.
     live: VecDeque<LiveSegment>,
     /// Preallocated segments, with consecutive ids that follow the active segment's.
-    spares: VecDeque<Spare<F>>,
+    spares: VecDeque<SpareSegment<F>>,
     /// Spares that an earlier run left or this one gave up, with their sizes. Each is unlinked, or recreated before it is used.
     stale: Vec<(SegmentId, u64)>,
     /// Purged segments that are kept for reuse.
-    pool: RecyclePool<F>,
-    queue: Queue,
+    pool: SegmentRecyclePool<F>,
+    queue: WalWriteQueue,
     /// The state after the last frame that left the queue.
     written: LogState,
     /// The state after the last frame that is durable and has its witness. Purges are based on it.
     settled: LogState,
     /// A write that found no space and must be retried.
-    unfinished: Option<Write>,
+    unfinished: Option<PendingWalWrite>,
     /// Every frame before this LSN is durable.
     durable: Lsn,
     /// The witness after `durable` is not synced yet.
     unsynced_witness: bool,
     /// Reused for every write. Belongs to the unfinished one, if there is one.
     buffer: Vec<u8>,
-    running_chore: Option<chore::Kind>,
+    running_chore: Option<chore::WalChoreKind>,
     progress: Arc<ChoreProgress>,
-    /// The number of chore steps that [`Wal::chore_got_on`] has reported.
+    /// The number of chore steps that [`Wal::has_chore_progressed`] has reported.
     steps_reported: u64,
-    no_space: NoSpace,
+    no_space: NoSpaceState,
     /// Free bytes on the disk after the last spare was created, kept segments counted as free; 0 before the first.
     free: u64,
     /// The last purge found no space to unlink; the next one waits for [`Wal::retry_chores`].
@@ -114,13 +114,13 @@ pub struct Wal<F: Fs> {
 
 /// The segment being written.
 pub(crate) struct ActiveSegment<F: Fs> {
-    pub(crate) header: Header,
+    pub(crate) header: SegmentHeader,
     pub(crate) path: PathBuf,
     pub(crate) file: F::File,
     pub(crate) seed: ChecksumSeed,
     /// The offset of the next frame.
     pub(crate) offset: u64,
-    pub(crate) table: OffsetTable,
+    pub(crate) table: EntryOffsetTable,
     /// Bytes of the largest frame written since the segment became active.
     pub(crate) largest: u64,
     /// The segment has a SNAPSHOT record, so rotating early lets the segments before it be purged.
@@ -138,19 +138,19 @@ pub(crate) struct LiveSegment {
 
 impl LiveSegment {
     fn open(&self) -> Lsn {
-        self.id.at(HEADER_LEN)
+        self.id.at(SEGMENT_HEADER_LEN)
     }
 }
 
 /// An empty segment, durable under its name.
-pub(crate) struct Spare<F: Fs> {
-    header: Header,
+pub(crate) struct SpareSegment<F: Fs> {
+    header: SegmentHeader,
     file: F::File,
 }
 
 /// Whether the last attempt to create a spare found disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NoSpace {
+enum NoSpaceState {
     Fine,
     /// No space; the next attempt waits for [`Wal::retry_chores`] or a purge.
     Wait,
@@ -184,13 +184,13 @@ impl<F: Fs> DirGuard<F> {
     /// # Errors
     /// The disk has failed, or the directory was replaced.
     pub fn require(&self, format: Format) -> Result<(), SnapshotError> {
-        node_file::raise(&self.fs, &self.dir, self.disk, format)
+        node_file::raise_directory_format(&self.fs, &self.dir, self.disk, format)
             .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
     }
 
     /// As `check_same_directory`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
     pub(crate) fn raise(&self) -> Result<(), IoFailure> {
-        node_file::raise(&self.fs, &self.dir, self.disk, Format::Configurations)
+        node_file::raise_directory_format(&self.fs, &self.dir, self.disk, Format::Configurations)
     }
 }
 
@@ -217,7 +217,7 @@ pub struct Synced {
 }
 
 /// The state that recovery passes to the writer.
-pub(crate) struct ResumeState<F: Fs> {
+pub(crate) struct RecoveredWalState<F: Fs> {
     pub(crate) fs: F,
     pub(crate) dir: PathBuf,
     pub(crate) options: Options,
@@ -233,7 +233,7 @@ pub(crate) struct ResumeState<F: Fs> {
 }
 
 impl<F: Fs> Wal<F> {
-    pub(crate) fn resume(from: ResumeState<F>) -> Self {
+    pub(crate) fn resume(from: RecoveredWalState<F>) -> Self {
         Self {
             fs: from.fs,
             dir: from.dir,
@@ -249,8 +249,8 @@ impl<F: Fs> Wal<F> {
             live: from.live,
             spares: VecDeque::new(),
             stale: from.stale,
-            pool: RecyclePool::new(),
-            queue: Queue::new(from.state),
+            pool: SegmentRecyclePool::new(),
+            queue: WalWriteQueue::new(from.state),
             written: from.state,
             settled: from.state,
             unfinished: None,
@@ -260,7 +260,7 @@ impl<F: Fs> Wal<F> {
             running_chore: None,
             progress: Arc::default(),
             steps_reported: 0,
-            no_space: NoSpace::Fine,
+            no_space: NoSpaceState::Fine,
             free: 0,
             purge_waits: false,
             chores_wait: false,
@@ -281,7 +281,7 @@ impl<F: Fs> Wal<F> {
         self.queue.push(number, batch, self.options.payload_max)?;
         if format > self.format {
             self.format = format;
-            node_file::raise(&self.fs, &self.dir, self.disk, format)
+            node_file::raise_directory_format(&self.fs, &self.dir, self.disk, format)
                 .map_err(|IoFailure { op, path, source, .. }| self.latch.fail(op, &path, 0, source))?;
         }
         Ok(())
@@ -313,8 +313,8 @@ impl<F: Fs> Wal<F> {
     /// Raises the payload limit to `payload_max` bytes, at most 256 MiB; never lowers it. New segments fit such a payload.
     pub fn allow(&mut self, payload_max: u32) {
         let Options { payload_max: before, segment_bytes, .. } = &mut self.options;
-        *before = payload_max.min(PAYLOAD_MAX).max(*before);
-        *segment_bytes = segment::capacity_for(*before).max(*segment_bytes);
+        *before = payload_max.min(ENTRY_PAYLOAD_BYTES_MAX).max(*before);
+        *segment_bytes = segment::segment_capacity_for(*before).max(*segment_bytes);
     }
 
     /// Whether anything waits for [`Wal::sync`].
@@ -326,16 +326,16 @@ impl<F: Fs> Wal<F> {
     /// frees space triggers a retry at once.
     pub fn retry_chores(&mut self) {
         (self.purge_waits, self.chores_wait) = (false, false);
-        if self.no_space == NoSpace::Wait {
+        if self.no_space == NoSpaceState::Wait {
             sometimes!("a spare that found no space was tried again");
-            self.no_space = NoSpace::Retry;
+            self.no_space = NoSpaceState::Retry;
         }
     }
 
     /// Whether the disk is full: no spare is left and none could be created, or a write found no space. Reject proposals then;
     /// hard states still go into the rest of the active segment (see [`Wal::room`]).
     pub fn no_space(&self) -> bool {
-        self.no_space != NoSpace::Fine && self.spares.is_empty() || self.unfinished.is_some()
+        self.no_space != NoSpaceState::Fine && self.spares.is_empty() || self.unfinished.is_some()
     }
 
     /// On a nearly full disk, the frame bytes that are sure to fit into the allocated segments, not counting the queue. `None` if
@@ -344,8 +344,8 @@ impl<F: Fs> Wal<F> {
     /// A [growing](Wal::grow_to) log always gives these bytes. It looks at the disk too seldom to promise more.
     pub fn places(&self) -> Option<u64> {
         // Only the last segment counts. Any other may be sealed early, for a frame that does not fit or after a snapshot.
-        let last = self.spares.back().map(|spare| spare.header.capacity - segment::CAPACITY_MIN);
-        let is_nearly_full = self.free / self.options.segment_bytes < ROOMY_SEGMENTS;
+        let last = self.spares.back().map(|spare| spare.header.capacity - segment::SEGMENT_CAPACITY_MIN);
+        let is_nearly_full = self.free / self.options.segment_bytes < AMPLE_SPACE_SEGMENTS;
         (is_nearly_full || self.growth.is_some())
             .then(|| last.unwrap_or(self.room()).saturating_sub(VOTE_RESERVE_BYTES))
     }
@@ -363,9 +363,15 @@ impl<F: Fs> Wal<F> {
 
     /// Whether the running chore has made progress since the last call. While the log waits for a spare to be created, this shows
     /// that the disk still works.
-    pub fn chore_got_on(&mut self) -> bool {
+    pub fn has_chore_progressed(&mut self) -> bool {
         let steps = self.progress.steps();
         std::mem::replace(&mut self.steps_reported, steps) != steps
+    }
+
+    /// The released name of [`Self::has_chore_progressed`].
+    #[doc(hidden)]
+    pub fn chore_got_on(&mut self) -> bool {
+        self.has_chore_progressed()
     }
 
     /// Bytes of frames that still fit into the active segment, the queue not subtracted.
@@ -390,9 +396,14 @@ impl<F: Fs> Wal<F> {
     /// Bytes of frames that recovery would replay, which is what compaction would free. Hard states and truncations count too, so
     /// a log that grows by them alone is seen to grow.
     pub fn log_bytes(&self) -> u64 {
-        let sealed: u64 =
-            self.live.iter().rev().skip(1).map(|segment| segment.bytes.saturating_sub(HEADER_LEN)).sum();
-        sealed + (self.active.offset - HEADER_LEN)
+        let sealed: u64 = self
+            .live
+            .iter()
+            .rev()
+            .skip(1)
+            .map(|segment| segment.bytes.saturating_sub(SEGMENT_HEADER_LEN))
+            .sum();
+        sealed + (self.active.offset - SEGMENT_HEADER_LEN)
     }
 
     /// A guard that keeps the directory locked while it exists, even after the log is dropped. For other writers to the

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use raftmap::storage::model::{Cut, Effect, Fault, ModelFs, Op};
+use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs, PowerCutEffect};
 use raftmap::{Clerk, Error as CallError, Node, NodeConfig};
 use support::{Member, eventually, free_address, node_config, within_deadline};
 
@@ -32,11 +32,11 @@ async fn put_until_accepted(clerk: &Clerk, value: &str) {
     eventually("a write to be accepted", put).await;
 }
 
-async fn check_failed_sync_stops_node(effect: Effect) -> TestResult {
+async fn check_failed_sync_stops_node(effect: FaultEffect) -> TestResult {
     let fs = ModelFs::new(7);
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
-    fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect, lasting: false });
+    fs.fail(Fault { on: Some(FsOperation::SyncData), after: 0, effect, lasting: false });
     let error = node.put("doubtful", "2").await.expect_err("its sync failed");
     assert!(matches!(error, CallError::Unknown(_)), "{error}");
     // The fault was a single one: later syncs would succeed, and are never tried.
@@ -53,12 +53,12 @@ async fn check_failed_sync_stops_node(effect: Effect) -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_that_lost_the_bytes_stops_the_node() -> TestResult {
-    check_failed_sync_stops_node(Effect::SyncDropped).await
+    check_failed_sync_stops_node(FaultEffect::SyncDropped).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_that_kept_the_bytes_stops_the_node() -> TestResult {
-    check_failed_sync_stops_node(Effect::SyncKept).await
+    check_failed_sync_stops_node(FaultEffect::SyncKept).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,7 +67,7 @@ async fn a_failed_log_write_stops_the_node() -> TestResult {
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     let fails = async || {
-        fs.fail(Fault { on: Some(Op::WriteAt), after: 0, effect: Effect::Eio, lasting: false });
+        fs.fail(Fault { on: Some(FsOperation::WriteAt), after: 0, effect: FaultEffect::Eio, lasting: false });
         node.put("doubtful", "2").await.is_err()
     };
     // The write of `COMMIT`, on which nothing depends, may meet the fault before the log does.
@@ -85,7 +85,7 @@ async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -
     let fs = ModelFs::new(12);
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
-    fs.fail(Fault { on: Some(Op::WriteAt), after: 0, effect: Effect::Enospc, lasting: true });
+    fs.fail(Fault { on: Some(FsOperation::WriteAt), after: 0, effect: FaultEffect::Enospc, lasting: true });
     let meanwhile = async {
         eventually("the write to find no room", async || node.node.node_status().await.unwrap().no_space)
             .await;
@@ -100,7 +100,7 @@ async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -
     put_until_accepted(&node, "4").await;
     assert_eq!(node.get("waits").await?.expect("it was acknowledged").value, "2");
     drop(node);
-    let node = start_single_node(&fs.cut(Cut::LoseAll)).await?;
+    let node = start_single_node(&fs.cut(PowerCutEffect::LoseAll)).await?;
     assert_eq!(node.get("again").await?.expect("it was acknowledged").value, "4");
     Ok(())
 }
@@ -114,7 +114,12 @@ async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> TestResul
     let segments =
         || fs.files().iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).count();
     eventually("the spare segment", async || segments() > 1).await;
-    fs.fail(Fault { on: Some(Op::SyncDir), after: 0, effect: Effect::SyncDropped, lasting: false });
+    fs.fail(Fault {
+        on: Some(FsOperation::SyncDir),
+        after: 0,
+        effect: FaultEffect::SyncDropped,
+        lasting: false,
+    });
     let mut puts = 0;
     while node.put("more", vec![b'x'; 200]).await.is_ok() {
         puts += 1;
@@ -123,7 +128,7 @@ async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> TestResul
     let fault = wait_for_fault(&node).await;
     assert!(fault.contains("sync"), "{fault}");
     drop(node);
-    let node = start_node_with_log_bound(2_000, &fs.cut(Cut::LoseAll)).await?;
+    let node = start_node_with_log_bound(2_000, &fs.cut(PowerCutEffect::LoseAll)).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
     Ok(())
 }

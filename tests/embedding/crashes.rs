@@ -11,7 +11,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use raftmap::{Clerk, Condition, Node, OpenOptions, Transacted, Transaction};
-use raftmap_storage::model::{Cut, ModelFs, Random};
+use raftmap_storage::model::{ModelFs, PowerCutEffect, Random};
 use support::{DEADLINE, within_deadline};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -104,9 +104,13 @@ impl CrashExplorer {
     ) -> Vec<(String, ModelFs)> {
         let seed = self.random.next_u64();
         let mut crashes = Vec::new();
-        for cut in
-            [None, Some(Cut::LoseAll), Some(Cut::KeepAll), Some(Cut::Some(seed)), Some(Cut::Torn(seed))]
-        {
+        for cut in [
+            None,
+            Some(PowerCutEffect::LoseAll),
+            Some(PowerCutEffect::KeepAll),
+            Some(PowerCutEffect::Some(seed)),
+            Some(PowerCutEffect::Torn(seed)),
+        ] {
             if self.is_exhaustive || self.random.one_in(if cut.is_none() { kills } else { cuts }) {
                 let left = cut.map_or_else(|| disk.kill(), |cut| disk.cut(cut));
                 let name = cut.map_or("a kill".into(), |cut| format!("a power cut ({cut:?})"));

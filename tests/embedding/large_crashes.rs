@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use raftmap::{Keys, Node, OpenOptions, Transacted, Transaction};
-use raftmap_storage::model::{Cut, ModelFs, Op, Random};
+use raftmap_storage::model::{FsOperation, ModelFs, PowerCutEffect, Random};
 use support::{DEADLINE, eventually, within_deadline};
 
 /// A map moves to tables at 192 KiB under this limit.
@@ -24,7 +24,7 @@ async fn open(disk: &ModelFs) -> Result<Node, Box<dyn std::error::Error>> {
     Ok(within_deadline(Node::open_on(disk.clone(), "/map".into(), OpenOptions::new().memory(MEMORY))).await?)
 }
 
-fn calls_on_tables(disk: &ModelFs, op: Op) -> usize {
+fn calls_on_tables(disk: &ModelFs, op: FsOperation) -> usize {
     disk.trace().iter().filter(|call| call.op == op && call.path.to_string_lossy().contains("table-")).count()
 }
 
@@ -48,7 +48,7 @@ async fn run_transactions(disk: &ModelFs, random: &mut Random) -> Vec<(u64, Mode
         states.push((disk.calls(), model));
     }
     node.compact().await.unwrap();
-    eventually("tables are unlinked", async || calls_on_tables(disk, Op::Remove) > 1).await;
+    eventually("tables are unlinked", async || calls_on_tables(disk, FsOperation::Remove) > 1).await;
     node.shutdown().await.unwrap();
     states
 }
@@ -75,15 +75,20 @@ async fn a_map_that_writes_merges_and_unlinks_tables_survives_a_crash_at_any_cal
     disk.keep_trace();
     let states = run_transactions(&disk, &mut random).await;
     let photos = disk.take_recorded_states();
-    let [written, unlinked] = [Op::Persist, Op::Remove].map(|op| calls_on_tables(&disk, op));
+    let [written, unlinked] =
+        [FsOperation::Persist, FsOperation::Remove].map(|op| calls_on_tables(&disk, op));
 
     for (at, (call, photo)) in photos.iter().enumerate() {
         let until = photos.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
         let acked = states.iter().rposition(|(calls, _)| *calls < until).unwrap();
         let some = random.next_u64();
-        for cut in
-            [None, Some(Cut::LoseAll), Some(Cut::KeepAll), Some(Cut::Some(some)), Some(Cut::Torn(some))]
-        {
+        for cut in [
+            None,
+            Some(PowerCutEffect::LoseAll),
+            Some(PowerCutEffect::KeepAll),
+            Some(PowerCutEffect::Some(some)),
+            Some(PowerCutEffect::Torn(some)),
+        ] {
             if !is_exhaustive && random.below(5 * photos.len() as u64) >= SAMPLED_CRASHES {
                 continue;
             }

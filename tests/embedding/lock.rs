@@ -41,9 +41,9 @@ async fn an_open_waits_for_the_directory_lock_of_a_dropped_node_or_a_cancelled_o
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_waits_for_another_holder_of_the_directory_lock_up_to_the_lock_timeout() {
-    use raftmap::storage::fs::{Claim, Fs};
+    use raftmap::storage::fs::{DirectoryLockMode, Fs};
     let dir = tempfile::tempdir().unwrap();
-    let holder = raftmap::storage::os::OsFs.claim(dir.path(), Claim::Write).unwrap();
+    let holder = raftmap::storage::os::OsFs.claim(dir.path(), DirectoryLockMode::Write).unwrap();
     let refused = Node::open_with(dir.path(), options_with_lock_timeout(Duration::ZERO)).await.unwrap_err();
     assert!(matches!(refused, StartError::Storage(OpenError::InUse { .. })), "{refused}");
     let mut patient = Box::pin(Node::open_with(dir.path(), options_with_lock_timeout(Duration::MAX)));

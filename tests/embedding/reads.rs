@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use raftmap::check::{Call, Content, History, Operation, Outcome, Reply, check};
+use raftmap::check::{Call, Operation, OperationHistory, Outcome, Reply, ValueFingerprint, check};
 use raftmap::cluster::StopReason;
 use raftmap::results::{Pairs, Scan};
 use raftmap::settings::Reads;
@@ -155,7 +155,7 @@ struct Recorder {
 
 #[derive(Default)]
 struct Recording {
-    history: Mutex<History>,
+    history: Mutex<OperationHistory>,
     /// Orders invocations and responses as real time does.
     clock: AtomicU64,
     is_over: AtomicBool,
@@ -222,13 +222,13 @@ impl Recording {
         let (call, result) = if is_write {
             let put = clerk.with_deadline(DEADLINE).put("key", &value).await;
             (
-                Call::Put(Content::of(value.as_bytes())),
+                Call::Put(ValueFingerprint::of(value.as_bytes())),
                 put.map(|version| (version, Reply::Stored { version })),
             )
         } else {
             let found = |found: raftmap::Versioned| Reply::Found {
                 version: found.version,
-                value: Content::of(&found.value),
+                value: ValueFingerprint::of(&found.value),
             };
             let got = clerk.get_with_index("key").await;
             (Call::Get, got.map(|(index, value)| (index, value.map_or(Reply::Absent, found))))

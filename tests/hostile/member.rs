@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
 use raftmap::raft::Version;
-use raftmap::raft::{Append, AppendOutcome, Body, Message};
+use raftmap::raft::{Append, AppendOutcome, Message, MessageBody};
 use raftmap::wire::cluster::CommitMark;
 use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::MemberHello;
@@ -51,7 +51,7 @@ fn valid_hello(arena: &Arena) -> MemberHello {
     let members = (1..=3).map(NodeId).collect();
     let limits = Bytes::from(raftmap::Limits::default().encode().unwrap());
     let bootstrap =
-        raftmap::raft::entry::Bootstrap { cluster: ClusterId(cluster.0), voters: members, limits };
+        raftmap::raft::entry::BootstrapEntry { cluster: ClusterId(cluster.0), voters: members, limits };
     MemberHello {
         protocol_min: Version::V1,
         protocol_max: Version::V1,
@@ -90,11 +90,11 @@ impl HostilePeer {
     /// be new on this connection.
     async fn wait_until_processed(&mut self, question: u64) -> Option<()> {
         let prev = Position::new(question, 0);
-        let body = Body::Append(Append { number: 1, prev, commit: Index(0), entries: vec![] });
+        let body = MessageBody::Append(Append { number: 1, prev, commit: Index(0), entries: vec![] });
         self.send_message(&Message { term: Term(0), body }).await;
         loop {
             match self.receive_message().await?.body {
-                Body::AppendReply(AppendOutcome::Rejected { prev, .. }) if prev.0 == question => {
+                MessageBody::AppendReply(AppendOutcome::Rejected { prev, .. }) if prev.0 == question => {
                     return Some(());
                 }
                 _ => {}
@@ -264,30 +264,30 @@ fn extreme_messages() -> Vec<Message> {
         let rejected =
             AppendOutcome::Rejected { number: 1, prev: Index(number), last: Index(number), conflict };
         let bodies = [
-            Body::PreVote { last },
-            Body::PreVoteReply { granted: true },
-            Body::PreVoteReply { granted: false },
-            Body::Vote { last, transfer: true },
-            Body::Vote { last, transfer: false },
-            Body::VoteReply { granted: true },
-            Body::Append(Append { number: 1, prev: last, commit: Index(number), entries: vec![] }),
-            Body::Append(Append {
+            MessageBody::PreVote { last },
+            MessageBody::PreVoteReply { granted: true },
+            MessageBody::PreVoteReply { granted: false },
+            MessageBody::Vote { last, transfer: true },
+            MessageBody::Vote { last, transfer: false },
+            MessageBody::VoteReply { granted: true },
+            MessageBody::Append(Append { number: 1, prev: last, commit: Index(number), entries: vec![] }),
+            MessageBody::Append(Append {
                 number: 1,
                 prev: Position::new(number.saturating_sub(1), 1),
                 commit: Index(number),
                 entries,
             }),
-            Body::AppendReply(outcome),
-            Body::AppendReply(rejected),
-            Body::Heartbeat { commit: Index(number), round: number },
-            Body::HeartbeatReply { round: number, stuck: true },
-            Body::TimeoutNow,
+            MessageBody::AppendReply(outcome),
+            MessageBody::AppendReply(rejected),
+            MessageBody::Heartbeat { commit: Index(number), round: number },
+            MessageBody::HeartbeatReply { round: number, stuck: true },
+            MessageBody::TimeoutNow,
         ];
         messages.extend(bodies.map(|body| Message { term, body }));
     }
     // Of term 1, which is over or is the leader's own: gaps in the log.
     for index in [1_000_000, 1 << 40, 1 << 62, u64::MAX] {
-        let body = Body::Append(Append {
+        let body = MessageBody::Append(Append {
             number: 1,
             prev: Position::new(index, 1),
             commit: Index(index),
@@ -296,7 +296,7 @@ fn extreme_messages() -> Vec<Message> {
         messages.push(Message { term: Term(0), body });
         messages.push(Message {
             term: Term(0),
-            body: Body::Vote { last: Position::new(index, 0), transfer: false },
+            body: MessageBody::Vote { last: Position::new(index, 0), transfer: false },
         });
     }
     messages

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raftmap::check::Checks;
+use raftmap::check::CheckCounts;
 use raftmap::kv::SessionId;
 use raftmap::node::io::inbox::InboxLimits;
 use raftmap::node::replica::ReplicaInput;
@@ -401,7 +401,7 @@ impl Lab {
     /// Restarts and reconnects all members, which must converge within five seconds. Then checks logs, disks, maps and the
     /// clients' history, and returns the number of checks.
     #[track_caller]
-    pub(crate) fn converge_and_check(mut self) -> Checks {
+    pub(crate) fn converge_and_check(mut self) -> CheckCounts {
         self.restart_all();
         self.make_network_reliable();
         let alike = self.becomes_true_within(millis(5_000), |lab| lab.have_members_converged());

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raftmap::check::{Call, Content, History, KeyId, Operation, Outcome, Reply};
-use raftmap::net::relay::{Relay, Weather};
+use raftmap::check::{Call, KeyId, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
+use raftmap::net::relay::{LinkFaults, Relay};
 use raftmap::{Clerk, Error};
 
 use support::{Cluster, DEADLINE, eventually, pause};
@@ -25,7 +25,7 @@ const OUTAGE_TIME: Duration = Duration::from_secs(1);
 const LOG_BOUND: u64 = 1_000;
 /// The course's bad network, each way: up to 26 ms, and one message of ten lost. A message of ours is at
 /// least a datagram and its acknowledgement, so it loses one datagram of twenty.
-const UNRELIABLE_NETWORK: Weather = Weather {
+const UNRELIABLE_NETWORK: LinkFaults = LinkFaults {
     cut: false,
     delay: Duration::ZERO,
     jitter: Duration::from_millis(26),
@@ -120,7 +120,7 @@ impl Workload {
                 clock: clock.clone(),
                 keys: self.clients,
                 rng,
-                history: History::default(),
+                history: OperationHistory::default(),
                 number: 0,
             }
         };
@@ -142,9 +142,9 @@ impl Workload {
         }
         board.stop.store(true, Ordering::Relaxed);
         if let Some(network) = &network {
-            network.set_conditions(Weather::default(), |_, _| Weather::default());
+            network.set_conditions(LinkFaults::default(), |_, _| LinkFaults::default());
         }
-        let mut history = History::default();
+        let mut history = OperationHistory::default();
         for client in clients {
             history.extend(client.await.unwrap());
         }
@@ -154,14 +154,19 @@ impl Workload {
         }
     }
 
-    async fn check_linearizable(self, cluster: &Cluster, mut history: History, clock: Arc<AtomicU64>) {
+    async fn check_linearizable(
+        self,
+        cluster: &Cluster,
+        mut history: OperationHistory,
+        clock: Arc<AtomicU64>,
+    ) {
         let last = Client {
             id: 0,
             clerk: cluster.clerk(),
             clock,
             keys: self.clients,
             rng: Lcg(0),
-            history: History::default(),
+            history: OperationHistory::default(),
             number: 0,
         };
         history.extend(last.read_all_keys(&history).await);
@@ -222,7 +227,7 @@ impl RelayNetwork {
         let parts = rng.below((1 << self.0.len()) - 2) + 1;
         let part = |id: u64| parts >> (id - 1) & 1;
         self.set_conditions(UNRELIABLE_NETWORK, |a, b| {
-            if part(a) == part(b) { UNRELIABLE_NETWORK } else { Weather::CUT }
+            if part(a) == part(b) { UNRELIABLE_NETWORK } else { LinkFaults::CUT }
         });
     }
 
@@ -232,13 +237,13 @@ impl RelayNetwork {
     }
 
     /// Gives clients this weather, and each two nodes theirs.
-    fn set_conditions(&self, clients: Weather, between: impl Fn(u64, u64) -> Weather) {
+    fn set_conditions(&self, clients: LinkFaults, between: impl Fn(u64, u64) -> LinkFaults) {
         for (to, relay) in &self.0 {
-            relay.set_there(clients);
-            relay.set_back(clients);
+            relay.set_faults_to_target(clients);
+            relay.set_faults_from_target(clients);
             for (from, other) in self.0.iter().filter(|(from, _)| *from != to) {
                 let weather = between(*from, *to);
-                relay.set_apart(other.target(), weather, weather);
+                relay.set_faults_for_source(other.target(), weather, weather);
             }
         }
     }
@@ -299,7 +304,7 @@ struct Client {
     clock: Arc<AtomicU64>,
     keys: u32,
     rng: Lcg,
-    history: History,
+    history: OperationHistory,
     number: u32,
 }
 
@@ -309,7 +314,7 @@ impl Client {
     }
 
     /// Calls until it is stopped. As in the course, half of the calls append to shared keys.
-    async fn call_until_stopped(mut self, board: Arc<SharedProgress>) -> History {
+    async fn call_until_stopped(mut self, board: Arc<SharedProgress>) -> OperationHistory {
         let breath =
             if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { Duration::ZERO } else { THINK_TIME };
         while !board.stop.load(Ordering::Relaxed) {
@@ -321,14 +326,25 @@ impl Client {
                     let name = format!("log-{key}");
                     let begun = self.now();
                     let result = self.clerk.append(&name, &token).await;
-                    self.record_write(&name, Call::Append(Content::of(token.as_bytes())), begun, result)
-                        .await;
+                    self.record_write(
+                        &name,
+                        Call::Append(ValueFingerprint::of(token.as_bytes())),
+                        begun,
+                        result,
+                    )
+                    .await;
                 }
                 5 => {
                     let name = format!("register-{key}");
                     let begun = self.now();
                     let result = self.clerk.put(&name, &token).await;
-                    self.record_write(&name, Call::Put(Content::of(token.as_bytes())), begun, result).await;
+                    self.record_write(
+                        &name,
+                        Call::Put(ValueFingerprint::of(token.as_bytes())),
+                        begun,
+                        result,
+                    )
+                    .await;
                 }
                 6 => drop(self.get(&format!("register-{key}")).await),
                 _ => drop(self.get(&format!("log-{key}")).await),
@@ -370,7 +386,7 @@ impl Client {
         let (index, found) = self.clerk.get_with_index(name).await.ok()?;
         let reply = found.as_ref().map_or(Reply::Absent, |found| Reply::Found {
             version: found.version,
-            value: Content::of(&found.value),
+            value: ValueFingerprint::of(&found.value),
         });
         let outcome = Outcome::Done { returned_ns: self.now(), index, reply };
         let place = self.record_operation(name, Call::Get, invoked_ns, outcome);
@@ -383,7 +399,7 @@ impl Client {
     }
 
     /// Reads every key of the history one last time.
-    async fn read_all_keys(mut self, history: &History) -> History {
+    async fn read_all_keys(mut self, history: &OperationHistory) -> OperationHistory {
         let names: Vec<String> =
             history.keys().map(|key: KeyId| String::from_utf8_lossy(history.name(key)).into()).collect();
         for name in names {

@@ -8,7 +8,7 @@ use raftmap::node::replica::ReplicaInput;
 use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::membership::request::{AdminRequest, WantedRole};
-use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Start, Status};
+use raftmap::raft::{AppendOutcome, Message, MessageBody, RoleKind, Start, Status};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::peer;
@@ -471,7 +471,7 @@ fn an_acknowledgement_of_unsent_entries_commits_nothing() {
         run_until(&mut world, Duration::from_secs(3) + millis(150));
         let Status { term, last, committed, .. } = raft_status(&world, leader);
         assert!(last.index > committed, "seed {seed}: nothing waits for a majority");
-        let body = Body::AppendReply(AppendOutcome::Accepted { matched: last.index, full: false });
+        let body = MessageBody::AppendReply(AppendOutcome::Accepted { matched: last.index, full: false });
         let bytes = peer::encode(&Message { term, body }).unwrap().unwrap();
         let disk = world.nodes[away].incarnation().disk;
         world.schedule_after(
@@ -777,7 +777,8 @@ fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directo
     world.crash(1, Crash::Kill);
     world.schedule_after(millis(100), Event::Start(1));
     step_until(&mut world, |world| world.is_connected_to_later_process(0, 1, dead));
-    let (term, body) = (raft_status(&world, 0).term, Body::Call { start: Start { count: 1, mark: 0 } });
+    let (term, body) =
+        (raft_status(&world, 0).term, MessageBody::Call { start: Start { count: 1, mark: 0 } });
     let call = peer::encode(&Message { term, body }).unwrap().unwrap();
     let inputs =
         |world: &World| world.nodes[0].process.as_ref().expect("it runs").inbox.drain().unwrap().len();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::time::Duration;
 
-use raftmap::net::relay::{Relay, Weather};
+use raftmap::net::relay::{LinkFaults, Relay};
 use raftmap::{Clerk, ConnectOptions};
 use support::{DEADLINE, Member, free_address, node_config, within_deadline};
 
@@ -77,9 +77,9 @@ async fn a_client_reaches_a_server_with_a_slow_handshake() -> Result<(), Box<dyn
     let node = Member::start(node_config(1, dir.path(), address)).await;
     node.put("k", "v").await?;
     let relay = Relay::bind(([127, 0, 0, 1], 0).into(), address, 1).await?;
-    let slow = Weather { delay: Duration::from_millis(175), ..Weather::default() };
-    relay.set_there(slow);
-    relay.set_back(slow);
+    let slow = LinkFaults { delay: Duration::from_millis(175), ..LinkFaults::default() };
+    relay.set_faults_to_target(slow);
+    relay.set_faults_from_target(slow);
     let clerk = Clerk::connect(&[relay.address()], &ConnectOptions::default())?;
     let found = clerk.with_deadline(DEADLINE).get("k").await?.ok_or("it was written")?;
     assert_eq!(found.value, "v");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
-use raftmap::storage::quota::Quota;
+use raftmap::storage::quota::QuotaFs;
 use support::{Nodes, TIMING, assert_stays_pending, eventually, pause};
 
 use crate::slow_fs::{SlowFs, put_all, start_nodes_on};
@@ -32,7 +32,7 @@ async fn a_node_survives_a_brief_lack_of_file_descriptors() {
 /// Nodes of which more was asked at once than their disks take. Their leader holds no entry that has no place on its disk.
 async fn start_nodes_with_full_disks(fs: impl Fs, count: u64) -> Nodes {
     // Every file of a segment is a little more than a value may have.
-    let nodes = start_nodes_on(&Quota::new(fs, 6 << 20), count, 4 << 20, TIMING).await;
+    let nodes = start_nodes_on(&QuotaFs::new(fs, 6 << 20), count, 4 << 20, TIMING).await;
     nodes[1].put("key", "value").await.unwrap();
     let leader = async || &nodes[nodes.leader().await];
     eventually("a full disk", async || {

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use raftmap::net::relay::{Relay, Weather};
+use raftmap::net::relay::{LinkFaults, Relay};
 use raftmap::{ConnectOptions, Timing};
 use support::{Cluster, DEADLINE, Nodes, TIMING, assert_stays_pending, eventually};
 
@@ -135,11 +135,11 @@ async fn a_cluster_elects_and_keeps_a_leader_when_each_sync_takes_longer_than_an
 async fn status_connects_again_after_a_handshake_that_took_too_long() {
     let nodes = Nodes::start(1).await;
     let relay = Relay::bind(([127, 0, 0, 1], 0).into(), nodes.address(1), 1).await.unwrap();
-    relay.set_back(Weather { delay: millis(700), ..Weather::default() });
+    relay.set_faults_from_target(LinkFaults { delay: millis(700), ..LinkFaults::default() });
     let heal = async {
         eventually("a handshake that is broken off", async || nodes[1].node.net_stats().unwrap().refused > 0)
             .await;
-        relay.set_back(Weather::default());
+        relay.set_faults_from_target(LinkFaults::default());
     };
     let options = ConnectOptions::default();
     let (status, ()) = tokio::join!(raftmap::admin::status(relay.address(), &options, DEADLINE), heal);

@@ -15,7 +15,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raftmap_net::relay::{Relay, Weather};
+use raftmap_net::relay::{LinkFaults, Relay};
 use raftmap_net::*;
 use support::{DEADLINE, free_address};
 use tokio::runtime::Runtime;
@@ -65,7 +65,7 @@ fn a_restarted_peer_is_noticed_and_reconnected_within_a_second() {
         assert_duration_between((0, 1_000), || {
             let back = plan(lost).start(&home);
             // As a leader's heartbeat.
-            stays.peers.send(peer, Class::Urgent, TEST_FRAME_KIND, &[vec![0; 64].into()]);
+            stays.peers.send(peer, TrafficClass::Urgent, TEST_FRAME_KIND, &[vec![0; 64].into()]);
             assert_eq!((stays.expect_disconnected(), stays.expect_connected().0), (peer, peer));
             back.expect_connected();
         });
@@ -126,7 +126,7 @@ fn a_new_hello_and_a_shutdown_take_effect_at_once() {
     let (one, two) = pair_with_default_limits(&runtime);
     for node in [&one, &two] {
         assert_duration_between((0, 500), || {
-            node.peers.meet_again();
+            node.peers.reconnect_all_peers();
             assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
             assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
         });
@@ -204,7 +204,7 @@ fn sending_to_a_full_queue_does_not_wait() {
     let runtime = runtime();
     let ((one, _two), payload) = (pair_with_default_limits(&runtime), [Bytes::from(vec![1; 256 << 10])]);
     let queued = assert_duration_between((0, 2_000), || {
-        (0..400).filter(|_| one.peers.send(2, Class::Log, TEST_FRAME_KIND, &payload)).count()
+        (0..400).filter(|_| one.peers.send(2, TrafficClass::Log, TEST_FRAME_KIND, &payload)).count()
     });
     assert!(queued < 400, "100 MiB do not fit");
 }
@@ -257,9 +257,9 @@ fn a_large_request_crosses_a_high_latency_link_in_time() {
     let answer = world.runtime.block_on(async {
         let road = Relay::bind(any_port(), world.server.addr, 1).await.unwrap();
         let connection = bare::connect_raw(&world.endpoint, config, road.address()).await.unwrap();
-        let long = Weather { delay: Duration::from_millis(120), ..Weather::default() };
-        road.set_there(long);
-        road.set_back(long);
+        let long = LinkFaults { delay: Duration::from_millis(120), ..LinkFaults::default() };
+        road.set_faults_to_target(long);
+        road.set_faults_from_target(long);
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let mut answers = vec![0; frame(HELLO, b"hi").len() + frame(REPLY, b"client/eve").len()];
         let sent = async { send.write_all(&asked).await.map_err(|error| error.to_string()) };
@@ -282,9 +282,9 @@ fn many_small_requests_and_their_replies_cross_a_high_latency_link_in_time() {
         world.block_on(async {
             let road = Relay::bind(any_port(), world.server.addr, 1).await.unwrap();
             let connection = bare::connect_raw(&world.endpoint, config, road.address()).await.unwrap();
-            let long = Weather { delay: Duration::from_millis(100), ..Weather::default() };
-            road.set_there(long);
-            road.set_back(long);
+            let long = LinkFaults { delay: Duration::from_millis(100), ..LinkFaults::default() };
+            road.set_faults_to_target(long);
+            road.set_faults_from_target(long);
             let (mut send, mut recv) = connection.open_bi().await.unwrap();
             let mut echoed = vec![0; asked.len()];
             let (sent, read) = tokio::join!(send.write_all(&asked), recv.read_exact(&mut echoed));
@@ -297,7 +297,7 @@ fn many_small_requests_and_their_replies_cross_a_high_latency_link_in_time() {
 async fn the_relay_delays_a_datagram_by_at_least_the_configured_delay() {
     let (socket, delay) = (tokio::net::UdpSocket::bind(any_port()).await.unwrap(), Duration::from_millis(50));
     let relay = Relay::bind(any_port(), socket.local_addr().unwrap(), 7).await.unwrap();
-    relay.set_there(Weather { delay, ..Weather::default() });
+    relay.set_faults_to_target(LinkFaults { delay, ..LinkFaults::default() });
     let began = Instant::now();
     socket.send_to(b"hello", relay.address()).await.unwrap();
     support::within_deadline(socket.recv_from(&mut [0; 16])).await.unwrap();
@@ -357,8 +357,8 @@ fn send_snapshot(one: &RunningTransport, length: usize) -> Receiver<Result<(), S
 /// How long an urgent frame takes.
 fn urgent_frame_latency(one: &RunningTransport, two: &RunningTransport) -> Duration {
     let sent = Instant::now();
-    one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &["heartbeat".into()]);
-    while two.expect_frame().1 != Class::Urgent {}
+    one.peers.send(2, TrafficClass::Urgent, TEST_FRAME_KIND, &["heartbeat".into()]);
+    while two.expect_frame().1 != TrafficClass::Urgent {}
     sent.elapsed()
 }
 
@@ -387,7 +387,7 @@ fn urgent_frames_overtake_a_snapshot_and_a_full_queue_of_log_frames() {
     let end = send_snapshot(&one, length);
     let (mut slowest, mut during) = (Duration::ZERO, 0);
     for _ in 0..100 {
-        one.peers.send(2, Class::Log, TEST_FRAME_KIND, &[Bytes::from(vec![0; 100_000])]);
+        one.peers.send(2, TrafficClass::Log, TEST_FRAME_KIND, &[Bytes::from(vec![0; 100_000])]);
         slowest = slowest.max(urgent_frame_latency(&one, &two));
         during += u32::from(disk.bytes.load(Ordering::SeqCst) < length);
         sleep(Duration::from_millis(2));
@@ -434,7 +434,7 @@ fn log_frames_keep_their_throughput_during_a_long_snapshot_transfer() {
         .pair(&runtime, UNREACHABLE_TIMEOUT);
     assert_eq!(send_snapshot(&one, 40 << 20).recv_timeout(DEADLINE).unwrap(), Ok(()));
     let (sent, frame) = (Instant::now(), Bytes::from(vec![7; 1 << 20]));
-    let send = || one.peers.send(2, Class::Log, TEST_FRAME_KIND, std::slice::from_ref(&frame));
+    let send = || one.peers.send(2, TrafficClass::Log, TEST_FRAME_KIND, std::slice::from_ref(&frame));
     // A window as a leader's: each frame that arrives makes room for another, and none may be dropped.
     for _ in 0..10 {
         send();

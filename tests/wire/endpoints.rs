@@ -42,7 +42,7 @@ pub(crate) struct TestHandler {
     refuse_hello: Mutex<Option<String>>,
     refuse_rivals: Option<String>,
     snapshot: SnapshotAcceptor,
-    rivals: Mutex<Sender<[Rival; 2]>>,
+    rivals: Mutex<Sender<[PeerProcess; 2]>>,
 }
 
 impl PeerHandler for TestHandler {
@@ -58,7 +58,7 @@ impl PeerHandler for TestHandler {
         self.seeks_peers.load(Ordering::Relaxed)
     }
 
-    fn check_peer(&self, peer: u64, name: &Rival, dialled: Option<&str>) -> Result<(), String> {
+    fn check_peer(&self, peer: u64, name: &PeerProcess, dialled: Option<&str>) -> Result<(), String> {
         self.checked_hellos.lock().unwrap().push((peer, name.hello.clone(), dialled.map(str::to_owned)));
         self.check_hello(peer, &name.hello)
     }
@@ -90,14 +90,14 @@ impl PeerHandler for TestHandler {
         (self.snapshot)(offer)
     }
 
-    fn is_another(&self, _: u64, standing: &Rival, newer: &Rival) -> Result<bool, String> {
+    fn is_another(&self, _: u64, standing: &PeerProcess, newer: &PeerProcess) -> Result<bool, String> {
         match &self.refuse_rivals {
             Some(reason) => Err(reason.clone()),
             None => Ok(standing.hello != newer.hello),
         }
     }
 
-    fn rivals(&self, _: u64, rivals: [Rival; 2]) {
+    fn rivals(&self, _: u64, rivals: [PeerProcess; 2]) {
         let _ = self.rivals.lock().unwrap().send(rivals);
     }
 }
@@ -147,7 +147,7 @@ pub(crate) struct RunningTransport {
     pub(crate) addr: SocketAddr,
     pub(crate) events: Receiver<Event>,
     pub(crate) dead: Receiver<String>,
-    pub(crate) rivals: Receiver<[Rival; 2]>,
+    pub(crate) rivals: Receiver<[PeerProcess; 2]>,
     pub(crate) node: Arc<TestHandler>,
 }
 
@@ -231,7 +231,7 @@ impl RunningTransport {
     }
 
     /// The next event, which must be a frame.
-    pub(crate) fn expect_frame(&self) -> (u64, Class, u8, Bytes) {
+    pub(crate) fn expect_frame(&self) -> (u64, TrafficClass, u8, Bytes) {
         match self.next_event() {
             Event::Frame { peer, class, kind, payload, credit: _ } => (peer, class, kind, payload),
             other => panic!("{other:?} instead of a frame"),

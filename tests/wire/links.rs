@@ -25,9 +25,9 @@ fn address_list(addr: SocketAddr) -> [String; 1] {
 impl RunningTransport {
     /// Both ways.
     fn assert_exchanges_frames_with(&self, other: &RunningTransport, ids: [u64; 2]) {
-        assert!(self.peers.send(ids[1], Class::Log, TEST_FRAME_KIND, &["there".into()]));
+        assert!(self.peers.send(ids[1], TrafficClass::Log, TEST_FRAME_KIND, &["there".into()]));
         assert_eq!(other.expect_frame().3, "there");
-        assert!(other.peers.send(ids[0], Class::Urgent, TEST_FRAME_KIND, &["back".into()]));
+        assert!(other.peers.send(ids[0], TrafficClass::Urgent, TEST_FRAME_KIND, &["back".into()]));
         assert_eq!(self.expect_frame().3, "back");
     }
 }
@@ -45,7 +45,7 @@ fn adding_and_removing_peer_links_leaves_other_links_connected() {
     one.assert_exchanges_frames_with(&two, [1, 2]);
     one.peers.set(peers(&[(3, &address_list(three.addr))]));
     assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
-    assert!(!one.peers.send(2, Class::Log, TEST_FRAME_KIND, &["anybody?".into()]));
+    assert!(!one.peers.send(2, TrafficClass::Log, TEST_FRAME_KIND, &["anybody?".into()]));
     one.assert_exchanges_frames_with(&three, [1, 3]);
     two.assert_no_event_for(Duration::from_millis(1_500));
 }
@@ -231,7 +231,7 @@ fn no_frame_of_an_old_connection_is_delivered_after_its_disconnect() {
     };
     for turn in 1..=60_u8 {
         let send = || {
-            [Class::Log, Class::Urgent]
+            [TrafficClass::Log, TrafficClass::Urgent]
                 .map(|class| one.peers.send(2, class, TEST_FRAME_KIND, &[vec![turn].into()]))
         };
         // Every fourth turn has a connection of its own for certain. The others end wherever the dial has got to.

@@ -14,16 +14,21 @@ fn frames_go_both_ways_in_order_and_by_class() {
     let runtime = runtime();
     let (one, two) = connected_pair(&runtime, |_, _| {});
     for i in 0..100_u8 {
-        assert!(one.peers.send(2, Class::Log, TEST_FRAME_KIND + i, &[vec![i].into(), vec![i; 5000].into()]));
+        assert!(one.peers.send(
+            2,
+            TrafficClass::Log,
+            TEST_FRAME_KIND + i,
+            &[vec![i].into(), vec![i; 5000].into()]
+        ));
     }
     for i in 0..100_u8 {
         let (peer, class, kind, payload) = two.expect_frame();
-        assert_eq!((peer, class, kind, payload.len()), (1, Class::Log, TEST_FRAME_KIND + i, 5001));
+        assert_eq!((peer, class, kind, payload.len()), (1, TrafficClass::Log, TEST_FRAME_KIND + i, 5001));
         assert!(payload.iter().all(|byte| *byte == i));
     }
-    assert!(two.peers.send(1, Class::Urgent, 255, &[]));
-    assert_eq!(one.expect_frame(), (2, Class::Urgent, 255, Bytes::new()));
-    assert!(!one.peers.send(9, Class::Urgent, TEST_FRAME_KIND, &[]), "node 9 is no peer");
+    assert!(two.peers.send(1, TrafficClass::Urgent, 255, &[]));
+    assert_eq!(one.expect_frame(), (2, TrafficClass::Urgent, 255, Bytes::new()));
+    assert!(!one.peers.send(9, TrafficClass::Urgent, TEST_FRAME_KIND, &[]), "node 9 is no peer");
     assert_eq!(one.peers.stats().dropped_unconnected, 1);
 }
 
@@ -62,7 +67,7 @@ fn a_changed_hello_reconnects_the_peers_immediately() {
     let runtime = runtime();
     let (one, two) = connected_pair(&runtime, |_, _| {});
     for node in [&one, &two] {
-        node.peers.meet_again();
+        node.peers.reconnect_all_peers();
         assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
         assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
     }
@@ -81,7 +86,7 @@ fn a_newer_connection_replaces_the_older_one_at_once() {
     let new = start();
     assert_eq!((two.expect_disconnected(), two.expect_connected().0), (1, 1));
     assert_eq!((old.expect_disconnected(), new.expect_connected().0), (2, 2));
-    assert!(new.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &["new".into()]));
+    assert!(new.peers.send(2, TrafficClass::Urgent, TEST_FRAME_KIND, &["new".into()]));
     assert_eq!(two.expect_frame().3, "new");
     assert_eq!(two.peers.stats().peer_replaced, 1);
     // The old process comes back: there are two of them, which is reported.
@@ -143,7 +148,7 @@ fn a_full_send_queue_drops_frames_and_never_blocks() {
     let payload = Bytes::from(vec![1; 256 << 10]);
     let fill = || {
         (0..400)
-            .filter(|_| one.peers.send(2, Class::Log, TEST_FRAME_KIND, std::slice::from_ref(&payload)))
+            .filter(|_| one.peers.send(2, TrafficClass::Log, TEST_FRAME_KIND, std::slice::from_ref(&payload)))
             .count()
     };
     let mut queued = fill();
@@ -154,12 +159,12 @@ fn a_full_send_queue_drops_frames_and_never_blocks() {
     queued += fill();
     two.assert_no_event_for(Duration::from_millis(300));
     // While the log is stuck for want of credit, votes and heartbeats go on.
-    assert!(one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &["vote".into()]));
-    assert_eq!(two.expect_frame().1, Class::Urgent);
+    assert!(one.peers.send(2, TrafficClass::Urgent, TEST_FRAME_KIND, &["vote".into()]));
+    assert_eq!(two.expect_frame().1, TrafficClass::Urgent);
     // Released, the rest comes.
     drop(held);
     for _ in 15..queued {
-        assert_eq!(two.expect_frame().1, Class::Log);
+        assert_eq!(two.expect_frame().1, TrafficClass::Log);
     }
 }
 
@@ -168,8 +173,13 @@ fn a_frame_over_its_class_limit_is_dropped() {
     let runtime = runtime();
     let (one, _two) = connected_pair(&runtime, |_, _| {});
     let limit = Limits::default().urgent_frame;
-    assert!(one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &[Bytes::from(vec![0; limit])]));
-    assert!(!one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &[Bytes::from(vec![0; limit]), "1".into()]));
+    assert!(one.peers.send(2, TrafficClass::Urgent, TEST_FRAME_KIND, &[Bytes::from(vec![0; limit])]));
+    assert!(!one.peers.send(
+        2,
+        TrafficClass::Urgent,
+        TEST_FRAME_KIND,
+        &[Bytes::from(vec![0; limit]), "1".into()]
+    ));
     assert_eq!(one.peers.stats().dropped_full, 1);
 }
 
@@ -177,7 +187,7 @@ fn a_frame_over_its_class_limit_is_dropped() {
 fn a_panic_in_the_handler_is_reported() {
     let runtime = runtime();
     let (one, two) = connected_pair(&runtime, |_, _| {});
-    one.peers.send(2, Class::Log, TEST_FRAME_KIND, &["panic".into()]);
+    one.peers.send(2, TrafficClass::Log, TEST_FRAME_KIND, &["panic".into()]);
     let reason = two.dead.recv_timeout(DEADLINE).unwrap();
     assert!(reason.contains("log reader"), "{reason}");
     assert!(one.dead.try_recv().is_err());
@@ -247,7 +257,7 @@ fn a_burst_far_beyond_the_socket_buffers_arrives_whole() {
     });
     let frames = || (0..=255).map(|number| Bytes::from(vec![number; 16 << 10]));
     eventually_blocking("a burst overflows the socket's buffer", || {
-        frames().for_each(|frame| assert!(one.peers.send(2, Class::Log, TEST_FRAME_KIND, &[frame])));
+        frames().for_each(|frame| assert!(one.peers.send(2, TrafficClass::Log, TEST_FRAME_KIND, &[frame])));
         frames().for_each(|frame| assert!(two.expect_frame().3 == frame));
         has_kernel_dropped_datagrams(second.port())
     });

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap_net::relay::{Counts, Relay, Weather};
+use raftmap_net::relay::{DatagramCounts, LinkFaults, Relay};
 use support::{assert_stays_pending, eventually, free_address, within_deadline};
 use tokio::net::UdpSocket;
 
@@ -51,7 +51,7 @@ async fn send_numbered_datagrams(
     from: &UdpSocket,
     to: SocketAddr,
     at: &UdpSocket,
-    counts: impl Fn() -> Counts,
+    counts: impl Fn() -> DatagramCounts,
 ) -> Vec<u32> {
     let (before, mut numbers, mut buffer) = (counts(), Vec::new(), [0; 16]);
     for sent in 1..=DATAGRAMS {
@@ -103,12 +103,12 @@ async fn a_relay_without_faults_forwards_in_order_from_one_address_for_each_sour
 async fn cutting_one_direction_of_the_relay_leaves_the_other_open() {
     let road = relayed_path().await;
     let known = road.source_address_at_target().await;
-    road.relay.set_there(Weather::CUT);
+    road.relay.set_faults_to_target(LinkFaults::CUT);
     assert_eq!(road.send_forward().await, [0_u32; 0]);
     assert_eq!(road.send_backward(known).await.len(), DATAGRAMS as usize);
     assert_eq!(road.relay.counts().0.cut, u64::from(DATAGRAMS));
-    road.relay.set_there(Weather::default());
-    road.relay.set_back(Weather::CUT);
+    road.relay.set_faults_to_target(LinkFaults::default());
+    road.relay.set_faults_from_target(LinkFaults::CUT);
     assert_eq!(road.send_forward().await.len(), DATAGRAMS as usize);
     assert_eq!(road.send_backward(known).await, [0_u32; 0]);
 }
@@ -118,8 +118,8 @@ async fn the_relay_cuts_off_one_source_and_not_another() {
     let road = relayed_path().await;
     let known = road.source_address_at_target().await;
     let source = road.source.local_addr().unwrap();
-    road.relay.set_apart(source, Weather::CUT, Weather::default());
-    assert_eq!(road.relay.weather_of(source), (Weather::CUT, Weather::default()));
+    road.relay.set_faults_for_source(source, LinkFaults::CUT, LinkFaults::default());
+    assert_eq!(road.relay.faults_for_source(source), (LinkFaults::CUT, LinkFaults::default()));
     assert_eq!(road.send_forward().await, [0_u32; 0]);
     assert_eq!(road.send_backward(known).await.len(), DATAGRAMS as usize);
     let other = RelayedPath { source: UdpSocket::bind(free_address()).await.unwrap(), ..road };
@@ -130,7 +130,7 @@ async fn the_relay_cuts_off_one_source_and_not_another() {
 #[tokio::test]
 async fn datagrams_that_the_relay_drops_do_not_arrive() {
     let road = relayed_path().await;
-    road.relay.set_there(Weather { lost_per_mille: 100, ..Weather::default() });
+    road.relay.set_faults_to_target(LinkFaults { lost_per_mille: 100, ..LinkFaults::default() });
     let numbers = road.send_forward().await;
     let lost = road.relay.counts().0.lost;
     assert!((50..150).contains(&lost), "{lost} of {DATAGRAMS}");
@@ -141,7 +141,7 @@ async fn datagrams_that_the_relay_drops_do_not_arrive() {
 #[tokio::test]
 async fn datagrams_that_the_relay_duplicates_arrive_twice() {
     let road = relayed_path().await;
-    road.relay.set_there(Weather { doubled_per_mille: 100, ..Weather::default() });
+    road.relay.set_faults_to_target(LinkFaults { doubled_per_mille: 100, ..LinkFaults::default() });
     let numbers = road.send_forward().await;
     let doubled = road.relay.counts().0.doubled;
     assert!((50..150).contains(&doubled), "{doubled} of {DATAGRAMS}");
@@ -152,7 +152,7 @@ async fn datagrams_that_the_relay_duplicates_arrive_twice() {
 #[tokio::test]
 async fn datagrams_that_the_relay_holds_back_are_reordered() {
     let road = relayed_path().await;
-    road.relay.set_there(Weather { held_per_mille: 100, ..Weather::default() });
+    road.relay.set_faults_to_target(LinkFaults { held_per_mille: 100, ..LinkFaults::default() });
     let numbers = road.send_forward().await;
     let held = road.relay.counts().0.held as usize;
     assert!((50..150).contains(&held), "{held} of {DATAGRAMS}");
@@ -164,12 +164,13 @@ async fn datagrams_that_the_relay_holds_back_are_reordered() {
 async fn datagrams_that_the_relay_delays_arrive_later_and_in_order() {
     let road = relayed_path().await;
     let delay = Duration::from_millis(50);
-    road.relay.set_there(Weather { delay, ..Weather::default() });
+    road.relay.set_faults_to_target(LinkFaults { delay, ..LinkFaults::default() });
     let numbers = road.send_forward().await;
     assert_eq!((numbers.len(), reordered_count(&numbers)), (DATAGRAMS as usize, 0));
-    road.relay.set_there(Weather { delay, jitter: delay, ..Weather::default() });
+    road.relay.set_faults_to_target(LinkFaults { delay, jitter: delay, ..LinkFaults::default() });
     assert!(reordered_count(&road.send_forward().await) > 100);
-    road.relay.set_there(Weather { delay: Duration::from_secs(3_600), ..Weather::default() });
+    road.relay
+        .set_faults_to_target(LinkFaults { delay: Duration::from_secs(3_600), ..LinkFaults::default() });
     assert_stays_pending(delay, road.source_address_at_target()).await;
 }
 

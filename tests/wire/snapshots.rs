@@ -163,7 +163,7 @@ fn a_snapshot_refusal_at_any_step_reaches_the_sender_with_its_reason() {
     assert_eq!(refused, Err(SnapshotError::Refused("disk full".into())));
     assert_eq!(kept.lock().unwrap().finished, 0);
     // The connection stays open.
-    one.peers.send(2, Class::Urgent, TEST_FRAME_KIND, &["still here".into()]);
+    one.peers.send(2, TrafficClass::Urgent, TEST_FRAME_KIND, &["still here".into()]);
     assert_eq!(two.expect_frame().3, "still here");
 }
 
@@ -252,7 +252,12 @@ fn an_unreadable_snapshot_body_ends_only_its_own_transfer() {
     let (report, reports) = channel();
     let report = Box::new(move |output| drop(report.send(output)));
     one.peers
-        .send_snapshot_from(2, "index 7".into(), Arc::new(HalfUnreadableBody(snapshot_body(4 << 20))), report)
+        .send_streamed_snapshot(
+            2,
+            "index 7".into(),
+            Arc::new(HalfUnreadableBody(snapshot_body(4 << 20))),
+            report,
+        )
         .unwrap();
     let ended = reports.iter().find_map(|output| match output {
         SnapshotReport::Ended(ended) => Some(ended),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
-use raftmap::raft::{AppendOutcome, Body, Incarnation, Message, Outbound, RoleKind, SoftState};
+use raftmap::raft::{AppendOutcome, Incarnation, Message, MessageBody, Outbound, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
 use raftmap::wire::client::{Response, ResponseBody};
@@ -60,7 +60,7 @@ fn write_durably(node: &mut SimNode, hard_state: HardState, entries: Vec<Entry>)
     assert_eq!(node.shadow.mark_durable_through(1), Ok(()));
 }
 
-fn outbound(to: u64, term: u64, body: Body) -> Outbound {
+fn outbound(to: u64, term: u64, body: MessageBody) -> Outbound {
     Outbound { to: NodeId(to), message: Message { term: Term(term), body } }
 }
 
@@ -125,17 +125,23 @@ fn the_checker_rejects_a_message_about_state_that_is_not_yet_durable() {
     let mut sent =
         |body, term| checker.check_outbound_message(&mut nodes, 0, Some(1), &outbound(2, term, body));
     let accepted =
-        |matched| Body::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full: false });
+        |matched| MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full: false });
     assert_eq!(sent(accepted(1), 3), Ok(()));
     assert!(sent(accepted(2), 3).is_err(), "an entry");
     assert!(sent(accepted(1), 4).is_err(), "a term");
     let last = Position::new(1, 1);
-    assert_eq!(sent(Body::Vote { last, transfer: false }, 3), Ok(()));
-    assert!(sent(Body::Vote { last, transfer: false }, 4).is_err(), "a vote for itself");
-    assert!(sent(Body::VoteReply { granted: true }, 3).is_err(), "a second vote");
-    assert_eq!(sent(Body::PreVote { last }, 4), Ok(()), "which promises nothing");
-    assert!(sent(Body::HeartbeatReply { round: 1, stuck: false }, 4).is_err(), "that it follows in a term");
-    assert!(sent(Body::Heartbeat { commit: Index(1), round: 1 }, 3).is_err(), "a commit that was not one");
+    assert_eq!(sent(MessageBody::Vote { last, transfer: false }, 3), Ok(()));
+    assert!(sent(MessageBody::Vote { last, transfer: false }, 4).is_err(), "a vote for itself");
+    assert!(sent(MessageBody::VoteReply { granted: true }, 3).is_err(), "a second vote");
+    assert_eq!(sent(MessageBody::PreVote { last }, 4), Ok(()), "which promises nothing");
+    assert!(
+        sent(MessageBody::HeartbeatReply { round: 1, stuck: false }, 4).is_err(),
+        "that it follows in a term"
+    );
+    assert!(
+        sent(MessageBody::Heartbeat { commit: Index(1), round: 1 }, 3).is_err(),
+        "a commit that was not one"
+    );
 }
 
 /// An entry that was durable and then truncated by the next leader may still be acknowledged to the previous leader.
@@ -149,7 +155,7 @@ fn the_checker_accepts_an_acknowledgement_of_a_durable_entry_that_was_truncated_
     assert_eq!(nodes[0].shadow.submit(2, &batch), Ok(()));
     assert_eq!(nodes[0].shadow.mark_durable_through(2), Ok(()));
     let mut acknowledges = |matched, term| {
-        let body = Body::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full: false });
+        let body = MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full: false });
         checker.check_outbound_message(&mut nodes, 0, Some(1), &outbound(2, term, body))
     };
     assert_eq!(acknowledges(2, 3), Ok(()));

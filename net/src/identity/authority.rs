@@ -8,8 +8,8 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use super::files::{self, PRIVATE, PUBLIC};
-use super::name::{self, ClusterId, Name, Role, Signer};
+use super::files::{self, PRIVATE_FILE_MODE, PUBLIC_FILE_MODE};
+use super::name::{self, CaCertificateInfo, ClusterId, Name, Role};
 use super::rights::{self, Rights};
 use super::{
     CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed_file_error,
@@ -87,7 +87,7 @@ impl Authority {
     /// [`IdentityError::Make`] when the system gives no randomness.
     pub fn new() -> Result<Self, IdentityError> {
         let key = KeyPair::generate()?;
-        Self::with_key(name::cluster_of(&key.subject_public_key_info()), key)
+        Self::with_key(name::cluster_id_of_ca_key(&key.subject_public_key_info()), key)
     }
 
     /// As [`new`](Self::new), for a data directory that already has a cluster name because it was created without a certificate.
@@ -99,7 +99,7 @@ impl Authority {
     }
 
     fn with_key(cluster: ClusterId, key: KeyPair) -> Result<Self, IdentityError> {
-        let params = authority_params(common_name(&format!("{}{cluster}", name::AUTHORITY)));
+        let params = authority_params(common_name(&format!("{}{cluster}", name::CA_NAME_PREFIX)));
         let certificate = params.self_signed(&key)?;
         Ok(Authority {
             cluster,
@@ -112,9 +112,9 @@ impl Authority {
     /// Generates the next CA's certificate and key. This CA signs it, so trusting this CA implies trusting the next.
     pub(super) fn successor(&self) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
         let key = KeyPair::generate()?;
-        let mut name = common_name(&format!("{}{}", name::AUTHORITY, self.cluster));
+        let mut name = common_name(&format!("{}{}", name::CA_NAME_PREFIX, self.cluster));
         // A separate id distinguishes the new CA from the previous one.
-        let id = name::cluster_of(&key.subject_public_key_info());
+        let id = name::cluster_id_of_ca_key(&key.subject_public_key_info());
         name.push(DnType::OrganizationalUnitName, format!("authority {id}"));
         Ok((authority_params(name).signed_by(&key, &self.issuer)?, key))
     }
@@ -125,7 +125,7 @@ impl Authority {
     /// [`IdentityError`] if a file is missing or malformed, or the key is readable by other users or matches no certificate.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
         let (cert_path, key_path) = (dir.join(CA_FILE), dir.join(CA_KEY_FILE));
-        let key = files::read_private(&key_path)?;
+        let key = files::read_private_key_file(&key_path)?;
         let key = KeyPair::from_pem(&key).map_err(|why| {
             if ["BEGIN EC PRIVATE KEY", "BEGIN RSA PRIVATE KEY"].iter().any(|label| key.contains(label)) {
                 let why = "it is SEC1 or PKCS #1, and PKCS #8 is needed; convert it with: openssl pkcs8 -topk8 -nocrypt";
@@ -133,10 +133,11 @@ impl Authority {
             }
             malformed_file_error(&key_path, "private key", why.to_string())
         })?;
-        let (trusted, trusted_pem) = (files::authorities(&cert_path)?, files::read_pem_text(&cert_path)?);
+        let (trusted, trusted_pem) =
+            (files::read_trusted_cas(&cert_path)?, files::read_pem_text(&cert_path)?);
         let public_key = key.subject_public_key_info();
         for certificate in &trusted {
-            let signer = Signer::read(certificate)
+            let signer = CaCertificateInfo::read(certificate)
                 .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
             if signer.public_key == public_key {
                 let issuer = Issuer::from_ca_cert_der(certificate, key)?;
@@ -157,8 +158,8 @@ impl Authority {
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         files::make_dir(dir)?;
         files::ensure_absent(dir, &[CA_FILE, CA_KEY_FILE])?;
-        files::write_new(&dir.join(CA_KEY_FILE), PRIVATE, &self.issuer.key().serialize_pem())?;
-        files::write_new(&dir.join(CA_FILE), PUBLIC, &self.trusted_pem)?;
+        files::write_new_file(&dir.join(CA_KEY_FILE), PRIVATE_FILE_MODE, &self.issuer.key().serialize_pem())?;
+        files::write_new_file(&dir.join(CA_FILE), PUBLIC_FILE_MODE, &self.trusted_pem)?;
         files::sync_dir_and_parent(dir)
     }
 
@@ -200,9 +201,9 @@ impl Authority {
         let (certificate, key) = self.sign(cluster, role)?;
         files::make_dir(out)?;
         files::ensure_absent(out, &[CERT_FILE, KEY_FILE, CA_FILE])?;
-        files::write_new(&out.join(KEY_FILE), PRIVATE, &key.serialize_pem())?;
-        files::write_new(&out.join(CERT_FILE), PUBLIC, &certificate.pem())?;
-        files::write_new(&out.join(CA_FILE), PUBLIC, &self.trusted_pem)?;
+        files::write_new_file(&out.join(KEY_FILE), PRIVATE_FILE_MODE, &key.serialize_pem())?;
+        files::write_new_file(&out.join(CERT_FILE), PUBLIC_FILE_MODE, &certificate.pem())?;
+        files::write_new_file(&out.join(CA_FILE), PUBLIC_FILE_MODE, &self.trusted_pem)?;
         files::sync_dir_and_parent(out)
     }
 
@@ -222,7 +223,8 @@ impl Authority {
             }
             Role::Client(name) if name::is_client_name(name) => {}
             Role::Client(name) if name::is_client(name) => {
-                params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Other(rights::USAGE.into())];
+                params.extended_key_usages =
+                    vec![ExtendedKeyUsagePurpose::Other(rights::RESTRICTED_KEY_USAGE_OID.into())];
             }
             Role::Client(name) => return Err(IdentityError::ClientName { name: name.clone() }),
         }

@@ -13,15 +13,15 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::files::{self, current_uid, io};
+use super::files::{self, current_uid, identity_io_error};
 use super::{Authority, Identity, IdentityError, Role};
 
-const DIR_MODE: u32 = 0o700;
-const AUTHORITY: &str = "authority";
+const DEV_DIR_MODE: u32 = 0o700;
+const DEV_AUTHORITY_DIR_NAME: &str = "authority";
 /// The name of the identity's directory when it is stored next to the data directory.
-const BESIDE_DATA_NAME: &str = "dev-identity";
+const DEV_DIR_NAME_BESIDE_DATA: &str = "dev-identity";
 /// Where a directory is filled before its rename. It is deleted unseen, so its name is none that a user would choose.
-const STAGING: &str = ".raftmap-new";
+const STAGING_DIR_NAME: &str = ".raftmap-new";
 
 /// Whether `addr` is a loopback address, the only kind for which the development identity is valid.
 pub fn is_loopback(addr: SocketAddr) -> bool {
@@ -36,7 +36,7 @@ pub fn is_loopback(addr: SocketAddr) -> bool {
 /// # Errors
 /// [`IdentityError`] if the directory belongs to another user, is accessible to other users, or cannot be created.
 pub fn dev_identity(role: &Role) -> Result<Identity, IdentityError> {
-    dev_identity_in(&dev_dir()?, role)
+    dev_identity_in(&dev_certificates_dir()?, role)
 }
 
 /// As [`dev_identity`], for a node with the data directory `data`. If the user has no writable directory, as in many containers,
@@ -46,17 +46,19 @@ pub fn dev_identity(role: &Role) -> Result<Identity, IdentityError> {
 /// # Errors
 /// As [`dev_identity`].
 pub fn dev_identity_beside(data: &Path, role: &Role) -> Result<Identity, IdentityError> {
-    let homeless = match dev_dir() {
+    let homeless = match dev_certificates_dir() {
         Ok(dir) => return dev_identity_in(&dir, role),
         Err(homeless) => homeless,
     };
     if path_from_env("RAFTMAP_DEV_DIR").is_some() {
         return Err(homeless);
     }
-    let data = std::path::absolute(data).map_err(|source| io("find", data, source))?;
-    let ours = |dir: &PathBuf| files::make_dir(dir).and_then(|()| check_dir(dir, current_uid())).is_ok();
-    let beside = data.parent().map(|parent| parent.join(BESIDE_DATA_NAME)).filter(ours);
-    let dir = beside.unwrap_or_else(|| data.join(BESIDE_DATA_NAME));
+    let data = std::path::absolute(data).map_err(|source| identity_io_error("find", data, source))?;
+    let ours = |dir: &PathBuf| {
+        files::make_dir(dir).and_then(|()| check_dev_dir_is_private(dir, current_uid())).is_ok()
+    };
+    let beside = data.parent().map(|parent| parent.join(DEV_DIR_NAME_BESIDE_DATA)).filter(ours);
+    let dir = beside.unwrap_or_else(|| data.join(DEV_DIR_NAME_BESIDE_DATA));
     files::make_dir(&dir)?;
     tracing::warn!(
         dir = %dir.display(),
@@ -66,8 +68,8 @@ pub fn dev_identity_beside(data: &Path, role: &Role) -> Result<Identity, Identit
 }
 
 pub(super) fn dev_identity_in(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
-    check_dir(dir, current_uid())?;
-    load_or_create(dir, role).map_err(|error| match error {
+    check_dev_dir_is_private(dir, current_uid())?;
+    load_or_create_dev_identity(dir, role).map_err(|error| match error {
         IdentityError::Malformed { path, what, why } => {
             let why = format!("{why}; a development identity is recreated when {} is removed", dir.display());
             IdentityError::Malformed { path, what, why }
@@ -76,8 +78,8 @@ pub(super) fn dev_identity_in(dir: &Path, role: &Role) -> Result<Identity, Ident
     })
 }
 
-fn load_or_create(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
-    let authority_dir = dir.join(AUTHORITY);
+fn load_or_create_dev_identity(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
+    let authority_dir = dir.join(DEV_AUTHORITY_DIR_NAME);
     create_dir_once(dir, &authority_dir, |new| match legacy_temp_authority() {
         Some(authority) => authority.save(new),
         None => Authority::new()?.save(new),
@@ -98,8 +100,8 @@ fn load_or_create(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
 /// versions trust each other.
 fn legacy_temp_authority() -> Option<Authority> {
     let dir = env::temp_dir().join(format!("raftmap-dev-{}", current_uid()));
-    check_dir(&dir, current_uid()).ok()?;
-    Authority::load(&dir.join(AUTHORITY)).ok()
+    check_dev_dir_is_private(&dir, current_uid()).ok()?;
+    Authority::load(&dir.join(DEV_AUTHORITY_DIR_NAME)).ok()
 }
 
 /// Unless `place` exists, populates a staging directory and renames it to `place`. Only one of several racing processes does so.
@@ -111,42 +113,42 @@ fn create_dir_once(
     if place.exists() {
         return Ok(());
     }
-    let _held_until_return = lock(dir)?;
+    let _held_until_return = lock_dev_dir(dir)?;
     if place.exists() {
         return Ok(());
     }
-    let new = dir.join(STAGING);
+    let new = dir.join(STAGING_DIR_NAME);
     if new.exists() {
-        fs::remove_dir_all(&new).map_err(|source| io("remove", &new, source))?;
+        fs::remove_dir_all(&new).map_err(|source| identity_io_error("remove", &new, source))?;
     }
     fill(&new)?;
-    fs::rename(&new, place).map_err(|source| io("rename", &new, source))?;
+    fs::rename(&new, place).map_err(|source| identity_io_error("rename", &new, source))?;
     files::sync_dir_and_parent(dir)
 }
 
-fn lock(dir: &Path) -> Result<File, IdentityError> {
+fn lock_dev_dir(dir: &Path) -> Result<File, IdentityError> {
     let path = dir.join("lock");
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
-        .mode(files::PRIVATE)
+        .mode(files::PRIVATE_FILE_MODE)
         .open(&path)
-        .map_err(|source| io("open", &path, source))?;
-    files::lock(file, &path)
+        .map_err(|source| identity_io_error("open", &path, source))?;
+    files::lock_file(file, &path)
 }
 
 /// Another user who owned the directory could swap the CA, and one who could read it could impersonate any node.
-fn check_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
-    let owner = fs::metadata(dir).map_err(|source| io("read", dir, source))?.uid();
+fn check_dev_dir_is_private(dir: &Path, user: u32) -> Result<(), IdentityError> {
+    let owner = fs::metadata(dir).map_err(|source| identity_io_error("read", dir, source))?.uid();
     if owner != user {
         return Err(IdentityError::Owner { path: dir.into(), owner, user });
     }
-    files::check_permissions(dir, DIR_MODE)
+    files::check_permissions(dir, DEV_DIR_MODE)
 }
 
 /// Locates the development identity's directory and creates it.
-pub(super) fn dev_dir() -> Result<PathBuf, IdentityError> {
+pub(super) fn dev_certificates_dir() -> Result<PathBuf, IdentityError> {
     if let Some(dir) = path_from_env("RAFTMAP_DEV_DIR") {
         return files::make_dir(&dir).map(|()| dir);
     }
@@ -157,7 +159,11 @@ pub(super) fn dev_dir() -> Result<PathBuf, IdentityError> {
     let nowhere = |dir: &Path, why: &dyn std::fmt::Display| {
         let advice =
             format!("{why}; set RAFTMAP_DEV_DIR to a directory of your own that lasts, or name an identity");
-        io("make the development identity in", dir, std::io::Error::new(ErrorKind::NotFound, advice))
+        identity_io_error(
+            "make the development identity in",
+            dir,
+            std::io::Error::new(ErrorKind::NotFound, advice),
+        )
     };
     let Some(state) = state else {
         return Err(nowhere(Path::new("~/.local/state"), &"this user has no home directory"));
@@ -188,7 +194,7 @@ mod tests {
 
     fn own_dir() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(DIR_MODE)).unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(DEV_DIR_MODE)).unwrap();
         dir
     }
 
@@ -215,8 +221,8 @@ mod tests {
     fn a_development_identity_keeps_its_key_despite_a_leftover_staging_directory() {
         let dir = own_dir();
         let first = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
-        fs::create_dir(dir.path().join(STAGING)).unwrap();
-        fs::write(dir.path().join(STAGING).join("key.pem"), "half").unwrap();
+        fs::create_dir(dir.path().join(STAGING_DIR_NAME)).unwrap();
+        fs::write(dir.path().join(STAGING_DIR_NAME).join("key.pem"), "half").unwrap();
         dev_identity_in(dir.path(), &Role::Node(2)).unwrap();
         let again = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
         assert_eq!(first.derived_secret("x"), again.derived_secret("x"));
@@ -279,7 +285,7 @@ mod tests {
         );
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
         let user = current_uid();
-        let refusal = check_dir(dir.path(), user + 1).unwrap_err();
+        let refusal = check_dev_dir_is_private(dir.path(), user + 1).unwrap_err();
         assert!(matches!(refusal, IdentityError::Owner { owner, .. } if owner == user), "{refusal}");
     }
 

@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use rcgen::PublicKeyData;
 use rustls::pki_types::CertificateDer;
 
-use super::files::{self, AUTHORITIES_MAX, PRIVATE, PUBLIC};
-use super::name::Signer;
+use super::files::{self, PRIVATE_FILE_MODE, PUBLIC_FILE_MODE, TRUSTED_CAS_MAX};
+use super::name::CaCertificateInfo;
 use super::{Authority, CA_FILE, CA_KEY_FILE, ClusterId, Identity, IdentityError};
 
 /// A backup of `ca.pem` from before the old CA was dropped.
-const BEFORE_FILE: &str = "ca-before.pem";
+const PREVIOUS_CA_FILE: &str = "ca-before.pem";
 
 /// Why a step of a CA rotation was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,7 @@ pub enum ExchangeError {
         path: PathBuf,
     },
     /// `ca.pem` holds the maximum number of CAs. Remove those that signed no certificate in use.
-    #[error("{} already has the maximum of {AUTHORITIES_MAX} CAs; remove a CA that signed no certificate in use", path.display())]
+    #[error("{} already has the maximum of {TRUSTED_CAS_MAX} CAs; remove a CA that signed no certificate in use", path.display())]
     Full {
         /// The path of `ca.pem`.
         path: PathBuf,
@@ -63,12 +63,12 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let mut kept = authority.trusted_pem.clone();
     let stillborn = authority.successors();
     stillborn.iter().for_each(|unused| kept = files::pem_without(&kept, unused));
-    if authority.trusted.len() - stillborn.len() >= AUTHORITIES_MAX {
+    if authority.trusted.len() - stillborn.len() >= TRUSTED_CAS_MAX {
         return Err(ExchangeError::Full { path });
     }
     let (certificate, key) = authority.successor()?;
-    files::replace(&path, PUBLIC, &format!("{}\n{}", kept.trim_end(), certificate.pem()))?;
-    files::replace(&dir.join(CA_KEY_FILE), PRIVATE, &key.serialize_pem())?;
+    files::replace_file(&path, PUBLIC_FILE_MODE, &format!("{}\n{}", kept.trim_end(), certificate.pem()))?;
+    files::replace_file(&dir.join(CA_KEY_FILE), PRIVATE_FILE_MODE, &key.serialize_pem())?;
     Ok(authority.cluster())
 }
 
@@ -80,8 +80,8 @@ pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
     let Some(before) = authority.previous_ca() else { return Err(ExchangeError::NotBegun { path }) };
-    files::replace(&dir.join(BEFORE_FILE), PUBLIC, &authority.trusted_pem)?;
-    files::replace(&path, PUBLIC, &files::pem_without(&authority.trusted_pem, before))?;
+    files::replace_file(&dir.join(PREVIOUS_CA_FILE), PUBLIC_FILE_MODE, &authority.trusted_pem)?;
+    files::replace_file(&path, PUBLIC_FILE_MODE, &files::pem_without(&authority.trusted_pem, before))?;
     Ok(authority.cluster())
 }
 
@@ -91,21 +91,24 @@ impl Authority {
         let own = self.signer()?;
         self.trusted
             .iter()
-            .find(|other| Signer::read(other).is_ok_and(|other| own.is_cross_signed_by(&other)))
+            .find(|other| CaCertificateInfo::read(other).is_ok_and(|other| own.is_cross_signed_by(&other)))
     }
 
     /// The CAs that this CA has cross-signed.
     fn successors(&self) -> Vec<CertificateDer<'static>> {
         let Some(own) = self.signer() else { return Vec::new() };
         let follows = |other: &&CertificateDer<'_>| {
-            Signer::read(other).is_ok_and(|other| other.is_cross_signed_by(&own))
+            CaCertificateInfo::read(other).is_ok_and(|other| other.is_cross_signed_by(&own))
         };
         self.trusted.iter().filter(follows).cloned().collect()
     }
 
-    fn signer(&self) -> Option<Signer> {
+    fn signer(&self) -> Option<CaCertificateInfo> {
         let key = self.issuer.key().subject_public_key_info();
-        self.trusted.iter().filter_map(|own| Signer::read(own).ok()).find(|own| own.public_key == key)
+        self.trusted
+            .iter()
+            .filter_map(|own| CaCertificateInfo::read(own).ok())
+            .find(|own| own.public_key == key)
     }
 }
 
@@ -114,7 +117,7 @@ impl Identity {
     /// only the previous CA.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
         let has_signed = |authority: &&CertificateDer<'_>| {
-            Signer::read(authority)
+            CaCertificateInfo::read(authority)
                 .is_ok_and(|signer| signer.is_cross_signed() && signer.has_signed(self.certificate()))
         };
         let signer = self.authorities().iter().find(has_signed).cloned();
@@ -140,7 +143,7 @@ mod tests {
     }
 
     fn trusted(dir: &Path) -> usize {
-        files::authorities(&dir.join(CA_FILE)).unwrap().len()
+        files::read_trusted_cas(&dir.join(CA_FILE)).unwrap().len()
     }
 
     #[test]
@@ -174,7 +177,7 @@ mod tests {
         assert!(matches!(new_authority(dir), Err(ExchangeError::UnderWay { .. })));
         assert_eq!(files(), during);
         drop_authority(dir).unwrap();
-        assert_eq!(fs::read(dir.join(BEFORE_FILE)).unwrap(), during[0], "a step back is possible");
+        assert_eq!(fs::read(dir.join(PREVIOUS_CA_FILE)).unwrap(), during[0], "a step back is possible");
         assert!(matches!(drop_authority(dir), Err(ExchangeError::NotBegun { .. })));
     }
 
@@ -198,18 +201,18 @@ mod tests {
     fn a_ca_rotation_keeps_unrelated_trusted_cas() {
         let (dir, _) = authority();
         let path = dir.path().join(CA_FILE);
-        for others in 1..AUTHORITIES_MAX {
+        for others in 1..TRUSTED_CAS_MAX {
             let other = Authority::new().unwrap().trusted_pem;
             fs::write(&path, fs::read_to_string(&path).unwrap() + &other).unwrap();
             let count = trusted(dir.path());
             assert_eq!(count, others + 1);
         }
         assert!(matches!(new_authority(dir.path()), Err(ExchangeError::Full { .. })));
-        let last = files::authorities(&path).unwrap().pop().unwrap();
+        let last = files::read_trusted_cas(&path).unwrap().pop().unwrap();
         fs::write(&path, files::pem_without(&fs::read_to_string(&path).unwrap(), &last)).unwrap();
         new_authority(dir.path()).unwrap();
         drop_authority(dir.path()).unwrap();
-        assert_eq!(trusted(dir.path()), AUTHORITIES_MAX - 1);
+        assert_eq!(trusted(dir.path()), TRUSTED_CAS_MAX - 1);
     }
 
     #[test]

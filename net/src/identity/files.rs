@@ -11,18 +11,18 @@ use rustls::pki_types::pem::PemObject;
 use super::{CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed_file_error, name, unusable_file_error};
 
 /// Limit on the bytes read from a file. A bundle of all public CAs is smaller.
-const FILE_MAX: u64 = 1 << 20;
+const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Limit on the CAs trusted at once: two during a rotation, plus room for a change of plan.
-pub(super) const AUTHORITIES_MAX: usize = 4;
+pub(super) const TRUSTED_CAS_MAX: usize = 4;
 /// Limit on the certificates read from `cert.pem`: a longer chain would not verify.
-const CHAIN_MAX: usize = 8;
+const CERTIFICATE_CHAIN_MAX: usize = 8;
 
-pub(super) const PRIVATE: u32 = 0o600;
-pub(super) const PUBLIC: u32 = 0o644;
-const ROOT: u32 = 0;
+pub(super) const PRIVATE_FILE_MODE: u32 = 0o600;
+pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
+const ROOT_UID: u32 = 0;
 
 /// Makes a new file. `AlreadyExists` becomes [`IdentityError::Exists`].
-pub(super) fn write_new(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
+pub(super) fn write_new_file(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
     let written = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -31,32 +31,34 @@ pub(super) fn write_new(path: &Path, mode: u32, content: &str) -> Result<(), Ide
         .and_then(|mut file| file.write_all(content.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|source| match source.kind() {
         ErrorKind::AlreadyExists => IdentityError::Exists { path: path.into() },
-        _ => io("write", path, source),
+        _ => identity_io_error("write", path, source),
     })
 }
 
 /// Replaces a file atomically and durably.
-pub(super) fn replace(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
+pub(super) fn replace_file(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
     // Not `new`, which may be the user's own next certificate.
     let new = path.with_extension("raftmap-new");
     match fs::remove_file(&new) {
-        Err(source) if source.kind() != ErrorKind::NotFound => return Err(io("remove", &new, source)),
+        Err(source) if source.kind() != ErrorKind::NotFound => {
+            return Err(identity_io_error("remove", &new, source));
+        }
         // The temporary file did not exist, or was left by a killed process.
         Err(_) | Ok(()) => {}
     }
-    write_new(&new, mode, content)?;
-    fs::rename(&new, path).map_err(|source| io("replace", path, source))?;
+    write_new_file(&new, mode, content)?;
+    fs::rename(&new, path).map_err(|source| identity_io_error("replace", path, source))?;
     path.parent().map_or(Ok(()), sync_dir_and_parent)
 }
 
 /// Locks `dir` against concurrent changes until the returned file is dropped.
 pub(super) fn lock_dir(dir: &Path) -> Result<fs::File, IdentityError> {
-    lock(fs::File::open(dir).map_err(|source| io("open", dir, source))?, dir)
+    lock_file(fs::File::open(dir).map_err(|source| identity_io_error("open", dir, source))?, dir)
 }
 
 /// Waits for an exclusive lock on `file`, held until the returned file is dropped.
-pub(super) fn lock(file: fs::File, path: &Path) -> Result<fs::File, IdentityError> {
-    fs2::FileExt::lock_exclusive(&file).map_err(|source| io("lock", path, source))?;
+pub(super) fn lock_file(file: fs::File, path: &Path) -> Result<fs::File, IdentityError> {
+    fs2::FileExt::lock_exclusive(&file).map_err(|source| identity_io_error("lock", path, source))?;
     Ok(file)
 }
 
@@ -70,18 +72,25 @@ pub(super) fn ensure_absent(dir: &Path, files: &[&str]) -> Result<(), IdentityEr
 
 /// Creates a directory and its parents with mode 0700. An existing directory is left unchanged.
 pub(super) fn make_dir(dir: &Path) -> Result<(), IdentityError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|source| io("make", dir, source))
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .map_err(|source| identity_io_error("make", dir, source))
 }
 
 /// The paths of the CA bundle, the certificate and the key of the identity in `dir`.
-pub(super) fn paths(dir: &Path) -> [PathBuf; 3] {
+pub(super) fn identity_file_paths(dir: &Path) -> [PathBuf; 3] {
     let (own, secret) = ([CA_FILE, CERT_FILE, KEY_FILE], ["ca.crt", "tls.crt", "tls.key"]);
     let is_secret = !dir.join(own[1]).exists() && dir.join(secret[1]).exists();
     if is_secret { secret } else { own }.map(|name| dir.join(name))
 }
 
 /// The certificates in a file, at least one and at most `most`.
-pub(super) fn certificates(path: &Path, most: usize) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+pub(super) fn read_certificates(
+    path: &Path,
+    most: usize,
+) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let text = read_pem_text(path)?;
     match CertificateDer::pem_slice_iter(text.as_bytes()).take(most).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.is_empty() => {
@@ -92,20 +101,21 @@ pub(super) fn certificates(path: &Path, most: usize) -> Result<Vec<CertificateDe
 }
 
 /// The leaf certificate (the one that names a node or client), at any position in the file, and the other certificates.
-pub(super) fn chain(
+pub(super) fn read_certificate_chain(
     path: &Path,
 ) -> Result<(CertificateDer<'static>, Vec<CertificateDer<'static>>), IdentityError> {
-    let mut others = certificates(path, CHAIN_MAX)?;
-    let certificate = others.remove(others.iter().position(|found| name::read(found).is_ok()).unwrap_or(0));
+    let mut others = read_certificates(path, CERTIFICATE_CHAIN_MAX)?;
+    let certificate = others
+        .remove(others.iter().position(|found| name::read_name_and_fingerprint(found).is_ok()).unwrap_or(0));
     let needed = "it needs exactly one URI among its alternative names: raftmap://CLUSTER/node/ID or raftmap://CLUSTER/client/NAME";
-    name::read(&certificate)
+    name::read_name_and_fingerprint(&certificate)
         .map_err(|why| unusable_file_error(path, "certificate", format!("{why}; {needed}")))?;
     Ok((certificate, others))
 }
 
 /// The CA certificates in a file, at least one. Those after the fourth are ignored.
-pub(super) fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    certificates(path, AUTHORITIES_MAX)
+pub(super) fn read_trusted_cas(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+    read_certificates(path, TRUSTED_CAS_MAX)
 }
 
 /// The text of `ca.pem` with one CA removed.
@@ -117,8 +127,8 @@ pub(super) fn pem_without(text: &str, unwanted: &CertificateDer<'_>) -> String {
 }
 
 /// Reads a private key. Fails if its permissions are too open.
-pub(super) fn read_private(path: &Path) -> Result<String, IdentityError> {
-    check_permissions(path, PRIVATE)?;
+pub(super) fn read_private_key_file(path: &Path) -> Result<String, IdentityError> {
+    check_permissions(path, PRIVATE_FILE_MODE)?;
     let key = read_pem_text(path)?;
     if key.contains("BEGIN ENCRYPTED PRIVATE KEY") || key.contains("Proc-Type: 4,ENCRYPTED") {
         let why = "it is encrypted; remove its passphrase with: openssl pkey -in ENCRYPTED -out key.pem";
@@ -129,7 +139,7 @@ pub(super) fn read_private(path: &Path) -> Result<String, IdentityError> {
 
 /// Rejects a file or directory that grants permissions to group or others.
 pub(super) fn check_permissions(path: &Path, wanted: u32) -> Result<(), IdentityError> {
-    let metadata = fs::metadata(path).map_err(|source| io("read", path, source))?;
+    let metadata = fs::metadata(path).map_err(|source| identity_io_error("read", path, source))?;
     let mode = metadata.mode() & 0o7777;
     if has_private_permissions(mode, metadata.uid(), current_uid()) {
         return Ok(());
@@ -140,7 +150,7 @@ pub(super) fn check_permissions(path: &Path, wanted: u32) -> Result<(), Identity
 /// Whether the permissions are tight enough. A group-readable key is accepted if root owns it and this process cannot write it:
 /// that is a mounted secret, or a key provided for one service.
 fn has_private_permissions(mode: u32, owner: u32, user: u32) -> bool {
-    let given = owner == ROOT && (user != ROOT || mode & 0o200 == 0);
+    let given = owner == ROOT_UID && (user != ROOT_UID || mode & 0o200 == 0);
     mode & if given { 0o037 } else { 0o077 } == 0
 }
 
@@ -151,21 +161,23 @@ pub(super) fn current_uid() -> u32 {
 /// Fsyncs `dir` and its parent: a node whose identity is lost in a power cut cannot connect.
 pub(super) fn sync_dir_and_parent(dir: &Path) -> Result<(), IdentityError> {
     let sync = |dir: &Path| fs::File::open(dir).and_then(|dir| dir.sync_all());
-    sync(dir).map_err(|source| io("sync", dir, source))?;
+    sync(dir).map_err(|source| identity_io_error("sync", dir, source))?;
     // The parent may belong to another user and be unreadable.
     let _as_far_as_allowed = dir.parent().map(sync);
     Ok(())
 }
 
-pub(super) fn io(action: &'static str, path: &Path, source: std::io::Error) -> IdentityError {
+pub(super) fn identity_io_error(action: &'static str, path: &Path, source: std::io::Error) -> IdentityError {
     IdentityError::Io { action, path: path.into(), source }
 }
 
 /// The text of a PEM file, without the byte order mark that editors add.
 pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
     let mut content = Vec::new();
-    let file = fs::File::open(path).map_err(|source| io("open", path, source))?;
-    file.take(FILE_MAX).read_to_end(&mut content).map_err(|source| io("read", path, source))?;
+    let file = fs::File::open(path).map_err(|source| identity_io_error("open", path, source))?;
+    file.take(PEM_FILE_BYTES_MAX)
+        .read_to_end(&mut content)
+        .map_err(|source| identity_io_error("read", path, source))?;
     if content.contains(&0) {
         let why = "it is DER, PKCS #12 or UTF-16; convert it with openssl, or save it as UTF-8";
         return Err(unusable_file_error(path, "PEM text", why.into()));
@@ -185,14 +197,14 @@ mod tests {
             (0o640, app, app, false),
             (0o440, other, app, false),
             // A Kubernetes secret: alone, with `fsGroup`, and mounted world-readable.
-            (0o400, ROOT, ROOT, true),
-            (0o440, ROOT, app, true),
-            (0o440, ROOT, ROOT, true),
-            (0o444, ROOT, app, false),
+            (0o400, ROOT_UID, ROOT_UID, true),
+            (0o440, ROOT_UID, app, true),
+            (0o440, ROOT_UID, ROOT_UID, true),
+            (0o444, ROOT_UID, app, false),
             // A key for one service, as Debian's `ssl-cert` has them.
-            (0o640, ROOT, app, true),
-            (0o660, ROOT, app, false),
-            (0o640, ROOT, ROOT, false),
+            (0o640, ROOT_UID, app, true),
+            (0o660, ROOT_UID, app, false),
+            (0o640, ROOT_UID, ROOT_UID, false),
         ] {
             assert_eq!(
                 has_private_permissions(mode, owner, user),

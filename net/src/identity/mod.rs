@@ -41,7 +41,9 @@ pub use fingerprint::Fingerprint;
 pub(crate) use name::is_restricted;
 pub use name::{ClusterId, Name, Role};
 pub use rights::{Rights, RightsError};
-pub use shown::{Shown, show};
+#[doc(hidden)]
+pub use shown::CertificateSummary as Shown;
+pub use shown::{CertificateSummary, show};
 
 /// The server name that every node's certificate is valid for.
 pub const SERVER_NAME: &str = "node.raftmap";
@@ -126,7 +128,7 @@ pub enum IdentityError {
     /// No identity was given, and the development identity is for loopback addresses only. Issue an identity.
     #[error(
         "{addr} is not a loopback address, so an identity is needed: make one with {} and name it with the option `identity`",
-        function_for(command)
+        library_function_for_command(command)
     )]
     Needed {
         /// The address.
@@ -144,7 +146,7 @@ pub enum IdentityError {
 #[error(
     "{addr} is not a loopback address, and the development identity is for loopback only: make one with {} and name it \
      with the option `identity`",
-    function_for(command)
+    library_function_for_command(command)
 )]
 pub struct OutOfReach {
     addr: SocketAddr,
@@ -153,9 +155,9 @@ pub struct OutOfReach {
 
 /// A certificate with its private key and trusted CAs. Cheap to clone.
 #[derive(Clone)]
-pub struct Identity(Arc<Inner>);
+pub struct Identity(Arc<IdentityMaterial>);
 
-struct Inner {
+struct IdentityMaterial {
     name: Name,
     fingerprint: [u8; 32],
     authorities: Vec<CertificateDer<'static>>,
@@ -182,17 +184,17 @@ impl Identity {
     /// # Errors
     /// [`IdentityError`] when a file is missing, is malformed, or is a key that others may read.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
-        let [ca_path, cert_path, key_path] = files::paths(dir);
-        let key = files::read_private(&key_path)?;
+        let [ca_path, cert_path, key_path] = files::identity_file_paths(dir);
+        let key = files::read_private_key_file(&key_path)?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|why| malformed_file_error(&key_path, "private key", why.to_string()))?;
         let (authorities, (certificate, mut intermediates)) =
-            (files::authorities(&ca_path)?, files::chain(&cert_path)?);
+            (files::read_trusted_cas(&ca_path)?, files::read_certificate_chain(&cert_path)?);
         intermediates.retain(|certificate| !authorities.contains(certificate));
         let identity = Self::from_der(authorities, certificate, intermediates, key)
             .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
         // Validate the key, certificate and CAs at startup rather than at the first handshake.
-        crate::tls::check(&identity)
+        crate::tls::check_identity_for_tls(&identity)
             .map_err(|why| malformed_file_error(&cert_path, "identity", why.to_string()))?;
         Ok(identity)
     }
@@ -212,7 +214,7 @@ impl Identity {
                 Role::Client(_) => Self::load(dir),
             },
             None if is_loopback(addr) => dev_identity(role),
-            None => Err(IdentityError::Needed { addr, command: command_for(role) }),
+            None => Err(IdentityError::Needed { addr, command: command_that_issues_certificate(role) }),
         }
     }
 
@@ -228,8 +230,8 @@ impl Identity {
 
     /// Rejects a node certificate that members or clients trusting the same CAs would reject.
     fn check_node(&self, dir: &Path) -> Result<(), IdentityError> {
-        let [_, path, _] = files::paths(dir);
-        crate::tls::check_node(self).map_err(|why| unusable_file_error(&path, "certificate", why))
+        let [_, path, _] = files::identity_file_paths(dir);
+        crate::tls::check_node_certificate(self).map_err(|why| unusable_file_error(&path, "certificate", why))
     }
 
     /// Which node or client this is.
@@ -258,8 +260,8 @@ impl Identity {
         intermediates: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
     ) -> Result<Self, String> {
-        let (name, fingerprint) = name::read(&certificate)?;
-        Ok(Identity(Arc::new(Inner {
+        let (name, fingerprint) = name::read_name_and_fingerprint(&certificate)?;
+        Ok(Identity(Arc::new(IdentityMaterial {
             name,
             fingerprint,
             authorities,
@@ -272,9 +274,16 @@ impl Identity {
 
     /// A copy that is restricted to loopback addresses.
     fn restricted_to_loopback(self) -> Self {
-        let Inner { name, fingerprint, authorities, certificate, intermediates, key, loopback_only: _ } =
-            &*self.0;
-        Identity(Arc::new(Inner {
+        let IdentityMaterial {
+            name,
+            fingerprint,
+            authorities,
+            certificate,
+            intermediates,
+            key,
+            loopback_only: _,
+        } = &*self.0;
+        Identity(Arc::new(IdentityMaterial {
             name: name.clone(),
             fingerprint: *fingerprint,
             authorities: authorities.clone(),
@@ -288,7 +297,7 @@ impl Identity {
     /// Checks that the identity may be used for a connection with `addr`.
     pub(crate) fn check_address_allowed(&self, addr: SocketAddr) -> Result<(), OutOfReach> {
         if self.0.loopback_only && !is_loopback(addr) {
-            return Err(OutOfReach { addr, command: command_for(self.role()) });
+            return Err(OutOfReach { addr, command: command_that_issues_certificate(self.role()) });
         }
         Ok(())
     }
@@ -329,7 +338,8 @@ pub struct Certified {
 impl Certified {
     /// Reads the name from a certificate whose chain was verified already.
     pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
-        name::read(certificate).map(|(name, fingerprint)| Certified { name, fingerprint })
+        name::read_name_and_fingerprint(certificate)
+            .map(|(name, fingerprint)| Certified { name, fingerprint })
     }
 
     /// A certificate's `notBefore`, in seconds since the Unix epoch.
@@ -338,15 +348,16 @@ impl Certified {
     }
 }
 
-fn command_for(role: &Role) -> String {
+fn command_that_issues_certificate(role: &Role) -> String {
     match role {
         Role::Node(id) => format!("`raftmap cert node --id {id} --cluster DIR --out DIR`"),
         Role::Client(_) => "`raftmap cert client --name NAME --cluster DIR --out DIR`".into(),
     }
 }
 
-/// The function that does what a command of [`command_for`] does: a program that embeds a node may not have the command.
-fn function_for(command: &str) -> &'static str {
+/// The function that does what a command of [`command_that_issues_certificate`] does: a program that embeds a node may not have
+/// the command.
+fn library_function_for_command(command: &str) -> &'static str {
     if command.contains("cert node") { "`identity::issue_node`" } else { "`identity::issue_client`" }
 }
 

@@ -9,10 +9,10 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::Rights;
 
-const SCHEME: &str = "raftmap://";
+const CERTIFICATE_URI_SCHEME: &str = "raftmap://";
 const CLIENT_NAME_MAX: usize = 64;
 /// The prefix of the cluster id in a CA's common name.
-pub(super) const AUTHORITY: &str = "raftmap cluster ";
+pub(super) const CA_NAME_PREFIX: &str = "raftmap cluster ";
 
 /// Identifies the certificates of one cluster: 16 bytes derived from the public key of its first CA. Displayed as 32 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -90,7 +90,7 @@ pub struct Name {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME}{}/{}", self.cluster, self.role)
+        write!(f, "{CERTIFICATE_URI_SCHEME}{}/{}", self.cluster, self.role)
     }
 }
 
@@ -98,8 +98,9 @@ impl FromStr for Name {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let rest =
-            text.strip_prefix(SCHEME).ok_or_else(|| format!("{text:?} does not start with {SCHEME}"))?;
+        let rest = text
+            .strip_prefix(CERTIFICATE_URI_SCHEME)
+            .ok_or_else(|| format!("{text:?} does not start with {CERTIFICATE_URI_SCHEME}"))?;
         let (cluster, role) = rest.split_once('/').ok_or_else(|| format!("{text:?} names no role"))?;
         Ok(Name { cluster: cluster.parse()?, role: role.parse()? })
     }
@@ -117,7 +118,9 @@ pub(super) fn is_client_name(name: &str) -> bool {
 }
 
 /// The name and the fingerprint of a certificate.
-pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<(Name, [u8; 32]), String> {
+pub(super) fn read_name_and_fingerprint(
+    certificate: &CertificateDer<'_>,
+) -> Result<(Name, [u8; 32]), String> {
     let (rest, parsed) = X509Certificate::from_der(certificate).map_err(|why| why.to_string())?;
     if !rest.is_empty() {
         return Err("bytes after the certificate".into());
@@ -129,7 +132,7 @@ pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<(Name, [u8; 32]),
 /// Whether any of a certificate's names claims rights, even malformed ones or those of a later version.
 pub(crate) fn is_restricted(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
-    let claims = |name: &GeneralName<'_>| matches!(name, GeneralName::URI(uri) if uri.starts_with(SCHEME) && uri.contains('?'));
+    let claims = |name: &GeneralName<'_>| matches!(name, GeneralName::URI(uri) if uri.starts_with(CERTIFICATE_URI_SCHEME) && uri.contains('?'));
     parsed
         .subject_alternative_name()
         .ok()
@@ -144,7 +147,7 @@ pub(super) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
 }
 
 /// The parsed fields of a CA certificate.
-pub(super) struct Signer {
+pub(super) struct CaCertificateInfo {
     pub(super) cluster: ClusterId,
     /// The DER-encoded subject public key info.
     pub(super) public_key: Vec<u8>,
@@ -152,14 +155,14 @@ pub(super) struct Signer {
     signed_by: Vec<u8>,
 }
 
-impl Signer {
+impl CaCertificateInfo {
     pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         let (_, parsed) = X509Certificate::from_der(certificate).map_err(|why| why.to_string())?;
         let public_key = parsed.public_key().raw.to_vec();
         let common_name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-        let named = common_name.and_then(|name| name.strip_prefix(AUTHORITY)?.parse().ok());
+        let named = common_name.and_then(|name| name.strip_prefix(CA_NAME_PREFIX)?.parse().ok());
         Ok(Self {
-            cluster: named.unwrap_or_else(|| cluster_of(&public_key)),
+            cluster: named.unwrap_or_else(|| cluster_id_of_ca_key(&public_key)),
             public_key,
             name: parsed.subject().as_raw().to_vec(),
             signed_by: parsed.issuer().as_raw().to_vec(),
@@ -183,7 +186,7 @@ impl Signer {
 }
 
 /// Derives the cluster id from the key of the first CA. Later CAs carry that id in their common name.
-pub(super) fn cluster_of(public_key_info: &[u8]) -> ClusterId {
+pub(super) fn cluster_id_of_ca_key(public_key_info: &[u8]) -> ClusterId {
     let mut id = [0; 16];
     blake3::Hasher::new_derive_key("raftmap cluster id").update(public_key_info).finalize_xof().fill(&mut id);
     ClusterId(id)
@@ -222,16 +225,18 @@ mod tests {
     #[test]
     fn a_certificate_without_exactly_one_raftmap_uri_is_refused() {
         let (one, two) = (format!("raftmap://{CLUSTER}/node/1"), format!("raftmap://{CLUSTER}/client/eve"));
-        let (name, fingerprint) = read(&certificate(&[&one])).unwrap();
+        let (name, fingerprint) = read_name_and_fingerprint(&certificate(&[&one])).unwrap();
         assert_eq!(name.to_string(), one);
         assert_ne!(
-            read(&certificate(&[&one])).unwrap().1,
+            read_name_and_fingerprint(&certificate(&[&one])).unwrap().1,
             fingerprint,
             "another key has another fingerprint"
         );
-        assert!(read(&certificate(&[&one, &two])).unwrap_err().contains("more than one"));
-        assert!(read(&certificate(&[])).is_err());
-        assert!(read(&certificate(&["https://example.org/node/1"])).is_err());
+        assert!(
+            read_name_and_fingerprint(&certificate(&[&one, &two])).unwrap_err().contains("more than one")
+        );
+        assert!(read_name_and_fingerprint(&certificate(&[])).is_err());
+        assert!(read_name_and_fingerprint(&certificate(&["https://example.org/node/1"])).is_err());
     }
 
     #[test]
@@ -249,12 +254,12 @@ mod tests {
             let mut damaged = sound.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
             // In a handshake the signature check would refuse it first. This tests only the parser.
-            let _ = read(&CertificateDer::from(damaged));
+            let _ = read_name_and_fingerprint(&CertificateDer::from(damaged));
         }
         for cut in 0..sound.len() {
-            assert!(read(&CertificateDer::from(sound[..cut].to_vec())).is_err());
+            assert!(read_name_and_fingerprint(&CertificateDer::from(sound[..cut].to_vec())).is_err());
         }
-        assert!(read(&CertificateDer::from([&sound[..], &[0]].concat())).is_err());
+        assert!(read_name_and_fingerprint(&CertificateDer::from([&sound[..], &[0]].concat())).is_err());
     }
 
     #[test]

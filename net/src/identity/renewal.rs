@@ -17,7 +17,7 @@ impl Identity {
         }
         let (theirs, ours) = (found.cluster(), self.cluster());
         if theirs != ours {
-            let [_, path, _] = files::paths(dir);
+            let [_, path, _] = files::identity_file_paths(dir);
             return Err(malformed_file_error(
                 &path,
                 "certificate",

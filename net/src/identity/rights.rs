@@ -3,7 +3,7 @@
 //! They follow the client's name in the certificate's URI, percent-encoded: `client/billing?v=1&read=users/&write=bills/`.
 //!
 //! Releases before 0.3.0 know no rights, so they must refuse such a certificate. Their QUIC listener cannot parse the name. Their
-//! Redis listener does not look at names, so the certificate also has [`USAGE`] in place of `clientAuth`.
+//! Redis listener does not look at names, so the certificate also has [`RESTRICTED_KEY_USAGE_OID`] in place of `clientAuth`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,16 +11,17 @@ use std::str::FromStr;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 /// The extended key usage of a restricted client's certificate, derived from a UUID.
-pub(crate) const USAGE: &[u64] =
+pub(crate) const RESTRICTED_KEY_USAGE_OID: &[u64] =
     &[1, 2, 840, 113556, 1, 8000, 2554, 23723, 40471, 4504, 18681, 47908, 2117151, 9567012];
-/// [`USAGE`] in DER, without tag and length.
-pub(crate) const USAGE_DER: &[u8] = &[
+/// [`RESTRICTED_KEY_USAGE_OID`] in DER, without tag and length.
+pub(crate) const RESTRICTED_KEY_USAGE_DER: &[u8] = &[
     42, 134, 72, 134, 247, 20, 1, 190, 64, 147, 122, 129, 185, 43, 130, 188, 23, 163, 24, 129, 145, 121, 130,
     246, 36, 129, 129, 156, 31, 132, 199, 246, 36,
 ];
 
-const VERSION: &str = "v=1";
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'-').remove(b'.').remove(b'_');
+const RIGHTS_FORMAT_VERSION: &str = "v=1";
+const PERCENT_ENCODED_CHARS: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'-').remove(b'.').remove(b'_');
 /// The certificate travels in every handshake, and the prefixes are searched for every key of a request.
 const PREFIXES_MAX: usize = 32;
 const PREFIX_BYTES_MAX: usize = 256;
@@ -66,9 +67,13 @@ impl Rights {
 
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(VERSION)?;
-        self.read.iter().try_for_each(|prefix| write!(f, "&read={}", percent_encode(prefix, ESCAPED)))?;
-        self.write.iter().try_for_each(|prefix| write!(f, "&write={}", percent_encode(prefix, ESCAPED)))
+        f.write_str(RIGHTS_FORMAT_VERSION)?;
+        self.read
+            .iter()
+            .try_for_each(|prefix| write!(f, "&read={}", percent_encode(prefix, PERCENT_ENCODED_CHARS)))?;
+        self.write
+            .iter()
+            .try_for_each(|prefix| write!(f, "&write={}", percent_encode(prefix, PERCENT_ENCODED_CHARS)))
     }
 }
 
@@ -83,7 +88,7 @@ impl FromStr for Rights {
         };
         let rights = Self::new(all("read="), all("write=")).ok().filter(|rights| rights.to_string() == text);
         rights.ok_or_else(|| {
-            format!("rights {text:?} are not {VERSION}, then &read=PREFIX, then &write=PREFIX")
+            format!("rights {text:?} are not {RIGHTS_FORMAT_VERSION}, then &read=PREFIX, then &write=PREFIX")
         })
     }
 }

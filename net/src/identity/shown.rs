@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use super::name::{self, Signer};
+use super::name::{self, CaCertificateInfo};
 use super::{Fingerprint, IdentityError, Name, files, malformed_file_error};
 
 /// A summary of a certificate and of the CAs that its identity trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Shown {
+pub struct CertificateSummary {
     /// Its cluster and role.
     pub name: Name,
     /// The fingerprint of its public key.
@@ -23,17 +23,23 @@ pub struct Shown {
 ///
 /// # Errors
 /// [`IdentityError`] when a file is missing or malformed.
-pub fn show(path: &Path) -> Result<Shown, IdentityError> {
+pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
     let is_dir = path.is_dir();
-    let [ca_path, cert_path, _] = files::paths(path);
+    let [ca_path, cert_path, _] = files::identity_file_paths(path);
     let cert_path = if is_dir { cert_path } else { path.into() };
-    let (certificate, intermediates) = files::chain(&cert_path)?;
-    let (name, fingerprint) =
-        name::read(&certificate).map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
-    let trusted = if is_dir { files::authorities(&ca_path)? } else { Vec::new() };
+    let (certificate, intermediates) = files::read_certificate_chain(&cert_path)?;
+    let (name, fingerprint) = name::read_name_and_fingerprint(&certificate)
+        .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
+    let trusted = if is_dir { files::read_trusted_cas(&ca_path)? } else { Vec::new() };
     let chain = || std::iter::once(&certificate).chain(&intermediates);
-    let has_signed =
-        |authority| Signer::read(authority).is_ok_and(|signer| chain().any(|link| signer.has_signed(link)));
+    let has_signed = |authority| {
+        CaCertificateInfo::read(authority).is_ok_and(|signer| chain().any(|link| signer.has_signed(link)))
+    };
     let signed_by = trusted.iter().position(has_signed).map(|place| place + 1);
-    Ok(Shown { name, fingerprint: Fingerprint(fingerprint), authorities: trusted.len(), signed_by })
+    Ok(CertificateSummary {
+        name,
+        fingerprint: Fingerprint(fingerprint),
+        authorities: trusted.len(),
+        signed_by,
+    })
 }

@@ -38,8 +38,8 @@ impl TcpTls {
     /// See [`TcpTlsError`].
     pub fn load(dir: &Path) -> Result<Self, TcpTlsError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let [ca_path, cert_path, key_path] = files::paths(dir);
-        let certificates = |path: &Path| Ok::<_, Cause>(files::certificates(path, usize::MAX)?);
+        let [ca_path, cert_path, key_path] = files::identity_file_paths(dir);
+        let certificates = |path: &Path| Ok::<_, Cause>(files::read_certificates(path, usize::MAX)?);
         let clients = load_file(ca_path, |path| {
             // A dangling symlink must not turn client authentication off.
             if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
@@ -52,7 +52,7 @@ impl TcpTls {
         let checks_clients = clients.client_auth_mandatory();
         let chain = load_file(cert_path, certificates)?;
         load_file(key_path, |path| {
-            let key = PrivateKeyDer::from_pem_slice(files::read_private(path)?.as_bytes())?;
+            let key = PrivateKeyDer::from_pem_slice(files::read_private_key_file(path)?.as_bytes())?;
             let config =
                 ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
             let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key)?;

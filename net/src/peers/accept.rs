@@ -7,27 +7,27 @@ use quinn::{Connection, ConnectionError, Incoming};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::Shared;
-use super::greet::{self, GreetError, Remote};
-use super::link::Link;
+use super::PeerTransportState;
+use super::greet::{self, PeerHelloError, RemotePeer};
+use super::link::LinkToPeer;
 use crate::identity::Certified;
 use crate::quic;
 use crate::server;
 use crate::stream::{self, CloseCode, StreamError};
-use crate::supervise::Tasks;
+use crate::supervise::TaskSupervisor;
 use crate::tls::{self, Alpn};
 
 /// Accepts connections until the transport stops. If the endpoint closes earlier, the transport is reported dead.
-pub(super) fn run(shared: Arc<Shared>) -> impl Future<Output = ()> + Send {
+pub(super) fn accept_task(shared: Arc<PeerTransportState>) -> impl Future<Output = ()> + Send {
     // Created outside the task, because the runtime may shut down before it first polls the task.
-    let watch = RuntimeWatch(shared.tasks.clone());
+    let watch = RuntimeShutdownDetector(shared.tasks.clone());
     async move {
         let _watch = watch;
-        accept(shared).await;
+        accept_connections(shared).await;
     }
 }
 
-async fn accept(shared: Arc<Shared>) {
+async fn accept_connections(shared: Arc<PeerTransportState>) {
     let slots = Arc::new(Semaphore::new(shared.limits.handshakes));
     while let Some(incoming) = shared.endpoint.accept().await {
         let Some((incoming, slot)) = admit_handshake(&shared, &slots, incoming) else { continue };
@@ -39,9 +39,9 @@ async fn accept(shared: Arc<Shared>) {
 }
 
 /// Reports a runtime shutdown: if this is dropped before the transport was stopped, all tasks were dropped.
-struct RuntimeWatch(Tasks);
+struct RuntimeShutdownDetector(TaskSupervisor);
 
-impl Drop for RuntimeWatch {
+impl Drop for RuntimeShutdownDetector {
     fn drop(&mut self) {
         if !self.0.is_stopping() {
             self.0.report("the tokio runtime on which it was started has ended".into());
@@ -51,7 +51,7 @@ impl Drop for RuntimeWatch {
 
 /// Under load, a QUIC retry first validates the source address. At the handshake limit, new connections are ignored.
 fn admit_handshake(
-    shared: &Shared,
+    shared: &PeerTransportState,
     slots: &Arc<Semaphore>,
     incoming: Incoming,
 ) -> Option<(Incoming, OwnedSemaphorePermit)> {
@@ -69,7 +69,7 @@ fn admit_handshake(
     Some((incoming, slot))
 }
 
-async fn handshake(shared: Arc<Shared>, incoming: Incoming, slot: OwnedSemaphorePermit) {
+async fn handshake(shared: Arc<PeerTransportState>, incoming: Incoming, slot: OwnedSemaphorePermit) {
     let addr = incoming.remote_address();
     let presented = shared.trust.presented_certificate();
     // `accept` itself can fail, on an invalid first packet.
@@ -87,26 +87,28 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, slot: OwnedSemaphore
             return tracing::debug!(%addr, "handshake took too long");
         }
     };
-    let admitted = tls::admit(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
+    let admitted =
+        tls::admit_connection(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
     let check_trust = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
     match admitted.and_then(|admitted| check_trust().map(|()| admitted)) {
         Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
             admit_peer(&shared, connection, (alpn, &certified), presented).await;
         }
         Ok((Alpn::Client, certified)) => {
-            let greeted = server::greet(&shared, connection, certified).await;
+            let greeted = server::greet_client(&shared, connection, certified).await;
             drop(slot);
             if let Some(greeted) = greeted {
-                server::serve(&shared, greeted).await;
+                server::serve_client(&shared, greeted).await;
             }
         }
-        Err(refusal) => refuse(&shared, &connection, &refusal),
+        Err(refusal) => refuse_connection(&shared, &connection, &refusal),
     }
 }
 
 /// Logs a certificate rejection between this node and a member, in either direction. Otherwise only the dialler would log it.
-fn log_certificate_rejection(shared: &Shared, addr: SocketAddr, error: &ConnectionError) {
-    let is_there = |link: &&Arc<Link>| link.addresses().iter().any(|address| address.parse() == Ok(addr));
+fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, error: &ConnectionError) {
+    let is_there =
+        |link: &&Arc<LinkToPeer>| link.addresses().iter().any(|address| address.parse() == Ok(addr));
     let links = shared.links.read();
     if tls::is_tls_alert(error)
         && let Some(link) = links.values().find(is_there)
@@ -118,24 +120,32 @@ fn log_certificate_rejection(shared: &Shared, addr: SocketAddr, error: &Connecti
 
 /// Admits a peer connection. If membership can change, any node of the cluster is admitted: it may know a newer configuration.
 async fn admit_peer(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeerTransportState>,
     connection: Connection,
     (alpn, certified): (Alpn, &Certified),
     presented: CertificateDer<'static>,
 ) {
     let node = match tls::require_node(certified, None) {
         Ok(node) => node,
-        Err(refusal) => return refuse(shared, &connection, &refusal.to_string()),
+        Err(refusal) => return refuse_connection(shared, &connection, &refusal.to_string()),
     };
     let is_fixed = !shared.handler.members_may_change();
     if node == shared.node || is_fixed && node > shared.node {
-        return refuse(shared, &connection, &format!("node {node} must not dial node {}", shared.node));
+        return refuse_connection(
+            shared,
+            &connection,
+            &format!("node {node} must not dial node {}", shared.node),
+        );
     }
     if is_fixed && shared.links.get(node).is_none() {
-        return refuse(shared, &connection, &format!("node {node} is not a peer of node {}", shared.node));
+        return refuse_connection(
+            shared,
+            &connection,
+            &format!("node {node} is not a peer of node {}", shared.node),
+        );
     }
-    quic::widen_for_peer(&connection);
-    let greeting = greet::as_acceptor(shared, Remote { node, alpn }, connection.clone(), presented);
+    quic::widen_windows_for_peer(&connection);
+    let greeting = greet::greet_as_acceptor(shared, RemotePeer { node, alpn }, connection.clone(), presented);
     match greet::with_timeout(shared.limits.handshake, connection.clone(), greeting).await {
         Ok(established) => {
             if let Err(full) = shared.hand_to_link(node, established) {
@@ -152,18 +162,18 @@ async fn admit_peer(
 }
 
 /// Counts a failed hello exchange. Refused hellos were already counted when they were checked.
-fn count_greet_error(shared: &Shared, error: &GreetError) {
+fn count_greet_error(shared: &PeerTransportState, error: &PeerHelloError) {
     match error {
-        GreetError::Silent(_) => shared.counters.refused.increment(),
-        GreetError::Stream(StreamError::Frame(_)) => shared.counters.malformed.increment(),
-        GreetError::Refused(_)
-        | GreetError::RefusedByPeer(_)
-        | GreetError::Connection(_)
-        | GreetError::Stream(_) => {}
+        PeerHelloError::Silent(_) => shared.counters.refused.increment(),
+        PeerHelloError::Stream(StreamError::Frame(_)) => shared.counters.malformed.increment(),
+        PeerHelloError::Refused(_)
+        | PeerHelloError::RefusedByPeer(_)
+        | PeerHelloError::Connection(_)
+        | PeerHelloError::Stream(_) => {}
     }
 }
 
-fn refuse(shared: &Shared, connection: &Connection, reason: &str) {
+fn refuse_connection(shared: &PeerTransportState, connection: &Connection, reason: &str) {
     shared.counters.refused.increment();
     tracing::debug!(addr = %connection.remote_address(), reason, "connection refused");
     stream::close(connection, CloseCode::Refused, reason);

@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Shared;
-use super::greet::{self, Established, GreetError, Remote};
-use super::link::Link;
+use super::PeerTransportState;
+use super::greet::{self, EstablishedPeerConnection, PeerHelloError, RemotePeer};
+use super::link::LinkToPeer;
 use crate::identity::{OutOfReach, SERVER_NAME};
 use crate::quic;
 use crate::stream::{self, CloseCode};
@@ -22,7 +22,7 @@ enum DialError {
     OutOfReach(#[from] OutOfReach),
     #[error(transparent)]
     Connect(#[from] quinn::ConnectError),
-    #[error("{}", stream::reason(.0))]
+    #[error("{}", stream::describe_connection_error(.0))]
     Handshake(quinn::ConnectionError),
     #[error(
         "no answer within {0:?}: is the peer up, and does UDP pass between the two nodes, in packets of 1,200 bytes?"
@@ -37,7 +37,7 @@ enum DialError {
     #[error(transparent)]
     Distrusted(TrustError),
     #[error(transparent)]
-    Greet(#[from] GreetError),
+    Greet(#[from] PeerHelloError),
 }
 
 fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
@@ -57,12 +57,16 @@ pub(super) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const LARGER_ID_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
 /// How many of the next larger node ids dial after one second, and then as often as smaller ids do. The reason: a node with an
 /// empty data directory and no known peers listens for three seconds, then bootstraps its own log.
-const NEIGHBOURS: usize = 2;
+const NEIGHBOUR_NODE_IDS: usize = 2;
 /// Limit on the resolved addresses tried for one host name.
-const RESOLVED_MAX: usize = 8;
+const RESOLVED_ADDRESSES_MAX: usize = 8;
 
 /// Dials an address whose node id is unknown, while no peer is connected or the handler asks for more peers.
-pub(super) async fn discover(shared: Arc<Shared>, address: Arc<str>, mut pause: Duration) {
+pub(super) async fn discover_peer_at(
+    shared: Arc<PeerTransportState>,
+    address: Arc<str>,
+    mut pause: Duration,
+) {
     let addresses = [address];
     let is_connected = || shared.links.read().values().any(|link| link.connected_process().is_some());
     while !shared.tasks.is_stopping() {
@@ -104,7 +108,9 @@ impl DialOutcomes {
         match error {
             DialError::Itself => self.own_id = true,
             DialError::Connected
-            | DialError::Greet(GreetError::Refused(_) | GreetError::RefusedByPeer(_)) => self.answer = true,
+            | DialError::Greet(PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_)) => {
+                self.answer = true
+            }
             // This node cannot send to that address at all.
             DialError::OutOfReach(_) | DialError::Connect(_) => {}
             DialError::Handshake(_)
@@ -117,15 +123,16 @@ impl DialOutcomes {
 }
 
 pub(super) async fn dial_until_connected(
-    shared: &Shared,
-    link: &Link,
+    shared: &PeerTransportState,
+    link: &LinkToPeer,
     addresses: &[Arc<str>],
     pauses: &mut DialBackoff,
-) -> Established {
+) -> EstablishedPeerConnection {
     let mut has_failed = false;
     loop {
         let between = link.peer..shared.node;
-        let is_neighbour = !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOURS;
+        let is_neighbour =
+            !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOUR_NODE_IDS;
         let longest = match (is_neighbour, has_failed) {
             (false, _) => Duration::MAX,
             (true, false) => *LARGER_ID_BACKOFF.start() / 2,
@@ -147,11 +154,11 @@ pub(super) async fn dial_until_connected(
 
 /// Tries each address once, expecting `peer` or, if that is `None`, any other node. The error lists each address's failure.
 async fn dial_any(
-    shared: &Shared,
+    shared: &PeerTransportState,
     peer: Option<u64>,
     addresses: &[Arc<str>],
     heard: &mut DialOutcomes,
-) -> Result<(u64, Established), String> {
+) -> Result<(u64, EstablishedPeerConnection), String> {
     let (mut tried, mut failures) = (Vec::new(), Vec::new());
     for address in addresses {
         // Resolve on every dial: the name may point to another machine by now.
@@ -162,7 +169,7 @@ async fn dial_any(
                 continue;
             }
         };
-        let mut found = found.take(RESOLVED_MAX).peekable();
+        let mut found = found.take(RESOLVED_ADDRESSES_MAX).peekable();
         while let Some(addr) = found.next() {
             let is_connected = peer.is_none() && shared.links.is_connected_at(addr);
             heard.answer |= is_connected;
@@ -193,11 +200,11 @@ async fn dial_any(
 
 /// Dials `addr`, one of the socket addresses that `address` resolves to.
 async fn dial(
-    shared: &Shared,
+    shared: &PeerTransportState,
     peer: Option<u64>,
     address: &str,
     addr: SocketAddr,
-) -> Result<(u64, Established), DialError> {
+) -> Result<(u64, EstablishedPeerConnection), DialError> {
     shared.identity.check_address_allowed(addr)?;
     let limit = shared.limits.handshake;
     let presented = shared.trust.presented_certificate();
@@ -214,9 +221,9 @@ async fn dial(
         stream::close(&connection, CloseCode::Refused, &refusal.to_string());
         DialError::Refused(refusal)
     };
-    let (alpn, certified) = tls::admit(&connection, &shared.identity).map_err(refuse)?;
+    let (alpn, certified) = tls::admit_connection(&connection, &shared.identity).map_err(refuse)?;
     let node = tls::require_node(&certified, None).map_err(refuse)?;
-    let remote = Remote { node, alpn };
+    let remote = RemotePeer { node, alpn };
     if let Err(refusal) = tls::require_node(&certified, peer) {
         // Still show the handler which node now has the peer's address: it may belong to a restored cluster.
         if remote.is_extended() && node != shared.node && shared.trust.check(&connection).is_ok() {
@@ -246,8 +253,8 @@ async fn dial(
         stream::close(&connection, CloseCode::Done, "already connected");
         return Err(DialError::Connected);
     }
-    quic::widen_for_peer(&connection);
-    let greeting = greet::as_dialler(shared, remote, address, connection.clone(), presented);
+    quic::widen_windows_for_peer(&connection);
+    let greeting = greet::greet_as_dialler(shared, remote, address, connection.clone(), presented);
     Ok((node, greet::with_timeout(limit, connection, greeting).await?))
 }
 
@@ -259,7 +266,7 @@ pub(super) struct DialBackoff {
 }
 
 impl DialBackoff {
-    pub(super) fn new(shared: &Shared, peer: u64) -> Self {
+    pub(super) fn new(shared: &PeerTransportState, peer: u64) -> Self {
         let dials_first = shared.node < peer;
         let first = shared.limits.backoff_min..=shared.limits.backoff_max;
         Self {

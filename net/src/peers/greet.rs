@@ -16,18 +16,21 @@ use bytes::Bytes;
 use quinn::{Connection, SendStream};
 use rustls::pki_types::CertificateDer;
 
-use super::{Rival, Shared};
+use super::{PeerProcess, PeerTransportState};
 use crate::frame::{self, FIRST_USER_KIND, Frame, HELLO};
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
 use crate::tls::Alpn;
 
 /// Largest hello in bytes.
-const HELLO_MAX: usize = 64 * 1024;
-const _: () = assert!(frame::HEADER_LEN + HELLO_MAX <= 1024 * 1024, "a hello fits the first stream's window");
+const PEER_HELLO_BYTES_MAX: usize = 64 * 1024;
+const _: () = assert!(
+    frame::HEADER_LEN + PEER_HELLO_BYTES_MAX <= 1024 * 1024,
+    "a hello fits the first stream's window"
+);
 
 /// A connection on which both hellos were accepted.
 #[derive(Debug)]
-pub(super) struct Established {
+pub(super) struct EstablishedPeerConnection {
     pub(super) connection: Connection,
     pub(super) send: SendStream,
     pub(super) frames: FrameReader,
@@ -38,14 +41,14 @@ pub(super) struct Established {
     pub(super) presented: CertificateDer<'static>,
 }
 
-impl Established {
-    pub(super) fn process(&self) -> Rival {
-        Rival { addr: self.connection.remote_address(), hello: self.hello.clone() }
+impl EstablishedPeerConnection {
+    pub(super) fn process(&self) -> PeerProcess {
+        PeerProcess { addr: self.connection.remote_address(), hello: self.hello.clone() }
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum GreetError {
+pub(super) enum PeerHelloError {
     #[error("the peer's hello message is refused: {0}")]
     Refused(String),
     #[error("{0}")]
@@ -60,17 +63,17 @@ pub(super) enum GreetError {
 
 /// The node at the other end of a connection, and the negotiated protocol.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Remote {
+pub(super) struct RemotePeer {
     pub(super) node: u64,
     pub(super) alpn: Alpn,
 }
 
-impl Remote {
+impl RemotePeer {
     pub(super) fn is_extended(self) -> bool {
         self.alpn == Alpn::Peer
     }
 
-    fn hello(self, shared: &Shared, connection: &Connection) -> Bytes {
+    fn hello(self, shared: &PeerTransportState, connection: &Connection) -> Bytes {
         if self.is_extended() {
             shared.handler.extended_hello(self.node, connection.remote_address())
         } else {
@@ -80,23 +83,23 @@ impl Remote {
 }
 
 /// The dialling side of the hello.
-pub(super) async fn as_dialler(
-    shared: &Shared,
-    remote: Remote,
+pub(super) async fn greet_as_dialler(
+    shared: &PeerTransportState,
+    remote: RemotePeer,
     address: &str,
     connection: Connection,
     presented: CertificateDer<'static>,
-) -> Result<Established, GreetError> {
+) -> Result<EstablishedPeerConnection, PeerHelloError> {
     let (mut send, mut frames, hello) = exchange_hellos(shared, remote, address, &connection).await?;
     if remote.is_extended() {
         let Frame { payload: refusal, .. } = frames.next().await?;
         if !refusal.is_empty() {
-            return Err(GreetError::RefusedByPeer(stream::format_close_reason(&refusal)));
+            return Err(PeerHelloError::RefusedByPeer(stream::format_close_reason(&refusal)));
         }
     }
     write_frame(&mut send, HELLO, Bytes::new()).await?;
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
-    Ok(Established {
+    Ok(EstablishedPeerConnection {
         connection,
         send,
         frames,
@@ -108,39 +111,39 @@ pub(super) async fn as_dialler(
 
 /// Exchanges hellos as the dialling side, and has the handler check the peer's hello.
 pub(super) async fn exchange_hellos(
-    shared: &Shared,
-    remote: Remote,
+    shared: &PeerTransportState,
+    remote: RemotePeer,
     address: &str,
     connection: &Connection,
-) -> Result<(SendStream, FrameReader, Bytes), GreetError> {
+) -> Result<(SendStream, FrameReader, Bytes), PeerHelloError> {
     let (mut send, recv) = connection.open_bi().await?;
     let ours = match remote.is_extended() {
         true => shared.handler.calling_hello(remote.node, connection.remote_address()),
         false => remote.hello(shared, connection),
     };
     write_frame(&mut send, HELLO, ours).await?;
-    let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
+    let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
     check_hello(shared, remote.node, &hello, connection, Some(address))
-        .map_err(|why| refuse(connection, why))?;
+        .map_err(|why| refuse_greeting(connection, why))?;
     Ok((send, frames, hello))
 }
 
 /// The accepting side of the hello. No other frame is sent or received before both sides have accepted.
-pub(super) async fn as_acceptor(
-    shared: &Shared,
-    remote: Remote,
+pub(super) async fn greet_as_acceptor(
+    shared: &PeerTransportState,
+    remote: RemotePeer,
     connection: Connection,
     presented: CertificateDer<'static>,
-) -> Result<Established, GreetError> {
+) -> Result<EstablishedPeerConnection, PeerHelloError> {
     let (mut send, recv) = connection.accept_bi().await?;
-    let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
+    let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
     // Build our hello before the check: what the handler learns from the peer's hello must not change the one that we send.
     let ours = remote.hello(shared, &connection);
     let refusal = check_hello(shared, remote.node, &hello, &connection, None).err();
     if let Some(why) = refusal.clone().filter(|_| !remote.is_extended()) {
-        return Err(refuse(&connection, why));
+        return Err(refuse_greeting(&connection, why));
     }
     write_frame(&mut send, HELLO, ours).await?;
     if remote.is_extended() {
@@ -151,11 +154,11 @@ pub(super) async fn as_acceptor(
     // Closing would discard frames in flight, so wait for the dialling side to close a refused connection.
     let answer = frames.next().await;
     if let Some(why) = refusal {
-        return Err(refuse(&connection, why));
+        return Err(refuse_greeting(&connection, why));
     }
     answer?;
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
-    Ok(Established {
+    Ok(EstablishedPeerConnection {
         connection,
         send,
         frames,
@@ -166,14 +169,14 @@ pub(super) async fn as_acceptor(
 }
 
 fn check_hello(
-    shared: &Shared,
+    shared: &PeerTransportState,
     peer: u64,
     hello: &Bytes,
     connection: &Connection,
     dialled: Option<&str>,
 ) -> Result<(), String> {
     let current_process = shared.links.get(peer).and_then(|link| link.connected_process());
-    let newer = Rival { addr: connection.remote_address(), hello: hello.clone() };
+    let newer = PeerProcess { addr: connection.remote_address(), hello: hello.clone() };
     let checked = shared.handler.check_peer(peer, &newer, dialled).and_then(|()| match current_process {
         Some(current_process) => shared.handler.is_another(peer, &current_process, &newer).map(|_| ()),
         None => Ok(()),
@@ -181,20 +184,20 @@ fn check_hello(
     checked.inspect_err(|_| shared.counters.refused.increment())
 }
 
-fn refuse(connection: &Connection, why: String) -> GreetError {
+fn refuse_greeting(connection: &Connection, why: String) -> PeerHelloError {
     stream::close(connection, CloseCode::Refused, &why);
-    GreetError::Refused(why)
+    PeerHelloError::Refused(why)
 }
 
 /// Runs a hello exchange with a timeout, and closes the connection if it fails.
 pub(super) async fn with_timeout<T>(
     limit: Duration,
     connection: Connection,
-    greeting: impl Future<Output = Result<T, GreetError>>,
-) -> Result<T, GreetError> {
+    greeting: impl Future<Output = Result<T, PeerHelloError>>,
+) -> Result<T, PeerHelloError> {
     let result = match tokio::time::timeout(limit, greeting).await {
         Ok(result) => result,
-        Err(_) => Err(GreetError::Silent(limit)),
+        Err(_) => Err(PeerHelloError::Silent(limit)),
     };
     if let Err(error) = &result {
         // If the hello was refused, the connection is already closed and keeps that reason.

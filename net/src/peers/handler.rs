@@ -9,7 +9,7 @@ use crate::stream::Credit;
 
 /// A frame's priority. Each class has its own stream, queue and credit, which avoids head-of-line blocking between classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum TrafficClass {
     /// Votes, heartbeats and their responses: small, and sent before everything else.
     Urgent,
     /// Log entries and their acknowledgements, in order.
@@ -36,7 +36,7 @@ pub enum Event {
         /// The sender's node id, from its certificate.
         peer: u64,
         /// The stream it came on.
-        class: Class,
+        class: TrafficClass,
         /// The frame kind chosen by the sender, at least [`FIRST_USER_KIND`](crate::frame::FIRST_USER_KIND).
         kind: u8,
         /// The payload, a slice of a larger buffer: copy it if it is kept for long.
@@ -99,7 +99,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`check_hello`](Self::check_hello).
-    fn check_peer(&self, peer: u64, process: &Rival, _dialled: Option<&str>) -> Result<(), String> {
+    fn check_peer(&self, peer: u64, process: &PeerProcess, _dialled: Option<&str>) -> Result<(), String> {
         self.check_hello(peer, &process.hello)
     }
 
@@ -108,7 +108,12 @@ pub trait PeerHandler: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why the current connection is kept, as text for the other side.
-    fn is_another(&self, _peer: u64, current_process: &Rival, newer: &Rival) -> Result<bool, String> {
+    fn is_another(
+        &self,
+        _peer: u64,
+        current_process: &PeerProcess,
+        newer: &PeerProcess,
+    ) -> Result<bool, String> {
         Ok(current_process.hello != newer.hello)
     }
 
@@ -131,7 +136,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String>;
 
     /// Reports, at most once a minute, two processes that claim to be `peer` and keep displacing each other. Must not block.
-    fn rivals(&self, peer: u64, rivals: [Rival; 2]) {
+    fn rivals(&self, peer: u64, rivals: [PeerProcess; 2]) {
         let [one, other] = rivals.map(|rival| rival.addr);
         tracing::error!(peer, %one, %other, "two processes run as one node: stop one of them");
     }
@@ -140,14 +145,14 @@ pub trait PeerHandler: Send + Sync + 'static {
 /// One of two running processes that claim the same node id, as after a machine was cloned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Rival {
+pub struct PeerProcess {
     /// The process's remote address.
     pub addr: SocketAddr,
     /// The process's hello.
     pub hello: Bytes,
 }
 
-impl Rival {
+impl PeerProcess {
     /// Describes the process that connected from `addr` and sent `hello`.
     pub fn new(addr: SocketAddr, hello: Bytes) -> Self {
         Self { addr, hello }

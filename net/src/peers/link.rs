@@ -16,29 +16,29 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::dial::{self, DialBackoff};
-use super::greet::Established;
-use super::rivals::Rivals;
-use super::throttle::{RateLimit, WRITE_BYTES};
-use super::{Class, Event, Rival, Shared, snapshot};
+use super::greet::EstablishedPeerConnection;
+use super::rivals::DuplicateNodeDetector;
+use super::throttle::{BYTES_BETWEEN_PAUSES, RateLimit};
+use super::{Event, PeerProcess, PeerTransportState, TrafficClass, snapshot};
 use crate::frame::{FIRST_USER_KIND, Frame};
 use crate::limits::Limits;
-use crate::queue::{Bounds, SendQueue};
+use crate::queue::{SendQueue, SendQueueLimits};
 use crate::quic::STREAM_WINDOW;
 use crate::stream::{self, CloseCode, Credit, FrameReader, StreamError, write_queue};
 use crate::supervise::lock;
 
-const URGENT_PRIORITY: i32 = 2;
-const LOG_PRIORITY: i32 = 1;
+const URGENT_STREAM_PRIORITY: i32 = 2;
+const LOG_STREAM_PRIORITY: i32 = 1;
 /// Connections shorter than this may be flapping, so not every one is logged.
-const SHORT_LIVED: Duration = Duration::from_secs(1);
+const SHORT_CONNECTION_DURATION: Duration = Duration::from_secs(1);
 /// The close reason after a certificate renewal.
-pub(super) const RENEWAL_REASON: &str = "reconnecting with a new certificate";
+pub(super) const RENEWAL_CLOSE_REASON: &str = "reconnecting with a new certificate";
 /// Limit on the distinct connection errors that are remembered to avoid logging them repeatedly.
 const LOGGED_ERRORS_MAX: usize = 8;
 
 /// Accepted connections waiting for the link's task. It fills up only if a peer redials faster than the task takes them.
-pub(super) type Inbox = mpsc::Receiver<Established>;
-const INBOX_LEN: usize = 4;
+pub(super) type Inbox = mpsc::Receiver<EstablishedPeerConnection>;
+const PENDING_CONNECTIONS_MAX: usize = 4;
 
 /// The desired state of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,13 +52,13 @@ pub(super) enum LinkTarget {
 }
 
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct LinkToPeer {
     pub(crate) peer: u64,
     pub(super) target: watch::Sender<LinkTarget>,
     urgent: SendQueue,
     log: SendQueue,
-    current: Mutex<Option<(Connection, Rival)>>,
-    pub(super) accepted: mpsc::Sender<Established>,
+    current: Mutex<Option<(Connection, PeerProcess)>>,
+    pub(super) accepted: mpsc::Sender<EstablishedPeerConnection>,
     pub(super) sending_snapshot: AtomicBool,
     /// The connection (by stable id) and time of the latest snapshot delivery.
     pub(super) delivered: Mutex<Option<(usize, Instant)>>,
@@ -70,14 +70,17 @@ pub(crate) struct Link {
     brief: AtomicU32,
 }
 
-impl Link {
+impl LinkToPeer {
     pub(super) fn new(peer: u64, target: LinkTarget, limits: &Limits) -> (Arc<Self>, Inbox) {
-        let (accepted, inbox) = mpsc::channel(INBOX_LEN);
-        let link = Link {
+        let (accepted, inbox) = mpsc::channel(PENDING_CONNECTIONS_MAX);
+        let link = LinkToPeer {
             peer,
             target: watch::Sender::new(target),
-            urgent: SendQueue::new(Bounds { queue: limits.urgent_queue, frame: limits.urgent_frame }),
-            log: SendQueue::new(Bounds { queue: limits.log_queue, frame: limits.log_frame }),
+            urgent: SendQueue::new(SendQueueLimits {
+                queue: limits.urgent_queue,
+                frame: limits.urgent_frame,
+            }),
+            log: SendQueue::new(SendQueueLimits { queue: limits.log_queue, frame: limits.log_frame }),
             current: Mutex::new(None),
             accepted,
             sending_snapshot: AtomicBool::new(false),
@@ -89,10 +92,10 @@ impl Link {
         (Arc::new(link), inbox)
     }
 
-    pub(super) fn queue(&self, class: Class) -> &SendQueue {
+    pub(super) fn queue(&self, class: TrafficClass) -> &SendQueue {
         match class {
-            Class::Urgent => &self.urgent,
-            Class::Log => &self.log,
+            TrafficClass::Urgent => &self.urgent,
+            TrafficClass::Log => &self.log,
         }
     }
 
@@ -101,7 +104,7 @@ impl Link {
     }
 
     /// The process at the other end of the open connection, if any.
-    pub(super) fn connected_process(&self) -> Option<Rival> {
+    pub(super) fn connected_process(&self) -> Option<PeerProcess> {
         let current = lock(&self.current);
         current
             .as_ref()
@@ -142,18 +145,22 @@ impl Link {
     }
 
     fn record_duration(&self, time: Duration) {
-        let brief = if time < SHORT_LIVED { self.brief.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
+        let brief = if time < SHORT_CONNECTION_DURATION {
+            self.brief.load(Ordering::Relaxed).saturating_add(1)
+        } else {
+            0
+        };
         self.brief.store(brief, Ordering::Relaxed);
     }
 
     /// The pause after sending `bytes` of log frames; `None` if the log is not rate limited.
-    fn log_sent(&self, bytes: u64) -> Option<Duration> {
+    fn pause_after_log_bytes(&self, bytes: u64) -> Option<Duration> {
         let mut pace = lock(&self.log_pace);
         pace.take_if(|pace| pace.is_over(Instant::now()));
         pace.as_mut().map(|pace| pace.pause_after_sending(Instant::now(), bytes))
     }
 
-    fn open(&self, connection: &Connection, process: Rival) {
+    fn open(&self, connection: &Connection, process: PeerProcess) {
         self.urgent.open();
         self.log.open();
         *lock(&self.current) = Some((connection.clone(), process));
@@ -169,8 +176,8 @@ impl Link {
 }
 
 /// Keeps one peer connected, reconnecting as needed, until the transport stops or the link is no longer wanted.
-pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) {
-    let (mut next, mut rivals, mut elsewhere) = (None, Rivals::default(), None);
+pub(super) async fn run_peer_link(shared: Arc<PeerTransportState>, link: Arc<LinkToPeer>, mut inbox: Inbox) {
+    let (mut next, mut rivals, mut elsewhere) = (None, DuplicateNodeDetector::default(), None);
     let mut pauses = DialBackoff::new(&shared, link.peer);
     while !shared.tasks.is_stopping() {
         let established = match next.take() {
@@ -203,11 +210,11 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) 
 
 /// Waits for the next connection, dialled by either side. `None` if the node is not a peer or the transport is stopping.
 async fn connect(
-    shared: &Shared,
-    link: &Link,
+    shared: &PeerTransportState,
+    link: &LinkToPeer,
     inbox: &mut Inbox,
     pauses: &mut DialBackoff,
-) -> Option<Established> {
+) -> Option<EstablishedPeerConnection> {
     let mut target = link.target.subscribe();
     let dials = shared.node < link.peer || shared.handler.members_may_change();
     while !shared.tasks.is_stopping() {
@@ -227,18 +234,20 @@ async fn connect(
 }
 
 /// Logs a peer that connects from an unlisted address: it has moved, or is behind something like a NAT.
-fn log_unlisted_address(link: &Link, from: SocketAddr, elsewhere: &mut Option<IpAddr>) {
+fn log_unlisted_address(link: &LinkToPeer, from: SocketAddr, elsewhere: &mut Option<IpAddr>) {
     let addresses = link.addresses();
     // A host name may resolve to any address, so only IP addresses are compared.
     let listed: Option<Vec<SocketAddr>> = addresses.iter().map(|address| address.parse().ok()).collect();
-    if listed.is_some_and(|listed| has_moved(&listed, from, elsewhere)) && link.should_log_change() {
+    if listed.is_some_and(|listed| has_peer_address_changed(&listed, from, elsewhere))
+        && link.should_log_change()
+    {
         let listed = addresses.join(", ");
         tracing::info!(peer = link.peer, %from, listed, "a member connects from an address other than its configured one");
     }
 }
 
 /// Whether the peer connects from an unlisted address, with another IP than the last time it did so.
-fn has_moved(listed: &[SocketAddr], from: SocketAddr, elsewhere: &mut Option<IpAddr>) -> bool {
+fn has_peer_address_changed(listed: &[SocketAddr], from: SocketAddr, elsewhere: &mut Option<IpAddr>) -> bool {
     let plain = |addr: &SocketAddr| (addr.ip().to_canonical(), addr.port());
     let known = listed.is_empty() || listed.iter().any(|addr| plain(addr) == plain(&from));
     !known && elsewhere.replace(from.ip().to_canonical()) != Some(from.ip().to_canonical())
@@ -246,13 +255,14 @@ fn has_moved(listed: &[SocketAddr], from: SocketAddr, elsewhere: &mut Option<IpA
 
 /// Serves one connection until it closes. Returns the newer connection that replaced it, if any.
 async fn serve_connection(
-    shared: &Arc<Shared>,
-    link: &Arc<Link>,
-    established: Established,
+    shared: &Arc<PeerTransportState>,
+    link: &Arc<LinkToPeer>,
+    established: EstablishedPeerConnection,
     inbox: &mut Inbox,
-) -> Option<Established> {
+) -> Option<EstablishedPeerConnection> {
     let (peer, began, process) = (link.peer, Instant::now(), established.process());
-    let Established { connection, send, frames, hello, dialled_by_smaller_id, presented } = established;
+    let EstablishedPeerConnection { connection, send, frames, hello, dialled_by_smaller_id, presented } =
+        established;
     shared.counters.peer_connections.increment();
     if link.should_log_change() {
         tracing::info!(peer, addr = %process.addr, "peer connected");
@@ -260,7 +270,7 @@ async fn serve_connection(
     link.open(&connection, process.clone());
     // A renewal closes only established connections, so it missed one that was still in its handshake.
     if shared.trust.presented_certificate() != presented {
-        stream::close(&connection, CloseCode::Done, RENEWAL_REASON);
+        stream::close(&connection, CloseCode::Done, RENEWAL_CLOSE_REASON);
     }
     shared.handler.connected(peer, process.addr, hello);
 
@@ -273,7 +283,7 @@ async fn serve_connection(
                 close_after_error(shared, &connection, &error);
                 break None;
             }
-            Some(newer) = inbox.recv() => match may_replace(shared, peer, (&process, dialled_by_smaller_id), &newer) {
+            Some(newer) = inbox.recv() => match check_may_replace_connection(shared, peer, (&process, dialled_by_smaller_id), &newer) {
                 Ok(()) => break Some(newer),
                 Err((code, reason)) => stream::close(&newer.connection, code, &reason),
             },
@@ -295,7 +305,8 @@ async fn serve_connection(
     link.close();
     // Stop all readers before the next connection starts, so that no old frame is delivered after a new one.
     streams.shutdown().await;
-    let reason = connection.close_reason().map(|error| stream::reason(&error)).unwrap_or_default();
+    let reason =
+        connection.close_reason().map(|error| stream::describe_connection_error(&error)).unwrap_or_default();
     if link.should_log_change() {
         tracing::info!(peer, reason, "peer disconnected");
     }
@@ -306,11 +317,11 @@ async fn serve_connection(
 
 /// Decides whether `newer` replaces the current connection, given the current one's process and whether the smaller id dialled
 /// it. The error is the code and reason with which to close `newer`.
-fn may_replace(
-    shared: &Shared,
+fn check_may_replace_connection(
+    shared: &PeerTransportState,
     peer: u64,
-    (current_process, dialled_by_smaller_id): (&Rival, bool),
-    newer: &Established,
+    (current_process, dialled_by_smaller_id): (&PeerProcess, bool),
+    newer: &EstablishedPeerConnection,
 ) -> Result<(), (CloseCode, String)> {
     match shared.handler.is_another(peer, current_process, &newer.process()) {
         Err(reason) => Err((CloseCode::Refused, reason)),
@@ -328,7 +339,7 @@ async fn wait_until_removed(target: &mut watch::Receiver<LinkTarget>) {
 }
 
 /// Closes the connection after a stream error. Only a malformed frame is logged.
-fn close_after_error(shared: &Shared, connection: &Connection, error: &StreamError) {
+fn close_after_error(shared: &PeerTransportState, connection: &Connection, error: &StreamError) {
     match error {
         fault @ (StreamError::Frame(_) | StreamError::Content(_)) => {
             if shared.counters.malformed.increment_and_should_log() {
@@ -360,60 +371,71 @@ async fn first_error(streams: &mut Streams) -> StreamError {
 }
 
 fn spawn_streams(
-    shared: &Arc<Shared>,
-    link: &Arc<Link>,
+    shared: &Arc<PeerTransportState>,
+    link: &Arc<LinkToPeer>,
     connection: &Connection,
     send: SendStream,
     frames: FrameReader,
 ) -> Streams {
     let mut streams = Streams::new();
     let tasks = &shared.tasks;
-    streams.spawn(tasks.guard("urgent writer", write_urgent(link.clone(), send)));
-    streams.spawn(tasks.guard("urgent reader", read(shared.clone(), link.peer, Class::Urgent, frames)));
-    streams.spawn(tasks.guard("log writer", write_log(link.clone(), connection.clone())));
-    streams.spawn(tasks.guard("log reader", accept_log(shared.clone(), link.peer, connection.clone())));
+    streams.spawn(tasks.guard("urgent writer", write_urgent_stream(link.clone(), send)));
+    streams.spawn(
+        tasks.guard(
+            "urgent reader",
+            read_peer_frames(shared.clone(), link.peer, TrafficClass::Urgent, frames),
+        ),
+    );
+    streams.spawn(tasks.guard("log writer", write_log_stream(link.clone(), connection.clone())));
     streams
-        .spawn(tasks.guard("snapshot", snapshot::receive_all(shared.clone(), link.peer, connection.clone())));
+        .spawn(tasks.guard("log reader", accept_log_stream(shared.clone(), link.peer, connection.clone())));
+    streams.spawn(
+        tasks.guard("snapshot", snapshot::receive_snapshots(shared.clone(), link.peer, connection.clone())),
+    );
     streams
 }
 
-async fn write_urgent(link: Arc<Link>, mut send: SendStream) -> Result<(), StreamError> {
+async fn write_urgent_stream(link: Arc<LinkToPeer>, mut send: SendStream) -> Result<(), StreamError> {
     // Fails only on a closed stream, which the first write then reports.
-    let _ = send.set_priority(URGENT_PRIORITY);
+    let _ = send.set_priority(URGENT_STREAM_PRIORITY);
     write_queue(&mut send, &link.urgent).await
 }
 
-async fn write_log(link: Arc<Link>, connection: Connection) -> Result<(), StreamError> {
+async fn write_log_stream(link: Arc<LinkToPeer>, connection: Connection) -> Result<(), StreamError> {
     let mut send = connection.open_uni().await.map_err(|_| StreamError::Ended)?;
-    let _ = send.set_priority(LOG_PRIORITY);
+    let _ = send.set_priority(LOG_STREAM_PRIORITY);
     let mut pause = None;
     loop {
-        let most = if pause.is_some() { WRITE_BYTES } else { STREAM_WINDOW as usize };
+        let most = if pause.is_some() { BYTES_BETWEEN_PAUSES } else { STREAM_WINDOW as usize };
         let mut chunks = link.log.take_up_to(most).await;
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         send.write_all_chunks(&mut chunks).await?;
-        pause = link.log_sent(bytes);
+        pause = link.pause_after_log_bytes(bytes);
         if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
             tokio::time::sleep(pause).await;
         }
     }
 }
 
-async fn accept_log(shared: Arc<Shared>, peer: u64, connection: Connection) -> Result<(), StreamError> {
+async fn accept_log_stream(
+    shared: Arc<PeerTransportState>,
+    peer: u64,
+    connection: Connection,
+) -> Result<(), StreamError> {
     let recv: RecvStream = connection.accept_uni().await.map_err(|_| StreamError::Ended)?;
     let frames = FrameReader::new(recv, FIRST_USER_KIND..=u8::MAX, shared.limits.log_frame);
-    read(shared, peer, Class::Log, frames).await
+    read_peer_frames(shared, peer, TrafficClass::Log, frames).await
 }
 
-async fn read(
-    shared: Arc<Shared>,
+async fn read_peer_frames(
+    shared: Arc<PeerTransportState>,
     peer: u64,
-    class: Class,
+    class: TrafficClass,
     mut frames: FrameReader,
 ) -> Result<(), StreamError> {
     let room = match class {
-        Class::Urgent => shared.limits.urgent_queue,
-        Class::Log => shared.limits.log_queue,
+        TrafficClass::Urgent => shared.limits.urgent_queue,
+        TrafficClass::Log => shared.limits.log_queue,
     };
     let room = Arc::new(Semaphore::new(room));
     loop {
@@ -444,7 +466,11 @@ mod tests {
             ("10.0.0.8:7001", false),
             ("10.0.0.1:7002", true),
         ] {
-            assert_eq!(has_moved(&listed, from.parse().unwrap(), &mut elsewhere), news, "{from}");
+            assert_eq!(
+                has_peer_address_changed(&listed, from.parse().unwrap(), &mut elsewhere),
+                news,
+                "{from}"
+            );
         }
     }
 }

@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::Shared;
-use super::greet::Established;
-use super::link::{self, Inbox, Link, LinkTarget};
+use super::PeerTransportState;
+use super::greet::EstablishedPeerConnection;
+use super::link::{self, Inbox, LinkTarget, LinkToPeer};
 
 /// With this many links, a node refuses connections from further nodes that are not its peers.
-const LINKS_MAX: usize = 64;
+const PEER_LINKS_MAX: usize = 64;
 
 /// The links by node id. A link stays in the map while its task runs, so a peer has at most one.
 #[derive(Debug, Default)]
-pub(super) struct Links(RwLock<BTreeMap<u64, Arc<Link>>>);
+pub(super) struct Links(RwLock<BTreeMap<u64, Arc<LinkToPeer>>>);
 
 impl Links {
-    pub(super) fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Link>>> {
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<LinkToPeer>>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn get(&self, peer: u64) -> Option<Arc<Link>> {
+    pub(super) fn get(&self, peer: u64) -> Option<Arc<LinkToPeer>> {
         self.read().get(&peer).cloned()
     }
 
@@ -28,12 +28,12 @@ impl Links {
         self.read().values().any(|link| link.connected_process().is_some_and(|process| process.addr == addr))
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<Link>>> {
+    fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<LinkToPeer>>> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Shared {
+impl PeerTransportState {
     /// See [`Peers::set`](super::Peers::set).
     pub(super) fn set(self: &Arc<Self>, mut peers: BTreeMap<u64, Vec<Arc<str>>>) {
         peers.remove(&self.node);
@@ -63,12 +63,16 @@ impl Shared {
     ///
     /// # Errors
     /// Why the connection is refused.
-    pub(super) fn hand_to_link(self: &Arc<Self>, peer: u64, established: Established) -> Result<(), String> {
+    pub(super) fn hand_to_link(
+        self: &Arc<Self>,
+        peer: u64,
+        established: EstablishedPeerConnection,
+    ) -> Result<(), String> {
         let mut links = self.links.write();
         let link = match links.get(&peer) {
             Some(link) => link.clone(),
-            None if links.len() >= LINKS_MAX => {
-                return Err(format!("node {} has {LINKS_MAX} links already", self.node));
+            None if links.len() >= PEER_LINKS_MAX => {
+                return Err(format!("node {} has {PEER_LINKS_MAX} links already", self.node));
             }
             None => self.start_link(&mut links, peer, LinkTarget::Guest),
         };
@@ -77,18 +81,18 @@ impl Shared {
 
     fn start_link(
         self: &Arc<Self>,
-        links: &mut BTreeMap<u64, Arc<Link>>,
+        links: &mut BTreeMap<u64, Arc<LinkToPeer>>,
         peer: u64,
         target: LinkTarget,
-    ) -> Arc<Link> {
-        let (link, inbox) = Link::new(peer, target, &self.limits);
+    ) -> Arc<LinkToPeer> {
+        let (link, inbox) = LinkToPeer::new(peer, target, &self.limits);
         links.insert(peer, link.clone());
-        self.tasks.spawn("link", link::run(self.clone(), link.clone(), inbox));
+        self.tasks.spawn("link", link::run_peer_link(self.clone(), link.clone(), inbox));
         link
     }
 
     /// Removes a disconnected link, unless it is needed again. Returns whether it was removed, in which case its task ends.
-    pub(super) fn remove_if_unused(&self, link: &Link, inbox: &Inbox) -> bool {
+    pub(super) fn remove_if_unused(&self, link: &LinkToPeer, inbox: &Inbox) -> bool {
         let mut links = self.links.write();
         if matches!(*link.target.borrow(), LinkTarget::Peer(_)) {
             return false;

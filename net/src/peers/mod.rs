@@ -4,8 +4,8 @@
 //! node that [seeks peers](PeerHandler::seeks_peers) dials every new address immediately. Of two connections, the one that the
 //! smaller id dialled is kept. If that node dials again, the new connection replaces the old one immediately, because the dialler
 //! uses the new one. Nodes of this cluster that are not peers are admitted too: they may know a newer configuration. On a
-//! connection, [`Class::Urgent`] frames have the stream with the highest priority, [`Class::Log`] frames a second stream, and
-//! each snapshot its own stream with the lowest priority.
+//! connection, [`TrafficClass::Urgent`] frames have the stream with the highest priority, [`TrafficClass::Log`] frames a second
+//! stream, and each snapshot its own stream with the lowest priority.
 //!
 //! Sending never blocks: a frame for a peer that is disconnected, or whose queue is full, is dropped and counted, since Raft
 //! tolerates message loss. Receiving applies backpressure per stream through [`Credit`]: a stream is read only while its
@@ -37,18 +37,18 @@ use crate::endpoint::{self, BoundSocket};
 use crate::identity::Certified;
 use crate::identity::{Fingerprint, Identity, Role};
 use crate::limits::{Limits, LimitsError};
-use crate::queue::Rejected;
+use crate::queue::EnqueueError;
 use crate::server::ClientService;
 use crate::stats::{Counters, Stats};
 use crate::stream::{self, CloseCode};
-use crate::supervise::{OnDead, Tasks, lock};
+use crate::supervise::{OnDead, TaskSupervisor, lock};
 use crate::tls::{self, TlsError};
-use crate::trust::{self, Trust};
+use crate::trust::{self, CertificateTrust};
 use crate::{frame, is_loopback};
-use link::Link;
+use link::LinkToPeer;
 use links::Links;
 
-pub use handler::{Class, Event, PeerHandler, Rival};
+pub use handler::{Event, PeerHandler, PeerProcess, TrafficClass};
 pub use snapshot::{
     SnapshotAccept, SnapshotBody, SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter,
 };
@@ -163,11 +163,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node's running transport. Dropping it closes every connection without waiting.
 #[derive(Debug)]
 pub struct Peers {
-    shared: Arc<Shared>,
+    shared: Arc<PeerTransportState>,
 }
 
 /// The state shared by the tasks of one transport.
-pub(crate) struct Shared {
+pub(crate) struct PeerTransportState {
     node: u64,
     /// The initial identity. A renewed identity has the same name and is valid for the same addresses.
     pub(crate) identity: Identity,
@@ -176,7 +176,7 @@ pub(crate) struct Shared {
     /// Whether the endpoint listens on a loopback address.
     local: bool,
     dial_config: Mutex<quinn::ClientConfig>,
-    pub(crate) trust: Trust,
+    pub(crate) trust: CertificateTrust,
     links: Links,
     handler: Arc<dyn PeerHandler>,
     pub(crate) clients: Arc<dyn ClientService>,
@@ -185,10 +185,10 @@ pub(crate) struct Shared {
     pub(crate) large_requests: Arc<Semaphore>,
     pub(crate) windows_share: Arc<Semaphore>,
     pub(crate) counters: Counters,
-    pub(crate) tasks: Tasks,
+    pub(crate) tasks: TaskSupervisor,
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for PeerTransportState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Shared").field("node", &self.node).field("links", &self.links).finish_non_exhaustive()
     }
@@ -232,22 +232,28 @@ impl Peers {
         let Role::Node(node) = *config.identity.role() else {
             return Err(StartError::NotANode(config.identity.role().clone()));
         };
-        let tasks = Tasks::new(runtime.clone(), on_dead);
+        let tasks = TaskSupervisor::new(runtime.clone(), on_dead);
         let local = is_loopback(config.listen);
         let server_config = tls::server_config(&config.identity, &config.limits, local)?;
         let dial_config = tls::client_config(&config.identity, tls::Alpn::Peer, &config.limits, local)?;
         let dead = |source| StartError::Bind { addr: config.listen, source };
         let endpoint = match port.bound {
             Some(bound) => bound.drop_stale_packets().and_then(|()| {
-                endpoint::open(bound, &config.identity, Some(server_config), &config.limits, &tasks)
+                endpoint::open_quic_endpoint(
+                    bound,
+                    &config.identity,
+                    Some(server_config),
+                    &config.limits,
+                    &tasks,
+                )
             }),
-            None => endpoint::open_offline(&config.identity, &tasks),
+            None => endpoint::open_offline_endpoint(&config.identity, &tasks),
         };
         let endpoint = endpoint.map_err(dead)?;
         let limits = config.limits;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(PeerTransportState {
             node,
-            trust: Trust::new(config.identity.clone()),
+            trust: CertificateTrust::new(config.identity.clone()),
             identity: config.identity,
             endpoint,
             local,
@@ -263,7 +269,7 @@ impl Peers {
             tasks,
             limits,
         });
-        shared.tasks.spawn("accept", accept::run(shared.clone()));
+        shared.tasks.spawn("accept", accept::accept_task(shared.clone()));
         shared.set(
             config.peers.into_iter().map(|(peer, addr)| (peer, vec![addr.to_string().into()])).collect(),
         );
@@ -277,12 +283,12 @@ impl Peers {
     /// # Errors
     /// [`RenewError`]; nothing is changed.
     pub fn renew(&self, identity: &Identity) -> Result<(), RenewError> {
-        let Shared { limits, local, endpoint, dial_config, trust, links, .. } = &*self.shared;
+        let PeerTransportState { limits, local, endpoint, dial_config, trust, links, .. } = &*self.shared;
         let links: Vec<_> = links.read().values().cloned().collect();
         let connections = || links.iter().filter_map(|link| link.connection());
         // Only members can block a renewal. Another node's connection is simply closed.
         let members = links.iter().filter(|link| matches!(*link.target.borrow(), link::LinkTarget::Peer(_)));
-        let is_stranger = |connection| trust::check(identity, &connection).is_err();
+        let is_stranger = |connection| trust::check_peer_is_trusted(identity, &connection).is_err();
         let strangers: Vec<u64> =
             members.filter(|link| link.connection().is_some_and(is_stranger)).map(|link| link.peer).collect();
         if !strangers.is_empty() {
@@ -293,7 +299,7 @@ impl Peers {
         endpoint.set_server_config(Some(server_config));
         *lock(dial_config) = dialling;
         if trust.renew(identity) {
-            let close = |connection| stream::close(&connection, CloseCode::Done, link::RENEWAL_REASON);
+            let close = |connection| stream::close(&connection, CloseCode::Done, link::RENEWAL_CLOSE_REASON);
             connections().for_each(close);
         }
         Ok(())
@@ -301,11 +307,17 @@ impl Peers {
 
     /// Closes every peer connection because this node's hello has changed. Peers reconnect within a few milliseconds. Never
     /// blocks, may be called from any thread.
-    pub fn meet_again(&self) {
+    pub fn reconnect_all_peers(&self) {
         let links: Vec<_> = self.shared.links.read().values().cloned().collect();
         for connection in links.iter().filter_map(|link| link.connection()) {
             stream::close(&connection, CloseCode::Done, "reconnecting with a new hello");
         }
+    }
+
+    /// The released name of [`Self::reconnect_all_peers`].
+    #[doc(hidden)]
+    pub fn meet_again(&self) {
+        self.reconnect_all_peers();
     }
 
     /// Closes the connection to `peer`, if any, and sends it `reason`. The peer is dialled again, with backoff. Never blocks, may
@@ -330,8 +342,8 @@ impl Peers {
     /// The key fingerprints of this node and of every connected node.
     pub fn keys(&self) -> BTreeMap<u64, Fingerprint> {
         let links: Vec<_> = self.shared.links.read().values().cloned().collect();
-        let key = |link: &Arc<Link>| {
-            let certified = trust::certified(&link.connection()?)?;
+        let key = |link: &Arc<LinkToPeer>| {
+            let certified = trust::peer_certificate_of(&link.connection()?)?;
             Some((link.peer, Fingerprint(certified.fingerprint)))
         };
         let own = (self.shared.node, self.own_key());
@@ -348,17 +360,17 @@ impl Peers {
     /// Dials these addresses to discover nodes, once a second while no peer is connected or [`PeerHandler::seeks_peers`] is true.
     /// A node that responds is admitted as if it had dialled in. Never blocks, may be called from any thread.
     pub fn seek(&self, addresses: Vec<Arc<str>>) {
-        self.seek_after(dial::DISCOVERY_INTERVAL, addresses);
+        self.discover_peers_after(dial::DISCOVERY_INTERVAL, addresses);
     }
 
     /// As [`seek`](Self::seek), without the pause before the first dial.
     pub fn seek_at_once(&self, addresses: Vec<Arc<str>>) {
-        self.seek_after(Duration::ZERO, addresses);
+        self.discover_peers_after(Duration::ZERO, addresses);
     }
 
-    fn seek_after(&self, pause: Duration, addresses: Vec<Arc<str>>) {
+    fn discover_peers_after(&self, pause: Duration, addresses: Vec<Arc<str>>) {
         for address in addresses {
-            self.shared.tasks.spawn("seek", dial::discover(self.shared.clone(), address, pause));
+            self.shared.tasks.spawn("seek", dial::discover_peer_at(self.shared.clone(), address, pause));
         }
     }
 
@@ -367,17 +379,17 @@ impl Peers {
     ///
     /// A frame is dropped and counted when `to` is unknown or not connected, when the queue of its class is full, or when it
     /// exceeds the frame size limit of its class. `kind` is at least [`frame::FIRST_USER_KIND`].
-    pub fn send(&self, to: u64, class: Class, kind: u8, parts: &[Bytes]) -> bool {
+    pub fn send(&self, to: u64, class: TrafficClass, kind: u8, parts: &[Bytes]) -> bool {
         debug_assert!(kind >= frame::FIRST_USER_KIND, "kind {kind} is the transport's own");
         let counters = &self.shared.counters;
         let queued = match self.shared.links.read().get(&to) {
             Some(link) => link.queue(class).push(kind, parts),
-            None => Err(Rejected::Closed),
+            None => Err(EnqueueError::Closed),
         };
         match queued {
             Ok(()) => return true,
-            Err(Rejected::Closed) => counters.dropped_unconnected.increment(),
-            Err(Rejected::Full) => counters.dropped_full.increment(),
+            Err(EnqueueError::Closed) => counters.dropped_unconnected.increment(),
+            Err(EnqueueError::Full) => counters.dropped_full.increment(),
         }
         false
     }
@@ -395,14 +407,14 @@ impl Peers {
         body: Bytes,
         report: Box<dyn FnMut(SnapshotReport) + Send>,
     ) -> Result<(), SnapshotError> {
-        self.send_snapshot_from(to, announcement, Arc::new(body), report)
+        self.send_streamed_snapshot(to, announcement, Arc::new(body), report)
     }
 
     /// As [`send_snapshot`](Self::send_snapshot), with a body that is read incrementally.
     ///
     /// # Errors
     /// As [`send_snapshot`](Self::send_snapshot). A read error ends the transfer with [`SnapshotError::Lost`].
-    pub fn send_snapshot_from(
+    pub fn send_streamed_snapshot(
         &self,
         to: u64,
         announcement: Bytes,
@@ -410,7 +422,19 @@ impl Peers {
         report: Box<dyn FnMut(SnapshotReport) + Send>,
     ) -> Result<(), SnapshotError> {
         let link = self.shared.links.get(to).ok_or(SnapshotError::NotConnected)?;
-        snapshot::send(&self.shared, &link, announcement, body, report)
+        snapshot::start_sending_snapshot(&self.shared, &link, announcement, body, report)
+    }
+
+    /// The released name of [`Self::send_streamed_snapshot`].
+    #[doc(hidden)]
+    pub fn send_snapshot_from(
+        &self,
+        to: u64,
+        announcement: Bytes,
+        body: Arc<dyn SnapshotBody>,
+        report: Box<dyn FnMut(SnapshotReport) + Send>,
+    ) -> Result<(), SnapshotError> {
+        self.send_streamed_snapshot(to, announcement, body, report)
     }
 
     /// Whether `peer` is connected.
@@ -472,7 +496,7 @@ impl Drop for Peers {
     }
 }
 
-impl Shared {
+impl PeerTransportState {
     fn stop(&self) {
         self.tasks.stop();
         self.endpoint.close(quinn::VarInt::from_u32(CloseCode::Stopping as u32), b"stopping");

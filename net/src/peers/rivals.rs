@@ -3,25 +3,32 @@
 
 use std::time::{Duration, Instant};
 
-use super::Rival;
+use super::PeerProcess;
 
 /// Minimum interval between two reports of rivals.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const DUPLICATE_NODE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Tracks the process whose connection was replaced last.
 #[derive(Debug, Default)]
-pub(super) struct Rivals {
-    replaced: Option<Rival>,
+pub(super) struct DuplicateNodeDetector {
+    replaced: Option<PeerProcess>,
     reported_at: Option<Instant>,
 }
 
-impl Rivals {
-    /// Records that `newer` replaced the open connection of `older`. Returns both if they alternate, at most once per `REPORT_INTERVAL`.
-    pub(super) fn on_replaced(&mut self, older: Rival, newer: &Rival, now: Instant) -> Option<[Rival; 2]> {
+impl DuplicateNodeDetector {
+    /// Records that `newer` replaced the open connection of `older`. Returns both if they alternate, at most once per
+    /// `DUPLICATE_NODE_REPORT_INTERVAL`.
+    pub(super) fn on_replaced(
+        &mut self,
+        older: PeerProcess,
+        newer: &PeerProcess,
+        now: Instant,
+    ) -> Option<[PeerProcess; 2]> {
         let returned = older != *newer && self.replaced.as_ref() == Some(newer);
         self.replaced = Some(older.clone());
-        let due =
-            self.reported_at.is_none_or(|reported_at| now.duration_since(reported_at) >= REPORT_INTERVAL);
+        let due = self
+            .reported_at
+            .is_none_or(|reported_at| now.duration_since(reported_at) >= DUPLICATE_NODE_REPORT_INTERVAL);
         if !returned || !due {
             return None;
         }
@@ -39,13 +46,13 @@ impl Rivals {
 mod tests {
     use super::*;
 
-    fn process(port: u16, hello: &'static str) -> Rival {
-        Rival { addr: ([127, 0, 0, 1], port).into(), hello: hello.into() }
+    fn process(port: u16, hello: &'static str) -> PeerProcess {
+        PeerProcess { addr: ([127, 0, 0, 1], port).into(), hello: hello.into() }
     }
 
     #[test]
     fn two_processes_that_displace_each_other_under_one_node_id_are_reported() {
-        let (mut rivals, began) = (Rivals::default(), Instant::now());
+        let (mut rivals, began) = (DuplicateNodeDetector::default(), Instant::now());
         let (one, other) = (process(1, "boot 3"), process(2, "boot 3"));
         assert_eq!(rivals.on_replaced(one.clone(), &other, began), None, "a node may move");
         assert_eq!(rivals.on_replaced(other.clone(), &one, began), Some([other.clone(), one.clone()]));
@@ -54,12 +61,12 @@ mod tests {
             assert_eq!(rivals.on_replaced(one.clone(), &other, now), None, "it was reported a moment ago");
             assert_eq!(rivals.on_replaced(other.clone(), &one, now), None, "it was reported a moment ago");
         }
-        assert!(rivals.on_replaced(one, &other, began + REPORT_INTERVAL).is_some());
+        assert!(rivals.on_replaced(one, &other, began + DUPLICATE_NODE_REPORT_INTERVAL).is_some());
     }
 
     #[test]
     fn a_restarting_node_is_not_reported_as_a_duplicate_process() {
-        let (mut rivals, now) = (Rivals::default(), Instant::now());
+        let (mut rivals, now) = (DuplicateNodeDetector::default(), Instant::now());
         let processes = ["boot 1", "boot 2", "boot 3", "boot 4"].map(|hello| process(1, hello));
         for pair in processes.windows(2) {
             assert_eq!(rivals.on_replaced(pair[0].clone(), &pair[1], now), None);

@@ -18,24 +18,24 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, WriteError};
 use tokio::sync::{mpsc, oneshot};
 
-use super::Shared;
-use super::link::Link;
-use super::throttle::{SnapshotThrottle, WRITE_BYTES};
+use super::PeerTransportState;
+use super::link::LinkToPeer;
+use super::throttle::{BYTES_BETWEEN_PAUSES, SnapshotThrottle};
 use crate::frame::{Frame, FrameError, SNAPSHOT_ACCEPT, SNAPSHOT_DONE, SNAPSHOT_OFFER, SNAPSHOT_REFUSE};
 use crate::stream::{FrameReader, StreamError, write_frame};
 use crate::supervise::lock;
 
-const PRIORITY: i32 = -1;
+const SNAPSHOT_STREAM_PRIORITY: i32 = -1;
 /// Bytes read of the body at a time.
-const READ_CHUNK: u64 = 1024 * 1024;
+const SNAPSHOT_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 /// Bytes collected before the writer gets them.
-const RECEIVE_CHUNK: usize = 256 * 1024;
+const SNAPSHOT_RECEIVE_CHUNK_BYTES: usize = 256 * 1024;
 /// Chunks that may wait for the writer.
 const QUEUED_CHUNKS_MAX: usize = 4;
 /// Largest announcement or reason, in bytes.
-const TEXT_MAX: usize = 64 * 1024;
+const SNAPSHOT_CONTROL_FRAME_BYTES_MAX: usize = 64 * 1024;
 /// A snapshot this soon after another on the same connection is not rate limited: the log has outrun the first snapshot.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+const SNAPSHOT_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A snapshot that a peer would like to send.
 #[derive(Clone, Debug)]
@@ -142,9 +142,9 @@ impl From<StreamError> for SnapshotError {
 type Report = Box<dyn FnMut(SnapshotReport) + Send>;
 
 /// Starts a transfer, if none to the same peer is under way.
-pub(super) fn send(
-    shared: &Arc<Shared>,
-    link: &Arc<Link>,
+pub(super) fn start_sending_snapshot(
+    shared: &Arc<PeerTransportState>,
+    link: &Arc<LinkToPeer>,
     announcement: Bytes,
     body: Arc<dyn SnapshotBody>,
     mut report: Report,
@@ -156,14 +156,14 @@ pub(super) fn send(
     let (shared, link) = (shared.clone(), link.clone());
     shared.clone().tasks.spawn("snapshot sender", async move {
         let is_outrun = lock(&link.delivered)
-            .is_some_and(|(on, at)| on == connection.stable_id() && at.elapsed() < REPEAT_INTERVAL);
+            .is_some_and(|(on, at)| on == connection.stable_id() && at.elapsed() < SNAPSHOT_REPEAT_INTERVAL);
         let mut throttle = (!is_outrun).then(SnapshotThrottle::new);
         let sent =
             offer_and_send(&shared, &connection, announcement, body, throttle.as_mut(), &mut report).await;
         if sent.is_ok() {
             let now = Instant::now();
             *lock(&link.delivered) = Some((connection.stable_id(), now));
-            *lock(&link.log_pace) = throttle.and_then(|throttle| throttle.for_log(now));
+            *lock(&link.log_pace) = throttle.and_then(|throttle| throttle.rate_limit_for_log(now));
             shared.counters.snapshots_sent.increment();
         }
         // Clear the flag first, so that the `report` callback can start the next transfer.
@@ -174,7 +174,7 @@ pub(super) fn send(
 }
 
 async fn offer_and_send(
-    shared: &Shared,
+    shared: &PeerTransportState,
     connection: &Connection,
     announcement: Bytes,
     body: Arc<dyn SnapshotBody>,
@@ -185,8 +185,9 @@ async fn offer_and_send(
     let opened = with_stall_timeout(stall, connection.open_bi()).await?;
     let (mut send, recv) = opened.map_err(|error| SnapshotError::Lost(error.to_string()))?;
     // Fails only on a closed stream, which the first write then reports.
-    let _ = send.set_priority(PRIORITY);
-    let mut responses = FrameReader::new(recv, SNAPSHOT_ACCEPT..=SNAPSHOT_DONE, TEXT_MAX);
+    let _ = send.set_priority(SNAPSHOT_STREAM_PRIORITY);
+    let mut responses =
+        FrameReader::new(recv, SNAPSHOT_ACCEPT..=SNAPSHOT_DONE, SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
 
     let mut text = BytesMut::with_capacity(8 + announcement.len());
     text.put_u64_le(body.length());
@@ -224,9 +225,9 @@ async fn send_body(
     let (mut sent, mut piece) = (offset, Bytes::new());
     while sent < body.length() {
         if piece.is_empty() {
-            piece = read(&body, sent).await?;
+            piece = read_snapshot_chunk(&body, sent).await?;
         }
-        let chunk = piece.split_to(piece.len().min(WRITE_BYTES));
+        let chunk = piece.split_to(piece.len().min(BYTES_BETWEEN_PAUSES));
         let length = chunk.len() as u64;
         sent += length;
         tokio::select! {
@@ -251,8 +252,8 @@ async fn send_body(
 }
 
 /// Reads the next piece of the body on a blocking thread, so that a slow disk does not stall the runtime.
-async fn read(body: &Arc<dyn SnapshotBody>, offset: u64) -> Result<Bytes, SnapshotError> {
-    let (body, length) = (body.clone(), READ_CHUNK.min(body.length() - offset) as usize);
+async fn read_snapshot_chunk(body: &Arc<dyn SnapshotBody>, offset: u64) -> Result<Bytes, SnapshotError> {
+    let (body, length) = (body.clone(), SNAPSHOT_READ_CHUNK_BYTES.min(body.length() - offset) as usize);
     let read = tokio::task::spawn_blocking(move || body.read(offset, length));
     match read.await.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(piece) if piece.len() == length => Ok(piece),
@@ -277,8 +278,8 @@ async fn with_stall_timeout<T>(limit: Duration, future: impl Future<Output = T>)
 }
 
 /// Receives what a peer sends, one snapshot after the other. Ends with the connection.
-pub(super) async fn receive_all(
-    shared: Arc<Shared>,
+pub(super) async fn receive_snapshots(
+    shared: Arc<PeerTransportState>,
     peer: u64,
     connection: Connection,
 ) -> Result<(), StreamError> {
@@ -297,14 +298,14 @@ pub(super) async fn receive_all(
                     continue;
                 }
             };
-        match receive(&shared, offer, &mut send, body).await {
+        match receive_snapshot(&shared, offer, &mut send, body).await {
             Ok(()) => shared.counters.snapshots_received.increment(),
             Err(SnapshotError::Refused(reason)) => {
                 if shared.counters.snapshots_refused.increment_and_should_log() {
                     tracing::warn!(peer, reason, "snapshot refused");
                 }
                 let mut text = Bytes::from(reason);
-                text.truncate(TEXT_MAX);
+                text.truncate(SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
                 // The sender may be gone already, in which case it needs no response.
                 let _ = write_frame(&mut send, SNAPSHOT_REFUSE, text).await;
             }
@@ -328,7 +329,7 @@ fn is_malformed(error: &StreamError) -> bool {
 
 /// Counts an incomplete offer: the sender gave up or other traffic starved it, and it will offer again. This can repeat
 /// indefinitely, so logging is rate limited.
-fn count_incomplete_offer(shared: &Shared, peer: u64, error: &dyn std::fmt::Display) {
+fn count_incomplete_offer(shared: &PeerTransportState, peer: u64, error: &dyn std::fmt::Display) {
     if shared.counters.snapshots_refused.increment_and_should_log() {
         tracing::info!(peer, %error, "snapshot offer interrupted");
     }
@@ -336,7 +337,8 @@ fn count_incomplete_offer(shared: &Shared, peer: u64, error: &dyn std::fmt::Disp
 
 /// Reads a peer's offer. Also returns the stream that will carry the body.
 async fn read_offer(peer: u64, recv: RecvStream) -> Result<(SnapshotOffer, RecvStream), StreamError> {
-    let mut frames = FrameReader::new(recv, SNAPSHOT_OFFER..=SNAPSHOT_OFFER, 8 + TEXT_MAX);
+    let mut frames =
+        FrameReader::new(recv, SNAPSHOT_OFFER..=SNAPSHOT_OFFER, 8 + SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
     let mut text = frames.next().await?.payload;
     let body = frames.into_stream()?;
     let length = text.split_to(8.min(text.len()));
@@ -345,8 +347,8 @@ async fn read_offer(peer: u64, recv: RecvStream) -> Result<(SnapshotOffer, RecvS
     Ok((SnapshotOffer { peer, announcement: text, length }, body))
 }
 
-async fn receive(
-    shared: &Arc<Shared>,
+async fn receive_snapshot(
+    shared: &Arc<PeerTransportState>,
     offer: SnapshotOffer,
     send: &mut SendStream,
     mut recv: RecvStream,
@@ -360,7 +362,7 @@ async fn receive(
         return Err(SnapshotError::Refused(format!("offset {offset} of {length} bytes")));
     }
     write_frame(send, SNAPSHOT_ACCEPT, offset.to_le_bytes().to_vec().into()).await?;
-    copy_body(stall, &mut recv, length - offset, &mut writing).await?;
+    copy_snapshot_body(stall, &mut recv, length - offset, &mut writing).await?;
     with_stall_timeout(shared.limits.snapshot_verdict, writing.finish()).await??;
     write_frame(send, SNAPSHOT_DONE, Bytes::new()).await?;
     // QUIC retransmits the response until the sender has it; an error means that the sender is gone.
@@ -369,25 +371,26 @@ async fn receive(
 }
 
 /// Copies exactly `left` bytes to the writer, and then expects the end of the stream.
-async fn copy_body(
+async fn copy_snapshot_body(
     stall: Duration,
     recv: &mut RecvStream,
     mut left: u64,
     writing: &mut SnapshotWriterHandle,
 ) -> Result<(), SnapshotError> {
-    let mut chunk = BytesMut::with_capacity(RECEIVE_CHUNK);
+    let mut chunk = BytesMut::with_capacity(SNAPSHOT_RECEIVE_CHUNK_BYTES);
     loop {
-        let part = with_stall_timeout(stall, recv.read_chunk(RECEIVE_CHUNK - chunk.len(), true))
-            .await?
-            .map_err(StreamError::from)?;
+        let part =
+            with_stall_timeout(stall, recv.read_chunk(SNAPSHOT_RECEIVE_CHUNK_BYTES - chunk.len(), true))
+                .await?
+                .map_err(StreamError::from)?;
         let Some(part) = part else { break };
         left = left
             .checked_sub(part.bytes.len() as u64)
             .ok_or_else(|| SnapshotError::Refused("more bytes than were announced".into()))?;
         chunk.extend_from_slice(&part.bytes);
-        if chunk.len() >= RECEIVE_CHUNK {
+        if chunk.len() >= SNAPSHOT_RECEIVE_CHUNK_BYTES {
             with_stall_timeout(stall, writing.chunk(chunk.split().freeze())).await??;
-            chunk.reserve(RECEIVE_CHUNK);
+            chunk.reserve(SNAPSHOT_RECEIVE_CHUNK_BYTES);
         }
     }
     if left > 0 {
@@ -407,7 +410,7 @@ struct SnapshotWriterHandle {
 }
 
 impl SnapshotWriterHandle {
-    fn start(shared: &Arc<Shared>, offer: SnapshotOffer) -> Self {
+    fn start(shared: &Arc<PeerTransportState>, offer: SnapshotOffer) -> Self {
         let (chunks, inbox) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let (accept, accepted) = oneshot::channel();
         let (judge, verdict) = oneshot::channel();
@@ -415,7 +418,7 @@ impl SnapshotWriterHandle {
         let shared = shared.clone();
         tokio::task::spawn_blocking(move || {
             let _reporter = reporter;
-            let verdict = write_all(&shared, offer, accept, inbox);
+            let verdict = write_received_snapshot(&shared, offer, accept, inbox);
             // The receiving task may be gone.
             let _ = judge.send(verdict);
         });
@@ -468,8 +471,8 @@ impl SnapshotWriterHandle {
 }
 
 /// Runs on the blocking thread: asks the handler about the offer, writes every chunk, and finishes when the body is complete.
-fn write_all(
-    shared: &Shared,
+fn write_received_snapshot(
+    shared: &PeerTransportState,
     offer: SnapshotOffer,
     accept: oneshot::Sender<(u64, bool)>,
     mut inbox: mpsc::Receiver<Option<Bytes>>,

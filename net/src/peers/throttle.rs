@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use crate::quic::STREAM_WINDOW;
 
 /// Bytes written to a stream between two pauses: few enough not to delay other traffic, enough to be efficient.
-pub(super) const WRITE_BYTES: usize = 64 * 1024;
+pub(super) const BYTES_BETWEEN_PAUSES: usize = 64 * 1024;
 /// The fraction of the probed bandwidth to use. A probe underestimates the real bandwidth by about 5 %.
-const BANDWIDTH_SHARE: f64 = 0.85;
+const SNAPSHOT_BANDWIDTH_SHARE: f64 = 0.85;
 /// Maximum bytes in flight on a stream.
 const IN_FLIGHT_BYTES_MAX: u64 = STREAM_WINDOW as u64;
 /// The minimum duration and the minimum bytes of a probe.
-const PROBE: (Duration, u64) = (Duration::from_millis(60), 4 * IN_FLIGHT_BYTES_MAX);
+const BANDWIDTH_PROBE_TIME_AND_BYTES: (Duration, u64) = (Duration::from_millis(60), 4 * IN_FLIGHT_BYTES_MAX);
 /// Interval between two probes, and therefore a snapshot's longest pause.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const BANDWIDTH_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the log keeps the snapshot's rate limit at most. The rate is not probed again: the log may have little to send.
-const LOG_LIMIT_DURATION_MAX: Duration = Duration::from_secs(30);
+const LOG_RATE_LIMIT_DURATION_MAX: Duration = Duration::from_secs(30);
 /// A rate limit that caused no pause for this long is lifted: the member has caught up, and commits may depend on it.
-const IDLE_LIMIT_EXPIRY: Duration = Duration::from_secs(3);
+const IDLE_RATE_LIMIT_EXPIRY: Duration = Duration::from_secs(3);
 /// The most lost time that is made up for: timers fire about this late.
 const TIMER_SLACK: Duration = Duration::from_millis(4);
 
@@ -37,7 +37,7 @@ pub(super) struct RateLimit {
 
 impl RateLimit {
     pub(super) fn is_over(&self, now: Instant) -> bool {
-        now >= self.until.min(self.held + IDLE_LIMIT_EXPIRY)
+        now >= self.until.min(self.held + IDLE_RATE_LIMIT_EXPIRY)
     }
 
     /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
@@ -53,12 +53,12 @@ impl RateLimit {
 
 /// The rate limiter of one snapshot transfer, which alternates between probing and pacing.
 pub(super) struct SnapshotThrottle {
-    phase: Phase,
+    phase: ThrottlePhase,
     /// Lower bounds on the bandwidth (bytes per second) from the latest probes. The best is used: any may have hit a slow fsync.
     probes: [Option<f64>; 3],
 }
 
-enum Phase {
+enum ThrottlePhase {
     Offered,
     Probing { since: Instant, bytes: u64 },
     Paced(RateLimit),
@@ -66,25 +66,29 @@ enum Phase {
 
 impl SnapshotThrottle {
     pub(super) fn new() -> Self {
-        Self { phase: Phase::Offered, probes: [None; 3] }
+        Self { phase: ThrottlePhase::Offered, probes: [None; 3] }
     }
 
     /// As [`RateLimit::pause_after_sending`].
     pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
         match &mut self.phase {
-            Phase::Paced(pace) if !pace.is_over(now) => return pace.pause_after_sending(now, bytes),
-            Phase::Offered | Phase::Paced(_) => self.phase = Phase::Probing { since: now, bytes: 0 },
-            Phase::Probing { since, bytes: taken } => {
+            ThrottlePhase::Paced(pace) if !pace.is_over(now) => return pace.pause_after_sending(now, bytes),
+            ThrottlePhase::Offered | ThrottlePhase::Paced(_) => {
+                self.phase = ThrottlePhase::Probing { since: now, bytes: 0 }
+            }
+            ThrottlePhase::Probing { since, bytes: taken } => {
                 *taken += bytes;
-                if now - *since >= PROBE.0 && *taken >= PROBE.1 {
+                if now - *since >= BANDWIDTH_PROBE_TIME_AND_BYTES.0
+                    && *taken >= BANDWIDTH_PROBE_TIME_AND_BYTES.1
+                {
                     // Count only bytes that have certainly arrived: an overestimate would last for three probes.
                     let carried = (*taken - IN_FLIGHT_BYTES_MAX) as f64 / (now - *since).as_secs_f64();
                     self.probes.rotate_right(1);
                     self.probes[0] = Some(carried);
-                    let mut pace = self.rate_limit(now, PROBE_INTERVAL);
+                    let mut pace = self.rate_limit(now, BANDWIDTH_PROBE_INTERVAL);
                     // The probe's own queue drains first.
                     let pause = pace.pause_after_sending(now, IN_FLIGHT_BYTES_MAX);
-                    self.phase = Phase::Paced(pace);
+                    self.phase = ThrottlePhase::Paced(pace);
                     return pause;
                 }
             }
@@ -93,13 +97,13 @@ impl SnapshotThrottle {
     }
 
     /// The rate limit for the log after a delivered snapshot. `None` after a short snapshot, which had too few probes.
-    pub(super) fn for_log(&self, now: Instant) -> Option<RateLimit> {
-        self.probes.iter().all(Option::is_some).then(|| self.rate_limit(now, LOG_LIMIT_DURATION_MAX))
+    pub(super) fn rate_limit_for_log(&self, now: Instant) -> Option<RateLimit> {
+        self.probes.iter().all(Option::is_some).then(|| self.rate_limit(now, LOG_RATE_LIMIT_DURATION_MAX))
     }
 
     fn rate_limit(&self, now: Instant, lasts: Duration) -> RateLimit {
         let carried = self.probes.into_iter().flatten().fold(1.0, f64::max);
-        RateLimit { rate: carried * BANDWIDTH_SHARE, next: now, until: now + lasts, held: now }
+        RateLimit { rate: carried * SNAPSHOT_BANDWIDTH_SHARE, next: now, until: now + lasts, held: now }
     }
 }
 
@@ -109,7 +113,7 @@ mod tests {
 
     use super::*;
 
-    const CHUNK: u64 = WRITE_BYTES as u64;
+    const CHUNK: u64 = BYTES_BETWEEN_PAUSES as u64;
 
     /// Simulates a minute on a link with `rate(time)` bytes per second. Returns the shares of the time for which the link is
     /// busy, and for which more than two chunks are queued. `read` maps the arrival of bytes to the time at which the receiver
@@ -126,7 +130,7 @@ mod tests {
             busy += takes;
             queued += if free - now > 2.0 * takes { takes } else { 0.0 };
             let pause = throttle.pause_after_sending(begun + Duration::from_secs_f64(now), CHUNK);
-            assert!(pause <= PROBE_INTERVAL);
+            assert!(pause <= BANDWIDTH_PROBE_INTERVAL);
             now += pause.as_secs_f64();
         }
         (busy / free, queued / free)
@@ -165,12 +169,12 @@ mod tests {
     fn log_traffic_keeps_the_rate_limit_of_a_long_snapshot_for_a_limited_time() {
         let (mut now, mut throttle) = (Instant::now(), SnapshotThrottle::new());
         let begun = now;
-        while throttle.for_log(now).is_none() {
+        while throttle.rate_limit_for_log(now).is_none() {
             // 64 MiB a second, of which a probe measures at least 48.
             now += throttle.pause_after_sending(now, CHUNK).max(Duration::from_secs(1) / 1024);
         }
-        assert!(now - begun > 2 * PROBE_INTERVAL);
-        let mut pace = throttle.for_log(now).unwrap();
+        assert!(now - begun > 2 * BANDWIDTH_PROBE_INTERVAL);
+        let mut pace = throttle.rate_limit_for_log(now).unwrap();
         let pause = pace.pause_after_sending(now, 40 << 20).as_secs_f64();
         assert!((0.95..1.05).contains(&pause), "{pause}");
         let seconds_with = |bytes| {

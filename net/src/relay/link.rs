@@ -6,11 +6,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The longest extra delay of a datagram that is held back for reordering.
-const HELD_MAX: Duration = Duration::from_millis(20);
+const DATAGRAM_HOLD_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// The network faults injected in one direction. The default forwards every datagram immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Weather {
+pub struct LinkFaults {
     /// Drops every datagram: a partition.
     pub cut: bool,
     /// The minimum delay of each datagram.
@@ -25,7 +25,7 @@ pub struct Weather {
     pub held_per_mille: u16,
 }
 
-impl Weather {
+impl LinkFaults {
     /// A partition: every datagram is dropped.
     pub const CUT: Self = Self {
         cut: true,
@@ -39,7 +39,7 @@ impl Weather {
 
 /// The datagram counters of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct DatagramCounts {
     /// Received.
     pub came: u64,
     /// Sent, including duplicates.
@@ -58,7 +58,7 @@ pub struct Counts {
     pub overflowed: u64,
 }
 
-impl AddAssign for Counts {
+impl AddAssign for DatagramCounts {
     fn add_assign(&mut self, more: Self) {
         let Self { came, went, cut, lost, doubled, delayed, held, overflowed } = more;
         self.came += came;
@@ -74,19 +74,19 @@ impl AddAssign for Counts {
 
 /// The delays after which a datagram and its duplicate are sent; `None`: not sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Delivery {
+pub(super) struct DatagramDelivery {
     pub(super) first: Option<Duration>,
     pub(super) copy: Option<Duration>,
 }
 
 #[derive(Debug)]
 pub(super) struct OneWayLink {
-    state: Mutex<(Weather, FaultRng)>,
-    counters: Counters,
+    state: Mutex<(LinkFaults, FaultRng)>,
+    counters: DatagramCounters,
 }
 
 #[derive(Debug, Default)]
-struct Counters {
+struct DatagramCounters {
     came: AtomicU64,
     went: AtomicU64,
     cut: AtomicU64,
@@ -97,60 +97,63 @@ struct Counters {
     overflowed: AtomicU64,
 }
 
-fn count(counter: &AtomicU64) {
+fn increment_counter(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
 impl OneWayLink {
     /// A direction without faults, whose generator is seeded with `seed`.
     pub(super) fn new(seed: u64) -> Self {
-        Self { state: Mutex::new((Weather::default(), FaultRng(seed))), counters: Counters::default() }
+        Self {
+            state: Mutex::new((LinkFaults::default(), FaultRng(seed))),
+            counters: DatagramCounters::default(),
+        }
     }
 
-    fn state(&self) -> MutexGuard<'_, (Weather, FaultRng)> {
+    fn state(&self) -> MutexGuard<'_, (LinkFaults, FaultRng)> {
         // A panic elsewhere cannot leave these plain numbers inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set(&self, weather: Weather) {
+    pub(super) fn set(&self, weather: LinkFaults) {
         self.state().0 = weather;
     }
 
-    pub(super) fn weather(&self) -> Weather {
+    pub(super) fn weather(&self) -> LinkFaults {
         self.state().0
     }
 
     /// Draws and counts the faults for a datagram that has just arrived.
-    pub(super) fn draw_delivery(&self) -> Delivery {
+    pub(super) fn draw_delivery(&self) -> DatagramDelivery {
         let (delivery, decision) = {
             let (weather, rng) = &mut *self.state();
-            draw(weather, rng)
+            draw_datagram_faults(weather, rng)
         };
-        count(&self.counters.came);
+        increment_counter(&self.counters.came);
         match decision {
-            FaultDecision::Cut => count(&self.counters.cut),
-            FaultDecision::Lost => count(&self.counters.lost),
-            FaultDecision::Passed { held } if held => count(&self.counters.held),
+            FaultDecision::Cut => increment_counter(&self.counters.cut),
+            FaultDecision::Lost => increment_counter(&self.counters.lost),
+            FaultDecision::Passed { held } if held => increment_counter(&self.counters.held),
             FaultDecision::Passed { .. } => {}
         }
         if delivery.copy.is_some() {
-            count(&self.counters.doubled);
+            increment_counter(&self.counters.doubled);
         }
         if delivery.first.is_some_and(|after| after > Duration::ZERO) {
-            count(&self.counters.delayed);
+            increment_counter(&self.counters.delayed);
         }
         delivery
     }
 
     /// Counts a successful or failed send.
     pub(super) fn sent(&self, sent: bool) {
-        count(if sent { &self.counters.went } else { &self.counters.overflowed });
+        increment_counter(if sent { &self.counters.went } else { &self.counters.overflowed });
     }
 
-    pub(super) fn counts(&self) -> Counts {
+    pub(super) fn counts(&self) -> DatagramCounts {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let Counters { came, went, cut, lost, doubled, delayed, held, overflowed } = &self.counters;
-        Counts {
+        let DatagramCounters { came, went, cut, lost, doubled, delayed, held, overflowed } = &self.counters;
+        DatagramCounts {
             came: read(came),
             went: read(went),
             cut: read(cut),
@@ -169,19 +172,19 @@ enum FaultDecision {
     Passed { held: bool },
 }
 
-fn draw(weather: &Weather, rng: &mut FaultRng) -> (Delivery, FaultDecision) {
+fn draw_datagram_faults(weather: &LinkFaults, rng: &mut FaultRng) -> (DatagramDelivery, FaultDecision) {
     if weather.cut {
-        return (Delivery::default(), FaultDecision::Cut);
+        return (DatagramDelivery::default(), FaultDecision::Cut);
     }
     if rng.chance_per_mille(weather.lost_per_mille) {
-        return (Delivery::default(), FaultDecision::Lost);
+        return (DatagramDelivery::default(), FaultDecision::Lost);
     }
     let held = rng.chance_per_mille(weather.held_per_mille);
-    let upstream = if held { rng.up_to(HELD_MAX) } else { Duration::ZERO };
+    let upstream = if held { rng.up_to(DATAGRAM_HOLD_TIME_MAX) } else { Duration::ZERO };
     let first = weather.delay + rng.up_to(weather.jitter) + upstream;
     let doubled = rng.chance_per_mille(weather.doubled_per_mille);
-    let copy = doubled.then(|| weather.delay + rng.up_to(weather.jitter.max(HELD_MAX)));
-    (Delivery { first: Some(first), copy }, FaultDecision::Passed { held })
+    let copy = doubled.then(|| weather.delay + rng.up_to(weather.jitter.max(DATAGRAM_HOLD_TIME_MAX)));
+    (DatagramDelivery { first: Some(first), copy }, FaultDecision::Passed { held })
 }
 
 /// The SplitMix64 generator: deterministic for a given seed.
@@ -215,7 +218,7 @@ impl FaultRng {
 mod tests {
     use super::*;
 
-    fn deliveries(weather: Weather, seed: u64) -> (Vec<Delivery>, Counts) {
+    fn deliveries(weather: LinkFaults, seed: u64) -> (Vec<DatagramDelivery>, DatagramCounts) {
         let link = OneWayLink::new(seed);
         link.set(weather);
         ((0..10_000).map(|_| link.draw_delivery()).collect(), link.counts())
@@ -223,26 +226,30 @@ mod tests {
 
     #[test]
     fn a_relay_without_faults_forwards_every_datagram_at_once() {
-        let (deliveries, counts) = deliveries(Weather::default(), 1);
+        let (deliveries, counts) = deliveries(LinkFaults::default(), 1);
         assert!(
             deliveries
                 .iter()
-                .all(|delivery| *delivery == Delivery { first: Some(Duration::ZERO), copy: None })
+                .all(|delivery| *delivery == DatagramDelivery { first: Some(Duration::ZERO), copy: None })
         );
-        assert_eq!(counts, Counts { came: 10_000, ..Counts::default() });
+        assert_eq!(counts, DatagramCounts { came: 10_000, ..DatagramCounts::default() });
     }
 
     #[test]
     fn a_partitioned_relay_drops_every_datagram() {
-        let (deliveries, counts) = deliveries(Weather::CUT, 1);
-        assert!(deliveries.iter().all(|delivery| *delivery == Delivery::default()));
+        let (deliveries, counts) = deliveries(LinkFaults::CUT, 1);
+        assert!(deliveries.iter().all(|delivery| *delivery == DatagramDelivery::default()));
         assert_eq!(counts.cut, 10_000);
     }
 
     #[test]
     fn a_relay_loses_duplicates_and_reorders_at_the_configured_rates() {
-        let weather =
-            Weather { lost_per_mille: 100, doubled_per_mille: 50, held_per_mille: 200, ..Weather::default() };
+        let weather = LinkFaults {
+            lost_per_mille: 100,
+            doubled_per_mille: 50,
+            held_per_mille: 200,
+            ..LinkFaults::default()
+        };
         let (deliveries, counts) = deliveries(weather, 2);
         let near = |count: u64, wanted: u64| count.abs_diff(wanted) < wanted / 5;
         assert!(near(counts.lost, 1_000), "{counts:?}");
@@ -258,7 +265,7 @@ mod tests {
     #[test]
     fn relay_delays_vary_within_the_configured_jitter() {
         let (delay, jitter) = (Duration::from_millis(30), Duration::from_millis(10));
-        let (deliveries, counts) = deliveries(Weather { delay, jitter, ..Weather::default() }, 3);
+        let (deliveries, counts) = deliveries(LinkFaults { delay, jitter, ..LinkFaults::default() }, 3);
         let times: std::collections::BTreeSet<_> =
             deliveries.iter().filter_map(|delivery| delivery.first).collect();
         assert!(times.iter().all(|time| *time > delay && *time <= delay + jitter));
@@ -267,7 +274,8 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_relay_faults() {
-        let weather = Weather { lost_per_mille: 500, jitter: HELD_MAX, ..Weather::default() };
+        let weather =
+            LinkFaults { lost_per_mille: 500, jitter: DATAGRAM_HOLD_TIME_MAX, ..LinkFaults::default() };
         assert_eq!(deliveries(weather, 4), deliveries(weather, 4));
         assert_ne!(deliveries(weather, 4), deliveries(weather, 5));
     }

@@ -1,5 +1,5 @@
 //! A UDP relay that injects network faults without needing privileges: partitions, loss, delay, duplication and reordering,
-//! separately for each direction. A direction's fault settings are its [`Weather`]. For tests of raftmap and of applications.
+//! separately for each direction. A direction's fault settings are its [`LinkFaults`]. For tests of raftmap and of applications.
 //!
 //! ```text
 //! source ──> [listen | one socket for each source] ──> target
@@ -29,14 +29,18 @@ use link::OneWayLink;
 use queue::DelayQueue;
 use route::RelayRoutes;
 
-pub use link::{Counts, Weather};
+#[doc(hidden)]
+pub use link::DatagramCounts as Counts;
+#[doc(hidden)]
+pub use link::LinkFaults as Weather;
+pub use link::{DatagramCounts, LinkFaults};
 
 /// Limit on concurrent sources, each with its own socket. A further source evicts the least recently active one.
 pub const SOURCES_MAX: usize = 512;
 /// Larger than any datagram.
-const DATAGRAM_MAX: usize = 64 * 1024;
+const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 /// Requested size of each socket buffer. A smaller buffer would drop bursts, adding unintended loss.
-const SOCKET_BUFFER: usize = 1 << 20;
+const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 
 /// A running relay. Dropping it stops the relay and discards delayed datagrams.
 #[derive(Debug)]
@@ -53,7 +57,7 @@ impl Relay {
     /// # Errors
     /// The address cannot be listened on.
     pub async fn bind(listen: SocketAddr, target: SocketAddr, seed: u64) -> io::Result<Self> {
-        let front = Arc::new(socket(listen).await?);
+        let front = Arc::new(bind_relay_socket(listen).await?);
         let address = front.local_addr()?;
         let routes = Arc::new(RelayRoutes::new(seed));
         let relay_task = RelayTask {
@@ -79,34 +83,58 @@ impl Relay {
     }
 
     /// Sets the faults towards the target. Datagrams in flight still arrive.
-    pub fn set_there(&self, weather: Weather) {
+    pub fn set_faults_to_target(&self, weather: LinkFaults) {
         self.routes.default_route().there.set(weather);
     }
 
+    /// The released name of [`Self::set_faults_to_target`].
+    #[doc(hidden)]
+    pub fn set_there(&self, weather: LinkFaults) {
+        self.set_faults_to_target(weather);
+    }
+
     /// Sets the faults from the target back to the sources.
-    pub fn set_back(&self, weather: Weather) {
+    pub fn set_faults_from_target(&self, weather: LinkFaults) {
         self.routes.default_route().back.set(weather);
     }
 
+    /// The released name of [`Self::set_faults_from_target`].
+    #[doc(hidden)]
+    pub fn set_back(&self, weather: LinkFaults) {
+        self.set_faults_from_target(weather);
+    }
+
     /// Sets the faults of one source, towards the target and back. The default settings no longer apply to that source.
-    pub fn set_apart(&self, source: SocketAddr, there: Weather, back: Weather) {
+    pub fn set_faults_for_source(&self, source: SocketAddr, there: LinkFaults, back: LinkFaults) {
         let route = self.routes.own_route(source);
         route.there.set(there);
         route.back.set(back);
     }
 
+    /// The released name of [`Self::set_faults_for_source`].
+    #[doc(hidden)]
+    pub fn set_apart(&self, source: SocketAddr, there: LinkFaults, back: LinkFaults) {
+        self.set_faults_for_source(source, there, back);
+    }
+
     /// The default fault settings, towards the target and back.
-    pub fn weather(&self) -> (Weather, Weather) {
+    pub fn weather(&self) -> (LinkFaults, LinkFaults) {
         self.routes.default_route().weather()
     }
 
     /// The fault settings in effect for one source, towards the target and back.
-    pub fn weather_of(&self, source: SocketAddr) -> (Weather, Weather) {
+    pub fn faults_for_source(&self, source: SocketAddr) -> (LinkFaults, LinkFaults) {
         self.routes.of(source).weather()
     }
 
+    /// The released name of [`Self::faults_for_source`].
+    #[doc(hidden)]
+    pub fn weather_of(&self, source: SocketAddr) -> (LinkFaults, LinkFaults) {
+        self.faults_for_source(source)
+    }
+
     /// The datagram counters over all sources, towards the target and back.
-    pub fn counts(&self) -> (Counts, Counts) {
+    pub fn counts(&self) -> (DatagramCounts, DatagramCounts) {
         self.routes.counts()
     }
 }
@@ -117,12 +145,12 @@ impl Drop for Relay {
     }
 }
 
-async fn socket(address: SocketAddr) -> io::Result<UdpSocket> {
+async fn bind_relay_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = std::net::UdpSocket::bind(address)?;
     let buffers = socket2::SockRef::from(&socket);
     // The system may grant smaller buffers, which still work.
-    let _smaller = buffers.set_recv_buffer_size(SOCKET_BUFFER);
-    let _smaller = buffers.set_send_buffer_size(SOCKET_BUFFER);
+    let _smaller = buffers.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
+    let _smaller = buffers.set_send_buffer_size(SOCKET_BUFFER_BYTES);
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
     // `try_send_to` only succeeds once the socket has been seen writable.
@@ -136,12 +164,12 @@ struct RelayTask {
     target: SocketAddr,
     routes: Arc<RelayRoutes>,
     queue: DelayQueue,
-    sources: BTreeMap<SocketAddr, Source>,
+    sources: BTreeMap<SocketAddr, RelayedSender>,
     /// The return-path tasks and the delay queue's task, aborted on drop.
     tasks: JoinSet<()>,
 }
 
-struct Source {
+struct RelayedSender {
     /// The socket from which this source's datagrams are sent to the target.
     upstream: Arc<UdpSocket>,
     heard: Instant,
@@ -151,13 +179,13 @@ struct Source {
 impl RelayTask {
     async fn run(mut self) {
         self.tasks.spawn(self.queue.clone().run());
-        let mut buffer = vec![0; DATAGRAM_MAX];
+        let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
             // An error here concerns an earlier datagram, which simply counts as lost.
             let Ok((length, from)) = self.front.recv_from(&mut buffer).await else { continue };
             let Some(datagram) = buffer.get(..length) else { continue };
             let Ok(upstream) = self.upstream_socket(from).await else { continue };
-            forward(&self.routes.of(from).there, &self.queue, &upstream, self.target, datagram);
+            forward_datagram(&self.routes.of(from).there, &self.queue, &upstream, self.target, datagram);
         }
     }
 
@@ -172,8 +200,8 @@ impl RelayTask {
             IpAddr::V4(_) => SocketAddr::from(([0; 4], 0)),
             IpAddr::V6(_) => SocketAddr::from(([0u16; 8], 0)),
         };
-        let upstream = Arc::new(socket(any).await?);
-        let back = ReturnPath {
+        let upstream = Arc::new(bind_relay_socket(any).await?);
+        let back = RelayReturnPath {
             upstream: upstream.clone(),
             front: self.front.clone(),
             target: self.target,
@@ -182,7 +210,8 @@ impl RelayTask {
             queue: self.queue.clone(),
         };
         let returning = self.tasks.spawn(back.run());
-        self.sources.insert(from, Source { upstream: upstream.clone(), heard: Instant::now(), returning });
+        self.sources
+            .insert(from, RelayedSender { upstream: upstream.clone(), heard: Instant::now(), returning });
         Ok(upstream)
     }
 
@@ -200,7 +229,7 @@ impl RelayTask {
 }
 
 /// The return path to one source.
-struct ReturnPath {
+struct RelayReturnPath {
     upstream: Arc<UdpSocket>,
     front: Arc<UdpSocket>,
     target: SocketAddr,
@@ -209,22 +238,28 @@ struct ReturnPath {
     queue: DelayQueue,
 }
 
-impl ReturnPath {
+impl RelayReturnPath {
     async fn run(self) {
-        let mut buffer = vec![0; DATAGRAM_MAX];
+        let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
             let Ok((length, from)) = self.upstream.recv_from(&mut buffer).await else { continue };
             if from == self.target
                 && let Some(datagram) = buffer.get(..length)
             {
-                forward(&self.routes.of(self.source).back, &self.queue, &self.front, self.source, datagram);
+                forward_datagram(
+                    &self.routes.of(self.source).back,
+                    &self.queue,
+                    &self.front,
+                    self.source,
+                    datagram,
+                );
             }
         }
     }
 }
 
 /// Forwards, delays, duplicates or drops a datagram, as drawn by `link`.
-fn forward(
+fn forward_datagram(
     link: &Arc<OneWayLink>,
     queue: &DelayQueue,
     through: &Arc<UdpSocket>,

@@ -13,24 +13,24 @@ use tokio::time::Instant;
 use super::link::OneWayLink;
 
 /// Limit on the delayed bytes in one relay; a datagram that does not fit is dropped.
-const BYTES_MAX: usize = 16 << 20;
+const DELAYED_BYTES_MAX: usize = 16 << 20;
 
 /// Delayed datagrams. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct DelayQueue {
-    waiting: Arc<Mutex<Waiting>>,
+    waiting: Arc<Mutex<DelayQueueState>>,
     /// Notified when a new datagram is due before all others.
     sooner: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct Waiting {
-    datagrams: BinaryHeap<Delayed>,
+struct DelayQueueState {
+    datagrams: BinaryHeap<DelayedDatagram>,
     bytes: usize,
     number: u64,
 }
 
-struct Delayed {
+struct DelayedDatagram {
     due: Instant,
     /// Arrival order, which breaks ties between equal due times.
     number: u64,
@@ -45,7 +45,7 @@ impl DelayQueue {
         Self { waiting: Arc::default(), sooner: Arc::new(Notify::new()) }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn waiting(&self) -> MutexGuard<'_, DelayQueueState> {
         // A panic elsewhere cannot leave the heap inconsistent.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -61,7 +61,7 @@ impl DelayQueue {
     ) -> bool {
         let due = Instant::now() + after;
         let mut waiting = self.waiting();
-        if waiting.bytes + datagram.len() > BYTES_MAX {
+        if waiting.bytes + datagram.len() > DELAYED_BYTES_MAX {
             return false;
         }
         let sooner = waiting.datagrams.peek().is_none_or(|next| due < next.due);
@@ -69,7 +69,7 @@ impl DelayQueue {
         waiting.number += 1;
         let number = waiting.number;
         let (link, through, datagram) = (link.clone(), through.clone(), datagram.to_vec());
-        waiting.datagrams.push(Delayed { due, number, link, through, to, datagram });
+        waiting.datagrams.push(DelayedDatagram { due, number, link, through, to, datagram });
         drop(waiting);
         if sooner {
             self.sooner.notify_one();
@@ -107,22 +107,22 @@ impl DelayQueue {
 }
 
 /// Reversed, because [`BinaryHeap`] is a max-heap and the earliest datagram must come first.
-impl Ord for Delayed {
+impl Ord for DelayedDatagram {
     fn cmp(&self, other: &Self) -> Ordering {
         (other.due, other.number).cmp(&(self.due, self.number))
     }
 }
 
-impl PartialOrd for Delayed {
+impl PartialOrd for DelayedDatagram {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Delayed {
+impl PartialEq for DelayedDatagram {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Delayed {}
+impl Eq for DelayedDatagram {}

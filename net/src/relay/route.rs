@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::link::{Counts, OneWayLink, Weather};
+use super::link::{DatagramCounts, LinkFaults, OneWayLink};
 
 /// Both directions between sources and the target.
 #[derive(Clone, Debug)]
@@ -19,7 +19,7 @@ impl RelayRoute {
         Self { there: Arc::new(OneWayLink::new(seed)), back: Arc::new(OneWayLink::new(!seed)) }
     }
 
-    pub(super) fn weather(&self) -> (Weather, Weather) {
+    pub(super) fn weather(&self) -> (LinkFaults, LinkFaults) {
         (self.there.weather(), self.back.weather())
     }
 }
@@ -58,7 +58,7 @@ impl RelayRoutes {
         self.lock_per_source().get(&source).unwrap_or(&self.default_route).clone()
     }
 
-    pub(super) fn counts(&self) -> (Counts, Counts) {
+    pub(super) fn counts(&self) -> (DatagramCounts, DatagramCounts) {
         let (mut there, mut back) = (self.default_route.there.counts(), self.default_route.back.counts());
         for route in self.lock_per_source().values() {
             there += route.there.counts();

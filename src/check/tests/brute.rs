@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use super::world::{HistoryRng, HistoryShape, run};
-use crate::check::{Findings, by_key, search, witness};
+use crate::check::{Violations, by_key, search, witness};
 
 const HISTORIES: u64 = 4_000;
 
@@ -155,8 +155,8 @@ fn the_search_checker_agrees_with_brute_force() {
         for key_history in by_key::split_by_key(&history) {
             let possible_values = key_history.possible_values();
             for possible_values in [None, possible_values.as_ref()] {
-                let mut findings = Findings::default();
-                let windows = search::check(&key_history, possible_values, &mut findings);
+                let mut findings = Violations::default();
+                let windows = search::search_for_linearization(&key_history, possible_values, &mut findings);
                 assert_eq!(windows.unknown, 0, "seed {seed}");
                 assert_eq!(findings.is_clean(), expected, "seed {seed}: {ops:#?}\n{findings:?}");
             }
@@ -188,8 +188,8 @@ fn the_witness_checker_agrees_with_brute_force_on_sequential_histories() {
         let expected = is_linearizable_by_brute_force(&ops);
         let history = history(&ops);
         for key_history in by_key::split_by_key(&history) {
-            let mut findings = Findings::default();
-            witness::check(&key_history, key_history.possible_values().as_ref(), &mut findings);
+            let mut findings = Violations::default();
+            witness::check_in_log_order(&key_history, key_history.possible_values().as_ref(), &mut findings);
             assert_eq!(findings.is_clean(), expected, "seed {seed}: {ops:#?}\n{findings:?}");
         }
         (good, bad) = (good + u64::from(expected), bad + u64::from(!expected));

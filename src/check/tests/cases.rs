@@ -2,10 +2,10 @@
 //! kind.
 
 use super::operations::{TextOperation, TextRequest, TextResponse, history};
-use crate::check::Kind::{
+use crate::check::ViolationKind::{
     self, Doubled, Lost, Miscompared, NeverSent, NoOrder, Reordered, StaleRead, TornRead,
 };
-use crate::check::{Budget, Checks, Findings, check};
+use crate::check::{CheckCounts, SearchBudgetUse, Violations, check};
 
 const LOG: &str = "log";
 const REGISTER: &str = "register";
@@ -98,12 +98,12 @@ fn with(mut ops: Vec<TextOperation>, more: TextOperation) -> Vec<TextOperation> 
     ops
 }
 
-fn kinds(findings: &Findings) -> Vec<(&'static str, u64)> {
+fn kinds(findings: &Violations) -> Vec<(&'static str, u64)> {
     findings.kinds().collect()
 }
 
-fn counts(expected: &[(Kind, u64)]) -> Vec<(&'static str, u64)> {
-    let mut findings = Findings::default();
+fn counts(expected: &[(ViolationKind, u64)]) -> Vec<(&'static str, u64)> {
+    let mut findings = Violations::default();
     for (kind, count) in expected {
         (0..*count).for_each(|_| findings.note(*kind, String::new));
     }
@@ -112,7 +112,7 @@ fn counts(expected: &[(Kind, u64)]) -> Vec<(&'static str, u64)> {
 
 /// Checks the order checker's findings, and whether the witness and search checkers find anything.
 #[track_caller]
-fn assert_findings(ops: &[TextOperation], order: &[(Kind, u64)], witness: bool, search: bool) {
+fn assert_findings(ops: &[TextOperation], order: &[(ViolationKind, u64)], witness: bool, search: bool) {
     let verdict = check(&history(ops));
     assert_eq!(kinds(&verdict.order), counts(order), "{verdict}");
     assert_eq!(!verdict.witness.is_clean(), witness, "{verdict}");
@@ -309,7 +309,7 @@ fn a_search_that_exceeds_its_budget_is_unknown_and_fails_the_verdict() {
         text_operation(LOG, 99, TextRequest::Get, (10, 11), 0, TextResponse::Found(0, "z".repeat(4_000)));
     ops.push(strange);
     let verdict = check(&history(&ops));
-    assert_eq!(verdict.checks.windows, Budget { checks: 1, unknown: 1 }, "{verdict}");
+    assert_eq!(verdict.checks.windows, SearchBudgetUse { checks: 1, unknown: 1 }, "{verdict}");
     assert!(
         verdict.is_clean() && !verdict.passed() && verdict.to_string().contains("of a kind is unknown"),
         "{verdict}"
@@ -329,19 +329,19 @@ fn each_response_that_the_witness_cannot_check_counts_as_unknown() {
         append(number, (20 * u64::from(number), 20 * u64::from(number) + 10), 100 + u64::from(number))
     }));
     let verdict = check(&history(&ops));
-    assert_eq!(verdict.checks.answers, Budget { checks: 4, unknown: 3 }, "{verdict}");
+    assert_eq!(verdict.checks.answers, SearchBudgetUse { checks: 4, unknown: 3 }, "{verdict}");
 }
 
 #[test]
 fn many_passed_checks_of_one_checker_do_not_hide_unknown_results_of_another() {
-    let budget = |checks, unknown| Budget { checks, unknown };
+    let budget = |checks, unknown| SearchBudgetUse { checks, unknown };
     for (answers, windows, too_many) in [
         (budget(1_000, 1), budget(1_000, 1), false),
         (budget(999, 1), budget(1_000_000, 0), true),
         (budget(1_000_000, 0), budget(999, 1), true),
         (budget(0, 0), budget(0, 0), false),
     ] {
-        let checks = Checks { ordered: 1_000_000, answers, windows };
+        let checks = CheckCounts { ordered: 1_000_000, answers, windows };
         assert_eq!(checks.too_many_unknown(), too_many, "{checks:?}");
     }
 }

@@ -3,7 +3,7 @@
 
 use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use super::world::{HistoryRng, HistoryShape, SHAPE, run};
-use crate::check::{Checks, check};
+use crate::check::{CheckCounts, check};
 
 const SEEDS: u64 = 40;
 
@@ -22,7 +22,7 @@ fn generated_linearizable_histories_are_never_flagged() {
         HistoryShape { last: false, clients: 3, ..SHAPE },
     ];
     for (number, shape) in shapes.into_iter().enumerate() {
-        let mut checks = Checks::default();
+        let mut checks = CheckCounts::default();
         for seed in 0..40 {
             let verdict = check(&history(&run(shape, seed)));
             assert!(verdict.is_clean(), "shape {number}, seed {seed}:\n{verdict}");

@@ -1,6 +1,6 @@
 //! Operations with their values as text, so that tests can tamper with them, and their conversion to histories.
 
-use crate::check::{Call, Content, History, Operation, Outcome, Reply};
+use crate::check::{Call, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum TextRequest {
@@ -61,8 +61,8 @@ impl TextOperation {
         if let TextResponse::Found(version, value) = &self.response { Some((*version, value)) } else { None }
     }
 
-    fn operation(&self, history: &mut History) -> Operation {
-        let of = |text: &str| Content::of(text.as_bytes());
+    fn operation(&self, history: &mut OperationHistory) -> Operation {
+        let of = |text: &str| ValueFingerprint::of(text.as_bytes());
         let call = match &self.request {
             TextRequest::Put(value) => Call::Put(of(value)),
             TextRequest::Append(value) => Call::Append(of(value)),
@@ -85,8 +85,8 @@ impl TextOperation {
     }
 }
 
-pub(super) fn history(ops: &[TextOperation]) -> History {
-    let mut history = History::default();
+pub(super) fn history(ops: &[TextOperation]) -> OperationHistory {
+    let mut history = OperationHistory::default();
     for op in ops {
         let operation = op.operation(&mut history);
         let position = history.push(operation);

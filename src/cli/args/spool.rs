@@ -6,9 +6,9 @@ use std::io::{self, IsTerminal, Seek, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use raftmap::storage::Kind;
+use raftmap::storage::PathKind;
 use raftmap::storage::fs::Fs;
-use raftmap::storage::os::{OsFs, STDIN};
+use raftmap::storage::os::{OsFs, STDIN_PATH};
 use tempfile::TempDir;
 
 use crate::cli::exit::{CliExitCode, CliFailure};
@@ -21,8 +21,8 @@ pub(crate) fn is_standard_stream(path: &Path) -> bool {
 
 /// The path by which the library reads the source that this argument means. Warns of one that gives less than it seems to.
 pub(crate) fn backup_source_path(argument: PathBuf) -> PathBuf {
-    let path = if is_standard_stream(&argument) { STDIN.into() } else { argument };
-    if let Ok(Some(kind @ Kind::Snapshot)) = OsFs.identify(&path) {
+    let path = if is_standard_stream(&argument) { STDIN_PATH.into() } else { argument };
+    if let Ok(Some(kind @ PathKind::Snapshot)) = OsFs.identify(&path) {
         output::print_note(&format!("raftmap: {} is {kind}; for those, {}", path.display(), kind.advice()));
     }
     path

@@ -280,7 +280,7 @@ impl GetArgs {
                 object.insert("found".into(), found.is_some().into());
                 object.insert("version".into(), found.as_ref().map_or(0, |found| found.version).into());
                 if let Some(found) = found {
-                    output::insert_bytes(&mut object, "value", &found.value);
+                    output::insert_as_text_or_base64(&mut object, "value", &found.value);
                 }
                 output::print_line(&serde_json::Value::from(object).to_string())?;
             }

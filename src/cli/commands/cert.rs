@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap::cluster::authority_for;
 use raftmap::net::identity::{
-    self, Authority, ClusterId, ExchangeError, Fingerprint, IdentityError, Rights, Shown,
+    self, Authority, CertificateSummary, ClusterId, ExchangeError, Fingerprint, IdentityError, Rights,
 };
 use serde_json::json;
 
@@ -207,8 +207,8 @@ fn fingerprint_of_argument(key: &str, own: Option<&Path>) -> Result<Fingerprint,
     key.parse().map_err(|why| CliFailure::usage(format!("there is no file {key:?}, and {why}")))
 }
 
-fn identity_text(shown: &Shown) -> String {
-    let Shown { name, fingerprint, authorities, signed_by, .. } = shown;
+fn identity_text(shown: &CertificateSummary) -> String {
+    let CertificateSummary { name, fingerprint, authorities, signed_by, .. } = shown;
     let signed_by = match (authorities, signed_by) {
         (0, _) => String::new(),
         (_, None) => "\nsigned by    none of the authorities in ca.pem".into(),
@@ -217,7 +217,7 @@ fn identity_text(shown: &Shown) -> String {
     format!("{} of cluster {}\nfingerprint  {fingerprint}{signed_by}", name.role, name.cluster)
 }
 
-fn identity_json(shown: &Shown) -> serde_json::Value {
+fn identity_json(shown: &CertificateSummary) -> serde_json::Value {
     json!({
         "role": shown.name.role.to_string(),
         "cluster": shown.name.cluster.to_string(),

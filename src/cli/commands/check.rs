@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use raftmap::check::{self, Verdict};
+use raftmap::check::{self, LinearizabilityVerdict};
 use raftmap::lines;
 use serde_json::{Map, Value, json};
 
@@ -30,7 +30,7 @@ pub(crate) struct CheckHistoryArgs {
 pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> Outcome {
     let input = files::open_text_file(&args.file)
         .map_err(|error| CliFailure::usage(format!("cannot open {}: {error}", args.file.display())))?;
-    let history = lines::read(input).map_err(|error| {
+    let history = lines::read_history(input).map_err(|error| {
         CliFailure::usage(format!("{} is not a valid history: {error}", args.file.display()))
     })?;
     if history.is_empty() {
@@ -41,7 +41,7 @@ pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> Outcome {
     Ok(if verdict.passed() { CliExitCode::Done } else { CliExitCode::No })
 }
 
-fn verdict_json(verdict: &Verdict) -> Value {
+fn verdict_json(verdict: &LinearizabilityVerdict) -> Value {
     let mut found = Map::new();
     for (name, findings) in verdict.findings() {
         let kinds: Map<String, Value> =

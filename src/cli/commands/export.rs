@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use raftmap::backup::{self as library, Checked};
+use raftmap::backup::{self as library, VerifiedBackup};
 use raftmap::lines::pairs;
-use raftmap::restore::{self, Exported, Found, RestoreError};
+use raftmap::restore::{self, ExportedItem, Found, RestoreError};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::snapshot::SnapshotError;
@@ -57,7 +57,7 @@ pub(crate) struct ExportArgs {
 
 enum ExportSource {
     Cluster(Clerk),
-    Backup(Box<Checked>),
+    Backup(Box<VerifiedBackup>),
     Directory(Box<Found>),
 }
 
@@ -79,7 +79,7 @@ impl ExportSource {
         progress: impl Fn(library::Progress) + Send + Sync + 'static,
     ) -> Result<Self, CliFailure> {
         if !OsFs.identify(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
-            return Checked::open(&path, progress)
+            return VerifiedBackup::open(&path, progress)
                 .map(|checked| Self::Backup(checked.into()))
                 .map_err(backup::to_failure);
         }
@@ -124,7 +124,7 @@ impl ExportSource {
         mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
         let line = |key: &[u8], value: &[u8], version, ttl| {
-            ExportItem::Line(pairs::pair(key, value, version, ttl), key.len() + value.len())
+            ExportItem::Line(pairs::pair_to_json(key, value, version, ttl), key.len() + value.len())
         };
         match self {
             Self::Cluster(clerk) => {
@@ -148,11 +148,11 @@ impl ExportSource {
             Self::Directory(found) => found
                 .for_each(prefix, |exported| {
                     take(match exported {
-                        Exported::Pair(pair, ttl) => line(pair.key, pair.value, pair.version, ttl),
-                        Exported::LostKey(key) => {
+                        ExportedItem::Pair(pair, ttl) => line(pair.key, pair.value, pair.version, ttl),
+                        ExportedItem::LostKey(key) => {
                             ExportItem::Lost(format!("the key \"{}\"", key.escape_ascii()))
                         }
-                        Exported::LostKeys(from, below) => ExportItem::Lost(format!(
+                        ExportedItem::LostKeys(from, below) => ExportItem::Lost(format!(
                             "the keys from \"{}\" to before \"{}\"",
                             from.escape_ascii(),
                             below.escape_ascii()
@@ -173,13 +173,13 @@ pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> ra
             return Ok(page
                 .pairs
                 .iter()
-                .map(|pair| pairs::pair(&pair.key, &pair.value, pair.version, None))
+                .map(|pair| pairs::pair_to_json(&pair.key, &pair.value, pair.version, None))
                 .collect());
         }
         found => found?,
     };
     let line = |(pair, now): (&Pair, Option<WithTtl>)| {
-        now.map(|now| pairs::pair(&pair.key, &now.found.value, now.found.version, now.left))
+        now.map(|now| pairs::pair_to_json(&pair.key, &now.found.value, now.found.version, now.left))
     };
     Ok(page.pairs.iter().zip(found).filter_map(line).collect())
 }
@@ -223,7 +223,7 @@ pub(crate) async fn run(args: ExportArgs) -> Outcome {
         list.abandon();
         return Err(failure);
     }
-    list.push(String::new, || pairs::end(count, index))?;
+    list.push(String::new, || pairs::export_trailer_json(count, index))?;
     list.end(&[])?;
     Ok(CliExitCode::Done)
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap::errors::SourceError;
 use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Source};
-use raftmap::storage::os::Owner;
+use raftmap::storage::os::DirectoryOwner;
 use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
 
@@ -99,7 +99,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> Outcome {
         return Err(failure.with_details(restore_json_fields(&found, &unlisted)));
     }
     let (mut fields, losses) = (restore_json_fields(&found, &unlisted), data_loss_warnings(&found));
-    let owner = Owner::of(&args.dir);
+    let owner = DirectoryOwner::of(&args.dir);
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
     let restored = steps
         .run_blocking(&doing, move || found.restore(&options, AcceptLostWrites))
@@ -126,9 +126,9 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> Outcome {
 }
 
 /// A service that runs as the owner could not open root's files. The restore is done even if this fails.
-fn chown_restored_directory(owner: &Owner, dir: &Path) {
+fn chown_restored_directory(owner: &DirectoryOwner, dir: &Path) {
     let dir = dir.display();
-    output::print_note(&match owner.hand_over() {
+    output::print_note(&match owner.chown_created_files() {
         Ok(()) => format!("raftmap: {dir} and its files now belong to {owner}, in whose directory they are"),
         Err(error) => format!(
             "raftmap: cannot give {dir} to {owner}: {error}; if the node runs as that user, chown -R it"

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use raftmap::lines::parts::{self, Line, Part};
+use raftmap::lines::parts::{self, TransactionLine, TransactionPart};
 use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
@@ -50,15 +50,16 @@ impl TransactArgs {
         let refused = |what: String| CliFailure::usage(format!("{}: {what}", self.file.display()));
         let input = files::open_text_file(&self.file)
             .map_err(|error| refused(format!("cannot be opened: {error}")))?;
-        let lines =
-            parts::read(input, CONDITIONS_AND_STEPS_MAX).map_err(|error| refused(error.to_string()))?;
+        let lines = parts::read_transaction_lines(input, CONDITIONS_AND_STEPS_MAX)
+            .map_err(|error| refused(error.to_string()))?;
         if lines.is_empty() {
             return Err(refused("has no condition and no step".into()));
         }
-        let (conditions, steps): (Vec<Line>, Vec<Line>) =
+        let (conditions, steps): (Vec<TransactionLine>, Vec<TransactionLine>) =
             lines.into_iter().partition(is_transaction_condition);
         let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
-        let returns_number = steps.iter().any(|line| matches!(line.part, Part::Add(_) | Part::Clear));
+        let returns_number =
+            steps.iter().any(|line| matches!(line.part, TransactionPart::Add(_) | TransactionPart::Clear));
         let step_lines: Vec<usize> = steps.iter().map(|line| line.line).collect();
         let transaction = conditions.into_iter().chain(steps).fold(Transaction::new(), add_line);
         let outcome = call_once(&self.cluster, |clerk| async move {
@@ -103,25 +104,28 @@ impl TransactArgs {
     }
 }
 
-fn is_transaction_condition(line: &Line) -> bool {
-    matches!(line.part, Part::At(_) | Part::Present | Part::Holds(_))
+fn is_transaction_condition(line: &TransactionLine) -> bool {
+    matches!(line.part, TransactionPart::At(_) | TransactionPart::Present | TransactionPart::Holds(_))
 }
 
-fn add_line(transaction: Transaction, Line { key, part, ttl, .. }: Line) -> Transaction {
+fn add_line(
+    transaction: Transaction,
+    TransactionLine { key, part, ttl, .. }: TransactionLine,
+) -> Transaction {
     match (part, ttl) {
-        (Part::At(version), _) => transaction.when(Condition::at(key, version)),
-        (Part::Present, _) => transaction.when(Condition::present(key)),
-        (Part::Holds(value), _) => transaction.when(Condition::holds(key, value)),
-        (Part::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
-        (Part::Put(value), None) => transaction.put(key, value),
-        (Part::Append(value), _) => transaction.append(key, value),
-        (Part::Delete, _) => transaction.delete(key),
-        (Part::Add(by), Some(ttl)) => transaction.add_for(key, by, ttl),
-        (Part::Add(by), None) => transaction.add(key, by),
-        (Part::Insert(value), Some(ttl)) => transaction.push_for(key, value, ttl),
-        (Part::Insert(value), None) => transaction.push(key, value),
-        (Part::Touch, Some(ttl)) => transaction.touch(key, ttl),
-        (Part::Touch, None) => transaction.keep(key),
-        (Part::Clear, _) => transaction.clear(Keys::prefix(key)),
+        (TransactionPart::At(version), _) => transaction.when(Condition::at(key, version)),
+        (TransactionPart::Present, _) => transaction.when(Condition::present(key)),
+        (TransactionPart::Holds(value), _) => transaction.when(Condition::holds(key, value)),
+        (TransactionPart::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
+        (TransactionPart::Put(value), None) => transaction.put(key, value),
+        (TransactionPart::Append(value), _) => transaction.append(key, value),
+        (TransactionPart::Delete, _) => transaction.delete(key),
+        (TransactionPart::Add(by), Some(ttl)) => transaction.add_for(key, by, ttl),
+        (TransactionPart::Add(by), None) => transaction.add(key, by),
+        (TransactionPart::Insert(value), Some(ttl)) => transaction.push_for(key, value, ttl),
+        (TransactionPart::Insert(value), None) => transaction.push(key, value),
+        (TransactionPart::Touch, Some(ttl)) => transaction.touch(key, ttl),
+        (TransactionPart::Touch, None) => transaction.keep(key),
+        (TransactionPart::Clear, _) => transaction.clear(Keys::prefix(key)),
     }
 }

@@ -10,7 +10,7 @@
 use std::io::{self, BufWriter, ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
-pub(crate) use raftmap::lines::insert_bytes;
+pub(crate) use raftmap::lines::insert_as_text_or_base64;
 use raftmap::printable;
 use serde_json::{Map, Value};
 
@@ -49,7 +49,7 @@ pub(crate) fn print_line(text: &str) -> io::Result<()> {
     if text.is_empty() {
         return Ok(());
     }
-    write_to_stdout(&[printable::text(text).as_bytes(), b"\n"])
+    write_to_stdout(&[printable::escape_controls(text).as_bytes(), b"\n"])
 }
 
 /// Prints bytes as they are, except on a terminal.
@@ -80,7 +80,7 @@ pub(crate) struct Stdout {
 impl Write for Stdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self.is_terminal {
-            true => self.out.write_all(printable::bytes(bytes).as_bytes()).map(|()| bytes.len()),
+            true => self.out.write_all(printable::escape_bytes(bytes).as_bytes()).map(|()| bytes.len()),
             false => self.out.write(bytes),
         }
     }
@@ -196,7 +196,7 @@ impl<W: Write> Write for RetryingWriter<W> {
 /// A JSON object with a `key` field.
 pub(crate) fn json_object_with_key(key: &[u8]) -> Map<String, Value> {
     let mut object = Map::new();
-    insert_bytes(&mut object, "key", key);
+    insert_as_text_or_base64(&mut object, "key", key);
     object
 }
 
@@ -225,8 +225,9 @@ fn push_hex_escapes(bytes: &[u8], text: &mut String) {
 
 /// Formats a table. The first `left` columns are left-aligned, the others right-aligned.
 pub(crate) fn format_text_table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
-    let cells =
-        |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| printable::inline(cell).into_owned()));
+    let cells = |row: &Vec<String>| {
+        Vec::from_iter(row.iter().map(|cell| printable::escape_to_one_line(cell).into_owned()))
+    };
     let rows = &Vec::from_iter(rows.iter().map(cells));
     let widths: Vec<usize> = heading
         .iter()
@@ -257,7 +258,7 @@ mod tests {
     #[test]
     fn a_value_that_is_not_utf_8_is_printed_as_base64_in_json() {
         let mut object = json_object_with_key(b"color");
-        insert_bytes(&mut object, "value", &[0xff, 0x00, b'a']);
+        insert_as_text_or_base64(&mut object, "value", &[0xff, 0x00, b'a']);
         assert_eq!(Value::from(object).to_string(), r#"{"key":"color","value_base64":"/wBh"}"#);
     }
 

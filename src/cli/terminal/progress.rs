@@ -45,7 +45,7 @@ impl StatusLine {
             } else {
                 (columns - 1).clamp(1, STATUS_LINE_WIDTH_MAX)
             };
-            let text: String = printable::inline(text).chars().take(width.into()).collect();
+            let text: String = printable::escape_to_one_line(text).chars().take(width.into()).collect();
             stderr::queue_stderr_lines(format!("\r\x1b[K{text}").as_bytes());
         }
     }

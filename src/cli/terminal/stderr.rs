@@ -34,7 +34,7 @@ pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
     let text = &*replace_option_names_with_flags(text);
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
-        (false, _) => queue_stderr_lines(format!("{}\n", printable::text(text)).as_bytes()),
+        (false, _) => queue_stderr_lines(format!("{}\n", printable::escape_controls(text)).as_bytes()),
         (true, false) => tracing::info!(target: NOTE_LOG_TARGET, "{bare}"),
         (true, true) => tracing::error!(target: NOTE_LOG_TARGET, "{bare}"),
     }
@@ -43,7 +43,7 @@ pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
 /// Prints a refusal of the command line, before anything is queued.
 pub(crate) fn print_usage_error(text: &str) {
     // A failure cannot be reported anywhere.
-    let _gone = RetryingWriter(io::stderr()).write_all(printable::text(text).as_bytes());
+    let _gone = RetryingWriter(io::stderr()).write_all(printable::escape_controls(text).as_bytes());
 }
 
 /// Queues whole lines, each with its newline, as they are: never a user's text.
@@ -104,7 +104,9 @@ impl Write for StderrLogWriter {
 fn format_log_line(event: &str) -> String {
     format!(
         "{}\n",
-        printable::inline(&replace_option_names_with_flags(event.strip_suffix('\n').unwrap_or(event)))
+        printable::escape_to_one_line(&replace_option_names_with_flags(
+            event.strip_suffix('\n').unwrap_or(event)
+        ))
     )
 }
 

@@ -35,7 +35,7 @@ async fn report_readiness_to_systemd(monitor: &Monitor) -> Infallible {
             monitor.readiness().await.map_or_else(|error| error.to_string(), |verdict| verdict.to_string());
         if status != reported {
             // A line break would begin another assignment, and `systemctl status` prints the text.
-            notify_systemd(&format!("STATUS={}", raftmap::printable::inline(&status)));
+            notify_systemd(&format!("STATUS={}", raftmap::printable::escape_to_one_line(&status)));
             reported = status;
         }
         tokio::time::sleep(READINESS_POLL_INTERVAL).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raftmap::check::{Call, Content, History, Operation, Outcome};
+use raftmap::check::{Call, Operation, OperationHistory, Outcome, ValueFingerprint};
 use raftmap::lines;
 use raftmap::{Clerk, Command, Error, Written};
 
@@ -150,7 +150,7 @@ pub(crate) struct TortureClient {
 pub(crate) struct ClientCycleResult {
     /// Handed back for the next cycle.
     pub(crate) client: TortureClient,
-    pub(crate) history: History,
+    pub(crate) history: OperationHistory,
     /// Whether every operation reached the ledger.
     pub(crate) written: Result<(), HistoryLedgerWriteError>,
 }
@@ -169,7 +169,7 @@ impl TortureClient {
 
     /// Works on the cycle's keys until told to stop. Unknown outcomes are resolved for up to `timeout` after that.
     pub(crate) async fn work(mut self, cycle: u64, timeout: Duration) -> ClientCycleResult {
-        let mut history = History::default();
+        let mut history = OperationHistory::default();
         let mut written = Ok(());
         while !self.shared.is_stopped() && history.len() < CYCLE_OPERATIONS_MAX && written.is_ok() {
             if self.shared.is_slow() {
@@ -197,7 +197,7 @@ impl TortureClient {
             0..40 => {
                 let (log, bytes) = (self.random.below(APPEND_KEY_COUNT), token.len() as u64);
                 let key = append_workload_key(cycle, log, self.shared.add_appended_bytes(log, bytes));
-                let call = Call::Append(Content::of(token.as_bytes()));
+                let call = Call::Append(ValueFingerprint::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
@@ -231,7 +231,7 @@ impl TortureClient {
             3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), Call::Delete),
             5..7 => {
                 // Put if absent: the reply shows whether another client was first.
-                let call = Call::Compare { version: 0, value: Content::of(token.as_bytes()) };
+                let call = Call::Compare { version: 0, value: ValueFingerprint::of(token.as_bytes()) };
                 let command =
                     Command::CompareAndPut { key: key.clone().into(), version: 0, value: token.into() };
                 (key, Some(command), call)
@@ -242,7 +242,7 @@ impl TortureClient {
 
     async fn write(
         &mut self,
-        history: &mut History,
+        history: &mut OperationHistory,
         key: String,
         command: Command,
         call: Call,
@@ -250,24 +250,35 @@ impl TortureClient {
     ) -> Result<(), HistoryLedgerWriteError> {
         let mut operation = self.operation(history, &key, call);
         let value = outcomes::written_value(&command);
-        self.ledger.append_and_sync(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
+        self.ledger
+            .append_and_sync(|| lines::operation_to_json_line(&operation, key.as_bytes(), value.as_deref()))
+            .await?;
         let result = self.clerk.write(command).await;
         operation.outcome = self.outcome(result, timeout).await;
         history.push(operation);
         if operation.reply().is_some() {
             self.shared.acked.fetch_add(1, Ordering::Relaxed);
         }
-        self.ledger.append(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
+        self.ledger
+            .append(|| lines::operation_to_json_line(&operation, key.as_bytes(), value.as_deref()))
+            .await?;
         self.back_off_after_failure(&operation).await;
         Ok(())
     }
 
-    async fn read(&mut self, history: &mut History, key: String) -> Result<(), HistoryLedgerWriteError> {
+    async fn read(
+        &mut self,
+        history: &mut OperationHistory,
+        key: String,
+    ) -> Result<(), HistoryLedgerWriteError> {
         let mut operation = self.operation(history, &key, Call::Get);
         let Ok((index, found)) = self.clerk.get_with_index(&key).await else {
             history.push(operation);
             tokio::time::sleep(ERROR_BACKOFF).await;
-            return self.ledger.append(|| lines::line(&operation, key.as_bytes(), None)).await;
+            return self
+                .ledger
+                .append(|| lines::operation_to_json_line(&operation, key.as_bytes(), None))
+                .await;
         };
         operation.outcome = Outcome::Done {
             returned_ns: self.shared.elapsed_ns(),
@@ -277,10 +288,12 @@ impl TortureClient {
         history.push(operation);
         self.shared.reads.fetch_add(1, Ordering::Relaxed);
         let value = found.map(|found| found.value);
-        self.ledger.append(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await
+        self.ledger
+            .append(|| lines::operation_to_json_line(&operation, key.as_bytes(), value.as_deref()))
+            .await
     }
 
-    fn operation(&self, history: &mut History, key: &str, call: Call) -> Operation {
+    fn operation(&self, history: &mut OperationHistory, key: &str, call: Call) -> Operation {
         let (key, invoked_ns) = (history.key(key.as_bytes()), self.shared.elapsed_ns());
         Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome: Outcome::Unknown }
     }
@@ -311,7 +324,7 @@ impl TortureClient {
 }
 
 fn put_operation(key: String, value: String) -> (String, Option<Command>, Call) {
-    let call = Call::Put(Content::of(value.as_bytes()));
+    let call = Call::Put(ValueFingerprint::of(value.as_bytes()));
     (key.clone(), Some(Command::Put { key: key.into(), value: value.into() }), call)
 }
 

@@ -1,5 +1,5 @@
 //! Network faults. Each node is reached through a UDP relay, which identifies senders by source address, so every directed link
-//! has its own [`Weather`] (delay, loss, duplication, reordering).
+//! has its own [`LinkFaults`] (delay, loss, duplication, reordering).
 //!
 //! The relays run on their own thread, so that clients and checkers cannot delay a datagram.
 
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use raftmap::net::relay::{Counts, Relay, Weather};
+use raftmap::net::relay::{DatagramCounts, LinkFaults, Relay};
 use tokio::runtime::{Builder, Runtime};
 
 use super::catalogue::FaultVariant;
@@ -21,11 +21,11 @@ pub(crate) struct FaultyNetwork {
     /// By target node.
     relays: BTreeMap<u64, Relay>,
     /// The counts of relays that were replaced.
-    gone: Counts,
+    gone: DatagramCounts,
     /// The directed links that are cut, as `(from, to)`.
     cuts: BTreeSet<(u64, u64)>,
     /// The conditions on all other links, including the clients'.
-    conditions: Weather,
+    conditions: LinkFaults,
     /// Runs the relays. Taken only on drop.
     runtime: Option<Runtime>,
     random: SeededRandom,
@@ -36,9 +36,9 @@ impl FaultyNetwork {
     pub(crate) fn direct() -> Self {
         Self {
             relays: BTreeMap::new(),
-            gone: Counts::default(),
+            gone: DatagramCounts::default(),
             cuts: BTreeSet::new(),
-            conditions: Weather::default(),
+            conditions: LinkFaults::default(),
             runtime: None,
             random: SeededRandom::new(0),
         }
@@ -111,30 +111,30 @@ impl FaultyNetwork {
 
     /// Cuts these directed links, and restores all others.
     pub(crate) fn cut_links(&mut self, cuts: BTreeSet<(u64, u64)>) {
-        (self.cuts, self.conditions) = (cuts, Weather::default());
+        (self.cuts, self.conditions) = (cuts, LinkFaults::default());
         self.update_relays();
     }
 
     /// Applies these conditions to all links, including the clients'.
-    pub(crate) fn set_conditions(&mut self, conditions: Weather) {
+    pub(crate) fn set_conditions(&mut self, conditions: LinkFaults) {
         (self.cuts, self.conditions) = (BTreeSet::new(), conditions);
         self.update_relays();
     }
 
     fn update_relays(&self) {
-        let way = |from, to| if self.cuts.contains(&(from, to)) { Weather::CUT } else { self.conditions };
+        let way = |from, to| if self.cuts.contains(&(from, to)) { LinkFaults::CUT } else { self.conditions };
         for (to, relay) in &self.relays {
-            relay.set_there(self.conditions);
-            relay.set_back(self.conditions);
+            relay.set_faults_to_target(self.conditions);
+            relay.set_faults_from_target(self.conditions);
             // A connection carries both directions, whichever node opened it.
             for (from, other) in self.relays.iter().filter(|(from, _)| *from != to) {
-                relay.set_apart(other.target(), way(*from, *to), way(*to, *from));
+                relay.set_faults_for_source(other.target(), way(*from, *to), way(*to, *from));
             }
         }
     }
 
     /// Whether this fault has affected any datagram since `before`.
-    pub(crate) fn has_affected_datagrams(&self, variant: FaultVariant, before: &Counts) -> bool {
+    pub(crate) fn has_affected_datagrams(&self, variant: FaultVariant, before: &DatagramCounts) -> bool {
         let now = self.counts();
         let cut = now.cut > before.cut;
         let lost = now.lost > before.lost;
@@ -150,7 +150,7 @@ impl FaultyNetwork {
     }
 
     /// The datagram counts of all relays, summed.
-    pub(crate) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> DatagramCounts {
         let mut sum = self.gone;
         for relay in self.relays.values() {
             let (there, back) = relay.counts();
@@ -177,7 +177,7 @@ mod tests {
     use std::time::Duration;
 
     /// Whether this fault affects any of many datagrams that pass through one relay.
-    async fn is_any_datagram_affected(variant: FaultVariant, conditions: Weather) -> bool {
+    async fn is_any_datagram_affected(variant: FaultVariant, conditions: LinkFaults) -> bool {
         const SENT: u64 = 200;
         let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
         let mut network = FaultyNetwork::with_relays(&mut nodes, 1).await.expect("relays");
@@ -195,14 +195,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_network_fault_counts_only_if_datagrams_were_affected() {
-        let calm = Weather::default();
+        let calm = LinkFaults::default();
         let (lossy, doubling) =
-            (Weather { lost_per_mille: 300, ..calm }, Weather { doubled_per_mille: 300, ..calm });
-        let (slow, held) =
-            (Weather { delay: Duration::from_millis(1), ..calm }, Weather { held_per_mille: 300, ..calm });
-        let storm = Weather { lost_per_mille: 300, doubled_per_mille: 300, held_per_mille: 300, ..calm };
+            (LinkFaults { lost_per_mille: 300, ..calm }, LinkFaults { doubled_per_mille: 300, ..calm });
+        let (slow, held) = (
+            LinkFaults { delay: Duration::from_millis(1), ..calm },
+            LinkFaults { held_per_mille: 300, ..calm },
+        );
+        let storm = LinkFaults { lost_per_mille: 300, doubled_per_mille: 300, held_per_mille: 300, ..calm };
         for (variant, conditions) in [
-            (FaultVariant::Isolate, Weather::CUT),
+            (FaultVariant::Isolate, LinkFaults::CUT),
             (FaultVariant::Slow, slow),
             (FaultVariant::Lossy, lossy),
             (FaultVariant::Duplicating, doubling),
@@ -223,14 +225,14 @@ mod tests {
         let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
         let mut network = FaultyNetwork::with_relays(&mut nodes, 1).await.expect("relays");
         let homes = nodes.addresses();
-        let (good, cut) = (Weather::default(), Weather::CUT);
+        let (good, cut) = (LinkFaults::default(), LinkFaults::CUT);
         network.cut_links([(1, 2)].into());
-        assert_eq!(network.relays[&2].weather_of(homes[0]), (cut, good));
-        assert_eq!(network.relays[&1].weather_of(homes[1]), (good, cut));
-        assert_eq!(network.relays[&3].weather_of(homes[0]), (good, good));
+        assert_eq!(network.relays[&2].faults_for_source(homes[0]), (cut, good));
+        assert_eq!(network.relays[&1].faults_for_source(homes[1]), (good, cut));
+        assert_eq!(network.relays[&3].faults_for_source(homes[0]), (good, good));
         assert_eq!(network.relays[&2].weather(), (good, good), "clients get through");
         network.set_conditions(good);
-        assert_eq!(network.relays[&2].weather_of(homes[0]), (good, good));
+        assert_eq!(network.relays[&2].faults_for_source(homes[0]), (good, good));
     }
 
     #[tokio::test]
@@ -242,7 +244,7 @@ mod tests {
         nodes.move_to_new_address(1).expect("a port");
         network.readdress_restarted_node(&mut nodes, 1).await.expect("a relay");
         let home = nodes.address(1).expect("it is there");
-        assert_eq!(network.relays[&2].weather_of(home), (Weather::CUT, Weather::default()));
+        assert_eq!(network.relays[&2].faults_for_source(home), (LinkFaults::CUT, LinkFaults::default()));
         let after = network.addresses(&nodes);
         assert!(before[0] != after[0] && before[1..] == after[1..]);
     }

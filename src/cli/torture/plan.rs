@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use raftmap::net::relay::Weather;
+use raftmap::net::relay::LinkFaults;
 
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use crate::cli::random::SeededRandom;
@@ -20,7 +20,7 @@ pub(crate) struct PlannedFault {
     pub(crate) at: Duration,
     pub(crate) duration: Duration,
     /// The conditions on all links, for faults that degrade the network.
-    pub(crate) conditions: Weather,
+    pub(crate) conditions: LinkFaults,
     /// For kills during recovery: how long each start runs after locking the data directory.
     pub(crate) uptimes: Vec<Duration>,
     /// Whether the fault waits for a leader, and the next fault waits until this fault's victim has caught up.
@@ -243,7 +243,7 @@ impl FaultPlan {
         self.draw_between(least.min(FAULT_DURATION_MAX), most.min(FAULT_DURATION_MAX))
     }
 
-    fn draw_link_conditions(&mut self, variant: FaultVariant) -> Weather {
+    fn draw_link_conditions(&mut self, variant: FaultVariant) -> LinkFaults {
         let millis = |random: &mut SeededRandom, most| Duration::from_millis(1 + random.below(most));
         let mut per_mille = |least: u64, most: u64| (least + self.random.below(most - least)) as u16;
         let (lost, doubled, held) = (per_mille(20, 300), per_mille(50, 500), per_mille(50, 500));
@@ -251,13 +251,13 @@ impl FaultPlan {
         // From almost no delay to more than an election timeout, with each order of magnitude equally likely.
         let most = [10, 100, 1_000][self.random.below(3) as usize];
         let slow = millis(&mut self.random, most);
-        let calm = Weather::default();
+        let calm = LinkFaults::default();
         match variant {
-            FaultVariant::Slow => Weather { delay: slow, ..calm },
-            FaultVariant::Lossy => Weather { lost_per_mille: lost, ..calm },
-            FaultVariant::Duplicating => Weather { doubled_per_mille: doubled, ..calm },
-            FaultVariant::Reordering => Weather { held_per_mille: held, jitter, ..calm },
-            FaultVariant::Storm => Weather {
+            FaultVariant::Slow => LinkFaults { delay: slow, ..calm },
+            FaultVariant::Lossy => LinkFaults { lost_per_mille: lost, ..calm },
+            FaultVariant::Duplicating => LinkFaults { doubled_per_mille: doubled, ..calm },
+            FaultVariant::Reordering => LinkFaults { held_per_mille: held, jitter, ..calm },
+            FaultVariant::Storm => LinkFaults {
                 delay: delay / 4,
                 jitter,
                 lost_per_mille: lost / 3,
@@ -320,7 +320,7 @@ mod tests {
             order,
             at,
             duration,
-            conditions: Weather::default(),
+            conditions: LinkFaults::default(),
             uptimes: Vec::new(),
             is_periodic_kill: false,
         }
@@ -556,7 +556,7 @@ mod tests {
                 FaultVariant::Reordering,
                 FaultVariant::Storm,
             ];
-            assert_eq!(fault.conditions != Weather::default(), bad.contains(&fault.variant), "{fault:?}");
+            assert_eq!(fault.conditions != LinkFaults::default(), bad.contains(&fault.variant), "{fault:?}");
         }
     }
 }

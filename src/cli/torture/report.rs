@@ -5,7 +5,7 @@ use std::fmt::{self, Write as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmap::net::relay::Counts;
+use raftmap::net::relay::DatagramCounts;
 use serde_json::{Map, Value, json};
 
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
@@ -30,7 +30,7 @@ pub(crate) struct TortureReport {
     pub(crate) peer_flags: PeerFlags,
     pub(crate) ran: Duration,
     pub(crate) stats: TortureStats,
-    pub(crate) datagrams: Counts,
+    pub(crate) datagrams: DatagramCounts,
     /// Whether the run finished all requested faults and checks.
     pub(crate) complete: bool,
     /// The ledger's path, if it was kept.
@@ -264,7 +264,7 @@ impl TortureReport {
                 stats.recipes.iter().map(|(name, count)| format!("{count} {name}")).collect();
             writeln!(text, "recipes     {}", judged.join(", "))?;
         }
-        let Counts { came, cut, lost, doubled, held, .. } = self.datagrams;
+        let DatagramCounts { came, cut, lost, doubled, held, .. } = self.datagrams;
         if self.fault_kinds.contains(&FaultKind::Partition) {
             writeln!(
                 text,
@@ -355,7 +355,7 @@ fn longest_ms(times: &[Duration]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{Budget, Checks, Kind as Found, Verdict};
+    use raftmap::check::{CheckCounts, LinearizabilityVerdict, SearchBudgetUse, ViolationKind as Found};
 
     use super::*;
 
@@ -370,7 +370,10 @@ mod tests {
             fired,
             acknowledged_writes: 1_000,
             audited: 10,
-            checks: Checks { answers: Budget { checks: 5_000, unknown: 0 }, ..Checks::default() },
+            checks: CheckCounts {
+                answers: SearchBudgetUse { checks: 5_000, unknown: 0 },
+                ..CheckCounts::default()
+            },
             ..TortureStats::default()
         };
         let fault_kinds = [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk].into();
@@ -483,17 +486,17 @@ mod tests {
 
     #[test]
     fn a_run_fails_if_the_check_of_the_whole_ledger_fails() {
-        let verdict = Verdict { operations: 1_010, ..Verdict::default() };
+        let verdict = LinearizabilityVerdict { operations: 1_010, ..LinearizabilityVerdict::default() };
         let mut fine = passing_report();
         fine.stats.record_ledger_verdict(&verdict);
         assert!(fine.passed(), "{fine}");
-        let short = Verdict { operations: 1_009, ..verdict.clone() };
+        let short = LinearizabilityVerdict { operations: 1_009, ..verdict.clone() };
         assert_fails(
             |report| report.stats.record_ledger_verdict(&short),
             "holds 1009 operations, 1010 were done",
         );
         let mut unknown = verdict.clone();
-        unknown.checks.windows = Budget { checks: 9, unknown: 1 };
+        unknown.checks.windows = SearchBudgetUse { checks: 9, unknown: 1 };
         assert_fails(|report| report.stats.record_ledger_verdict(&unknown), "1 of 9 checks");
         let mut stale = verdict;
         stale.search.note(Found::StaleRead, || "at 7".into());

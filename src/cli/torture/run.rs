@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use raftmap::check::{History, Verdict};
+use raftmap::check::{LinearizabilityVerdict, OperationHistory};
 use raftmap::lines;
 use raftmap::storage::os::OsFs;
 use raftmap::{Clerk, ConnectOptions};
@@ -281,7 +281,7 @@ impl TortureRun {
     }
 
     /// Counts a cycle's operations, and returns how many were acknowledged.
-    fn count_cycle_operations(&mut self, history: &History) -> u64 {
+    fn count_cycle_operations(&mut self, history: &OperationHistory) -> u64 {
         let stats = &mut self.report.stats;
         let before = stats.acknowledged();
         stats.count_operations(history);
@@ -295,9 +295,9 @@ impl TortureRun {
     async fn audit_cycle(
         &mut self,
         auditor: &mut TortureAuditor,
-        history: History,
+        history: OperationHistory,
         since: Instant,
-    ) -> Result<(bool, Verdict), Problem> {
+    ) -> Result<(bool, LinearizabilityVerdict), Problem> {
         let (nodes, _, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
         let settled = audit::wait_until_settled(nodes, CLUSTER_SETTLE_TIMEOUT, stats).await;
         let settled = stats.record_result(settled);
@@ -371,20 +371,20 @@ async fn bootstrap_cluster(
 }
 
 /// Reads the ledger from its file and checks it.
-fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<Verdict, Problem> {
+fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<LinearizabilityVerdict, Problem> {
     let cannot = |error: &dyn std::fmt::Display| format!("the ledger {}: {error}", ledger.display());
     let file = BufReader::new(File::open(ledger).map_err(|error| cannot(&error))?);
     // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
     let part = |key: &[u8]| if at_once { 0 } else { torture_cycle_of_key(key) };
-    let mut verdict = Verdict::default();
-    lines::read_parts(file, part, TORTURE_CYCLES_WITH_KEYS, |history| {
+    let mut verdict = LinearizabilityVerdict::default();
+    lines::read_history_in_parts(file, part, TORTURE_CYCLES_WITH_KEYS, |history| {
         verdict += raftmap::check::check(&history)
     })
     .map_err(|error| cannot(&error))?;
     Ok(verdict)
 }
 
-fn verdict_text(verdict: &Verdict) -> &'static str {
+fn verdict_text(verdict: &LinearizabilityVerdict) -> &'static str {
     if verdict.is_clean() { "nothing is wrong" } else { "SOMETHING IS WRONG" }
 }
 
@@ -411,8 +411,8 @@ impl TortureWorkload {
     async fn join_clients(
         &mut self,
         working: Vec<JoinHandle<ClientCycleResult>>,
-    ) -> Result<History, Problem> {
-        let mut history = History::default();
+    ) -> Result<OperationHistory, Problem> {
+        let mut history = OperationHistory::default();
         for work in working {
             let ClientCycleResult { client, history: done, written } =
                 work.await.map_err(|error| format!("a client ended early: {error}"))?;
@@ -454,7 +454,7 @@ async fn finish_history_ledger(thread: HistoryLedgerThread) -> Result<(), Proble
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{Call, Content, KeyId, Operation, Outcome, Reply};
+    use raftmap::check::{Call, KeyId, Operation, Outcome, Reply, ValueFingerprint};
 
     use super::*;
     use crate::cli::torture::clients::cycle_key_prefix;
@@ -465,9 +465,13 @@ mod tests {
         let line = |cycle: u64, invoked_ns: u64, call, reply| {
             let outcome = Outcome::Done { returned_ns: invoked_ns + 5, index: invoked_ns, reply };
             let operation = Operation { client: 1, number: 1, key: KeyId(0), call, invoked_ns, outcome };
-            lines::line(&operation, format!("{}x", cycle_key_prefix(cycle)).as_bytes(), Some(b"v")) + "\n"
+            lines::operation_to_json_line(
+                &operation,
+                format!("{}x", cycle_key_prefix(cycle)).as_bytes(),
+                Some(b"v"),
+            ) + "\n"
         };
-        let (mut text, value) = (String::new(), Content::of(b"v"));
+        let (mut text, value) = (String::new(), ValueFingerprint::of(b"v"));
         for cycle in 1..=cycles {
             let version = 100 * cycle;
             let found = Reply::Found { version, value };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
-use raftmap::check::{Checks, History, Operation, Outcome, Verdict};
+use raftmap::check::{CheckCounts, LinearizabilityVerdict, Operation, OperationHistory, Outcome};
 
 use super::catalogue::{FaultKind, FaultVariant};
 use super::large::TableStats;
@@ -74,7 +74,7 @@ pub(crate) struct TortureStats {
     /// How many transactions, views, watch events, locks and expiries were checked, by name.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
     /// Summed over all histories.
-    pub(crate) checks: Checks,
+    pub(crate) checks: CheckCounts,
     pub(crate) found: BTreeMap<&'static str, u64>,
     /// Keys of earlier cycles that were read again, and how many of them had changed.
     pub(crate) read_again: u64,
@@ -134,7 +134,7 @@ impl TortureStats {
     }
 
     /// Counts what clients did in a cycle.
-    pub(crate) fn count_operations(&mut self, history: &History) {
+    pub(crate) fn count_operations(&mut self, history: &OperationHistory) {
         self.failovers.extend(failover_durations(&std::mem::take(&mut self.leader_kills), history));
         for operation in history.operations() {
             match operation.outcome {
@@ -148,7 +148,7 @@ impl TortureStats {
     }
 
     /// Records the verdict of one cycle.
-    pub(crate) fn record_verdict(&mut self, verdict: &Verdict) {
+    pub(crate) fn record_verdict(&mut self, verdict: &LinearizabilityVerdict) {
         self.checks += verdict.checks;
         for (kind, count) in findings_by_kind(verdict) {
             *self.found.entry(kind).or_default() += count;
@@ -162,7 +162,7 @@ impl TortureStats {
 
     /// Records the verdict on the whole ledger. It covers every cycle's operations again, so only additional findings are
     /// counted.
-    pub(crate) fn record_ledger_verdict(&mut self, verdict: &Verdict) {
+    pub(crate) fn record_ledger_verdict(&mut self, verdict: &LinearizabilityVerdict) {
         self.ledger_operations = Some(verdict.operations);
         for (kind, count) in findings_by_kind(verdict) {
             let found = self.found.entry(kind).or_default();
@@ -210,7 +210,7 @@ impl TortureStats {
 
 /// For each kind of finding, the highest count of any checker. The checkers examine the same operations, so counts are not
 /// summed.
-fn findings_by_kind(verdict: &Verdict) -> BTreeMap<&'static str, u64> {
+fn findings_by_kind(verdict: &LinearizabilityVerdict) -> BTreeMap<&'static str, u64> {
     let mut found = BTreeMap::new();
     for (kind, count) in verdict.findings().into_iter().flat_map(|(_, findings)| findings.kinds()) {
         let most = found.entry(kind).or_default();
@@ -220,7 +220,7 @@ fn findings_by_kind(verdict: &Verdict) -> BTreeMap<&'static str, u64> {
 }
 
 /// The time from each leader kill to the first acknowledgement of a write that was sent after the leader had exited.
-fn failover_durations(leader_kills: &[LeaderKill], history: &History) -> Vec<Duration> {
+fn failover_durations(leader_kills: &[LeaderKill], history: &OperationHistory) -> Vec<Duration> {
     let acked = |write: &&Operation| write.is_write() && write.reply().is_some();
     let next = |kill: &LeaderKill| {
         let writes = history.operations().iter().filter(acked).filter(|write| write.invoked_ns >= kill.after);
@@ -232,12 +232,12 @@ fn failover_durations(leader_kills: &[LeaderKill], history: &History) -> Vec<Dur
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{Call, Content, KeyId, Kind as Found, Reply};
+    use raftmap::check::{Call, KeyId, Reply, ValueFingerprint, ViolationKind as Found};
 
     use super::*;
 
-    fn lost(count: u64) -> Verdict {
-        let mut verdict = Verdict { operations: 10, ..Verdict::default() };
+    fn lost(count: u64) -> LinearizabilityVerdict {
+        let mut verdict = LinearizabilityVerdict { operations: 10, ..LinearizabilityVerdict::default() };
         (0..count).for_each(|number| verdict.order.note(Found::Lost, || number.to_string()));
         verdict
     }
@@ -264,14 +264,14 @@ mod tests {
             [(9, "holds 9 operations, 10 were done"), (10, ""), (11, "holds 11 operations")]
         {
             let mut stats = TortureStats { acknowledged_writes: 7, audited: 3, ..TortureStats::default() };
-            stats.record_ledger_verdict(&Verdict { operations: held, ..lost(0) });
+            stats.record_ledger_verdict(&LinearizabilityVerdict { operations: held, ..lost(0) });
             assert_eq!(stats.problems.len(), usize::from(held != 10), "{held}");
             assert!(stats.problems.iter().all(|problem| problem.contains(message)), "{:?}", stats.problems);
         }
     }
 
     fn put(invoked_ns: u64, outcome: Outcome) -> Operation {
-        let call = Call::Put(Content::of(b"x"));
+        let call = Call::Put(ValueFingerprint::of(b"x"));
         Operation { client: 0, number: 1, key: KeyId(0), call, invoked_ns, outcome }
     }
 
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn failover_time_is_measured_from_the_kill_to_the_next_acknowledged_write() {
-        let mut history = History::default();
+        let mut history = OperationHistory::default();
         history.key(b"k");
         for write in [
             put(90, acked(101, 1)),  // may have been the killed leader's last response

@@ -5,7 +5,7 @@
 //! [`StorageLayers`].
 //!
 //! The layers are no replicated state: members with different layers have the same pairs, outcomes and digest. A read of a table
-//! may fail, and **an error is never an absence**. With [`Access::Cached`], which a map has unless it was made
+//! may fail, and **an error is never an absence**. With [`BlockAccess::Cached`], which a map has unless it was made
 //! [`blocking_clone`](StateMachine::blocking_clone), no read touches a file.
 
 mod lookup;
@@ -14,7 +14,9 @@ mod scan;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_storage::table::{Access, Part, RECORD_OVERHEAD, Record, Table, TableError, TableName};
+use raftmap_storage::table::{
+    BlockAccess, RECORD_OVERHEAD_BYTES, Table, TableError, TableName, TablePart, TableRecord,
+};
 
 pub(super) use self::lookup::FoundPair;
 pub(super) use self::scan::MergedScan;
@@ -35,7 +37,7 @@ pub(super) struct StorageLayers {
     /// How many of its keys were found in a table. A restart repeats those lookups.
     lookups: u64,
     older: Arc<ImmutableLayers>,
-    access: Access,
+    access: BlockAccess,
     /// The entry that is being applied, or was applied last.
     pub(super) index: u64,
 }
@@ -61,7 +63,7 @@ pub struct FrozenTree {
 
 impl ImmutableLayers {
     fn new(frozen: Option<FrozenTree>, tables: Vec<Table>) -> Arc<Self> {
-        let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(Part::Pairs)?.1[..]));
+        let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(TablePart::Pairs)?.1[..]));
         let of_frozen = frozen.iter().filter_map(|frozen| Some(frozen.pairs.descending(None).next()?.1.key));
         let last_key = Bytes::copy_from_slice(of_tables.chain(of_frozen).max().unwrap_or_default());
         Arc::new(Self { frozen, tables, last_key })
@@ -80,7 +82,7 @@ impl StorageLayers {
             tree_bytes: 0,
             lookups: 0,
             older,
-            access: Access::Cached,
+            access: BlockAccess::Cached,
             index,
         }
     }
@@ -103,10 +105,10 @@ impl FrozenTree {
     }
 
     /// The records of its table, each part in key order.
-    pub fn records(&self) -> impl Iterator<Item = Record<'_>> {
-        [(Part::Pairs, &self.pairs), (Part::Tombstones, &self.tombstones)].into_iter().flat_map(
+    pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
+        [(TablePart::Pairs, &self.pairs), (TablePart::Tombstones, &self.tombstones)].into_iter().flat_map(
             |(part, tree)| {
-                tree.ascending(&[]).map(move |(_, it)| Record {
+                tree.ascending(&[]).map(move |(_, it)| TableRecord {
                     part,
                     key: it.key,
                     value: it.value,
@@ -120,7 +122,8 @@ impl FrozenTree {
 impl PairStore {
     /// These pairs, for a thread that may wait for the disk.
     pub(super) fn blocking_clone(&self) -> Self {
-        let layers = self.layers.clone().map(|layers| StorageLayers { access: Access::Blocking, ..layers });
+        let layers =
+            self.layers.clone().map(|layers| StorageLayers { access: BlockAccess::Blocking, ..layers });
         Self { tree: self.tree.clone(), layers, ttls: self.ttls.clone(), ..*self }
     }
 }
@@ -154,7 +157,7 @@ impl StateMachine {
 
     /// The [`Table::record_bytes`] of one table that holds the whole map.
     pub fn live_record_bytes(&self) -> u64 {
-        self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD
+        self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD_BYTES
     }
 
     /// A clone whose reads wait for the disk, where others end with [`TableError::NotCached`].

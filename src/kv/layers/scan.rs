@@ -5,7 +5,9 @@
 //! table, so that the next scan of a queue's head can jump.
 
 use bytes::Bytes;
-use raftmap_storage::table::{Access, Cursor, Direction, Part, Record, RemovedRange, Table, TableError};
+use raftmap_storage::table::{
+    BlockAccess, Direction, RemovedKeyRange, Table, TableCursor, TableError, TablePart, TableRecord,
+};
 
 use super::{ReadResult, StorageLayers};
 use crate::kv::query::scan::Pair;
@@ -42,7 +44,7 @@ struct LayerCursor<'a> {
 
 enum LayerPairs<'a> {
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
-    Table(Cursor, Option<RunOfRemovedPairs>),
+    Table(TableCursor, Option<RunOfRemovedPairs>),
 }
 
 /// Consecutive pairs of a table that are all removed.
@@ -56,7 +58,7 @@ struct RunOfRemovedPairs {
 
 enum LayerTombstones<'a> {
     Tree(&'a PairTree),
-    Table(Box<Cursor>),
+    Table(Box<TableCursor>),
 }
 
 impl<'a> MergedScan<'a> {
@@ -79,7 +81,7 @@ impl<'a> MergedScan<'a> {
                 .extend(tombstones.page_for(start).map(|_| (age, LayerTombstones::Tree(tombstones))));
         }
         for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
-            if let Some(mut cursor) = scan.cursor_if_overlapping(table, Part::Pairs) {
+            if let Some(mut cursor) = scan.cursor_if_overlapping(table, TablePart::Pairs) {
                 match (direction, end) {
                     (Direction::Ascending, _) => cursor.seek(start)?,
                     (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
@@ -87,7 +89,7 @@ impl<'a> MergedScan<'a> {
                 }
                 scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairs::Table(cursor, None) }));
             }
-            let tombstones = scan.cursor_if_overlapping(table, Part::Tombstones);
+            let tombstones = scan.cursor_if_overlapping(table, TablePart::Tombstones);
             scan.tombstones.extend(tombstones.map(|cursor| (age, LayerTombstones::Table(cursor.into()))));
         }
         scan.sources.retain(|source| source.key().is_some());
@@ -96,10 +98,10 @@ impl<'a> MergedScan<'a> {
     }
 
     /// A cursor, if the part may have keys in the range.
-    fn cursor_if_overlapping(&self, table: &Table, part: Part) -> Option<Cursor> {
+    fn cursor_if_overlapping(&self, table: &Table, part: TablePart) -> Option<TableCursor> {
         let (first, last) = table.key_range(part)?;
         let overlaps = **last >= *self.start && self.end.is_none_or(|end| **first < *end);
-        overlaps.then(|| Cursor::new(table.clone(), part, self.direction, self.layers.access))
+        overlaps.then(|| TableCursor::new(table.clone(), part, self.direction, self.layers.access))
     }
 
     /// The current key and its version; `None` at the end.
@@ -126,7 +128,7 @@ impl<'a> MergedScan<'a> {
             }),
             // Where most records are skipped, each pair would keep a block of its own in memory.
             Some(LayerPairs::Table(cursor, _)) if self.skipped > 0 => {
-                let Record { key, value, version, .. } = cursor.record()?;
+                let TableRecord { key, value, version, .. } = cursor.record()?;
                 Some(Pair { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), version })
             }
             Some(LayerPairs::Table(cursor, _)) => {
@@ -162,7 +164,8 @@ impl<'a> MergedScan<'a> {
                 break;
             };
             self.removed = self.removed.saturating_add(1);
-            if self.layers.access == Access::Cached && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX {
+            if self.layers.access == BlockAccess::Cached && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX
+            {
                 return Err(TableError::NotCached);
             }
             // The entry at the current index may be a trial, or applied in part.
@@ -210,15 +213,20 @@ impl<'a> MergedScan<'a> {
 
 impl RunOfRemovedPairs {
     /// Moves `cursor` beyond its removed pair, or beyond a noted range around it. `now` is the index of the state that is read.
-    fn skip_removed_pair(&mut self, cursor: &mut Cursor, direction: Direction, now: u64) -> ReadResult<()> {
+    fn skip_removed_pair(
+        &mut self,
+        cursor: &mut TableCursor,
+        direction: Direction,
+        now: u64,
+    ) -> ReadResult<()> {
         let (table, key) = (cursor.table(), cursor.key().unwrap_or_default());
         let noted = self
             .passed
             .is_multiple_of(REMOVED_PAIRS_PER_RUN_RECORD / 2)
-            .then(|| table.removed_around(key, now))
+            .then(|| table.removed_range_containing(key, now))
             .flatten();
         self.passed = self.passed.wrapping_add(1);
-        if let Some(RemovedRange { first, last, index }) = noted {
+        if let Some(RemovedKeyRange { first, last, index }) = noted {
             sometimes!("a scan jumped over removed pairs");
             let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
             if direction.order(&near, &self.from).is_lt() {
@@ -230,13 +238,13 @@ impl RunOfRemovedPairs {
         if self.passed.is_multiple_of(REMOVED_PAIRS_PER_RUN_RECORD) {
             let (from, to) = (self.from.clone(), Bytes::copy_from_slice(key));
             let (first, last) = if direction == Direction::Ascending { (from, to) } else { (to, from) };
-            table.note_removed(RemovedRange { first, last, index: self.index });
+            table.record_removed_range(RemovedKeyRange { first, last, index: self.index });
         }
         cursor.step()
     }
 }
 
-fn seek_past(cursor: &mut Cursor, key: &[u8]) -> ReadResult<()> {
+fn seek_past(cursor: &mut TableCursor, key: &[u8]) -> ReadResult<()> {
     cursor.seek(key)?;
     if cursor.key() == Some(key) { cursor.step() } else { Ok(()) }
 }

@@ -50,7 +50,10 @@ pub enum ReadSnapshotRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadSnapshotQuery {
     /// The values of some keys.
-    Keys(#[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")] Vec<SelectedKey>),
+    Keys(
+        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        Vec<SelectedKey>,
+    ),
     /// A page in ascending key order.
     Page(Scan),
     /// A page in descending key order, of the keys below the scan's `after`.
@@ -70,7 +73,7 @@ pub enum ReadSnapshotResponse {
     Gone,
     /// The values of the keys, in request order.
     Values(
-        #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
         Vec<Option<Versioned>>,
     ),
     /// The values have more bytes than one response holds.

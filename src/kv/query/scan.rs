@@ -85,7 +85,7 @@ pub struct Pair {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     /// At most [`SCAN_PAGE_PAIRS_MAX`] and about [`SCAN_PAGE_BYTES_MAX`].
-    #[serde(deserialize_with = "codec::at_most::<{ SCAN_PAGE_PAIRS_MAX as usize }, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<{ SCAN_PAGE_PAIRS_MAX as usize }, _, _>")]
     pub pairs: Vec<Pair>,
     /// Whether the range has more keys after this page.
     pub more: bool,

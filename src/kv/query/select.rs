@@ -20,7 +20,7 @@ pub const SELECT_RESPONSE_BYTES_MAX: usize = 2 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConditionalSelect {
     /// The conditions that must hold.
-    #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
     pub conditions: Vec<Condition>,
     /// The data to read.
     pub wanted: SelectTarget,
@@ -30,11 +30,17 @@ pub struct ConditionalSelect {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelectTarget {
     /// The values of some keys.
-    Keys(#[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")] Vec<SelectedKey>),
+    Keys(
+        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        Vec<SelectedKey>,
+    ),
     /// A page of pairs.
     Page(Scan),
     /// The values of some keys, with their remaining TTLs.
-    Ttls(#[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")] Vec<SelectedKey>),
+    Ttls(
+        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        Vec<SelectedKey>,
+    ),
 }
 
 impl SelectTarget {
@@ -66,7 +72,7 @@ pub struct SelectedKey(#[serde(with = "octets")] pub Bytes);
 pub enum SelectResult {
     /// The values of the keys, in request order.
     Values(
-        #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
         Vec<Option<Versioned>>,
     ),
     /// The pairs.
@@ -77,7 +83,8 @@ pub enum SelectResult {
     TooLong,
     /// As `Values`, with their remaining TTLs.
     Ttls(
-        #[serde(deserialize_with = "codec::at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")] Vec<Option<WithTtl>>,
+        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        Vec<Option<WithTtl>>,
     ),
 }
 

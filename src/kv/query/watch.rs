@@ -48,7 +48,7 @@ pub struct WatchResponse {
     /// The index at which `changes` end.
     pub index: u64,
     /// The changes to the mirrored keys, in log order, in whole entries.
-    #[serde(deserialize_with = "codec::at_most::<CHANGES_PER_WATCH_RESPONSE_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<CHANGES_PER_WATCH_RESPONSE_MAX, _, _>")]
     pub changes: Vec<KeyChange>,
     /// The pairs after the mirror's last key, as of `index`.
     pub page: Option<Page>,

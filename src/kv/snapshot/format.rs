@@ -23,7 +23,7 @@
 //! digests and transfers always have the first form, wherever the pairs are.
 
 use bytes::BufMut;
-use raftmap_storage::table::are_needed_by;
+use raftmap_storage::table::snapshot_needs_tables;
 use raftmap_storage::types::{Index, Position};
 use smallvec::SmallVec;
 
@@ -40,8 +40,8 @@ pub(in crate::kv) const NEWEST_SNAPSHOT_FORMAT_VERSION: u8 = 2;
 /// Added to the version of a content without pairs, which no earlier release can then take for an empty map.
 pub(in crate::kv) const SNAPSHOT_HAS_TABLES_FLAG: u8 = 128;
 const _: () = assert!(
-    are_needed_by(&[SNAPSHOT_HAS_TABLES_FLAG + FIRST_SNAPSHOT_FORMAT_VERSION])
-        && are_needed_by(&[SNAPSHOT_HAS_TABLES_FLAG + NEWEST_SNAPSHOT_FORMAT_VERSION]),
+    snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG + FIRST_SNAPSHOT_FORMAT_VERSION])
+        && snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG + NEWEST_SNAPSHOT_FORMAT_VERSION]),
     "storage verifies the tables of these versions"
 );
 /// Bytes before a record's body.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap_storage::table::{Part, Record, Table};
+use raftmap_storage::table::{Table, TablePart, TableRecord};
 use raftmap_storage::types::Position;
 use thiserror::Error;
 
@@ -181,7 +181,7 @@ impl SnapshotDecoder {
 
     /// Whether a content that begins with these bytes leaves its pairs to tables.
     pub fn needs_tables(start: &[u8]) -> bool {
-        raftmap_storage::table::are_needed_by(start)
+        raftmap_storage::table::snapshot_needs_tables(start)
     }
 
     /// Consumes the next chunk, of any length.
@@ -199,7 +199,7 @@ impl SnapshotDecoder {
     pub fn feed_and_pass_pairs(
         &mut self,
         bytes: &[u8],
-        mut pass: impl FnMut(Record<'_>),
+        mut pass: impl FnMut(TableRecord<'_>),
     ) -> Result<(), SnapshotDecodeError> {
         if self.failed.is_none() {
             self.failed = self.consume(bytes, &mut pass).err();
@@ -279,7 +279,7 @@ impl SnapshotDecoder {
     fn consume(
         &mut self,
         mut bytes: &[u8],
-        pass: &mut impl FnMut(Record<'_>),
+        pass: &mut impl FnMut(TableRecord<'_>),
     ) -> Result<(), SnapshotDecodeError> {
         while !bytes.is_empty() {
             let wanted = self.next.length().saturating_sub(self.pending.len());
@@ -308,7 +308,7 @@ impl SnapshotDecoder {
     fn process_item(
         &mut self,
         bytes: &[u8],
-        pass: &mut impl FnMut(Record<'_>),
+        pass: &mut impl FnMut(TableRecord<'_>),
     ) -> Result<(), SnapshotDecodeError> {
         match self.next {
             ExpectedSnapshotItem::Version => self.read_version(bytes),
@@ -408,7 +408,7 @@ impl SnapshotDecoder {
     fn read_pair(
         &mut self,
         bytes: &[u8],
-        pass: &mut impl FnMut(Record<'_>),
+        pass: &mut impl FnMut(TableRecord<'_>),
     ) -> Result<(), SnapshotDecodeError> {
         let pair = decode_pair(SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("pair shorter than its key"))?;
@@ -419,7 +419,12 @@ impl SnapshotDecoder {
         self.require((1..=self.head.applied.index.0).contains(&pair.version), "version out of range")?;
         if self.is_for_tables {
             self.pairs.count_without_storing(pair);
-            pass(Record { part: Part::Pairs, key: pair.key, value: pair.value, version: pair.version });
+            pass(TableRecord {
+                part: TablePart::Pairs,
+                key: pair.key,
+                value: pair.value,
+                version: pair.version,
+            });
         } else {
             self.pairs.push(pair);
         }

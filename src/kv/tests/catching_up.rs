@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::model::{Cut, ModelFs, Random};
+use raftmap_storage::model::{ModelFs, PowerCutEffect, Random};
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::table::{BlockCache, Changes, Part, Record, Table, TableDir, TableName, Tombstones};
+use raftmap_storage::table::{
+    BlockCache, MergedTableView, Table, TableDir, TableName, TablePart, TableRecord, TombstonePolicy,
+};
 use raftmap_storage::types::DiskId;
 
 use super::layers::for_each_seed;
@@ -36,13 +38,13 @@ struct Snapshot {
 /// Another member's changes, on their way.
 struct Transfer {
     name: TableName,
-    records: Vec<(Part, Vec<u8>, Vec<u8>, u64)>,
+    records: Vec<(TablePart, Vec<u8>, Vec<u8>, u64)>,
     snapshot: Snapshot,
 }
 
 enum Merge {
     /// The inputs, and the recorded index at that time.
-    Queued(Vec<Table>, u64, Tombstones),
+    Queued(Vec<Table>, u64, TombstonePolicy),
     Written(Table),
 }
 
@@ -168,10 +170,10 @@ impl Member {
             None => {
                 let inputs = tables[random.below(tables.len() as u64) as usize..].to_vec();
                 let tombstones = [
-                    Tombstones::DropAll,
-                    Tombstones::KeepAll,
-                    Tombstones::KeepRecent,
-                    Tombstones::KeepRecent,
+                    TombstonePolicy::DropAll,
+                    TombstonePolicy::KeepAll,
+                    TombstonePolicy::KeepRecent,
+                    TombstonePolicy::KeepRecent,
                 ][random.below(4) as usize];
                 Some(Merge::Queued(inputs, self.recorded.index, tombstones))
             }
@@ -188,8 +190,8 @@ impl Member {
 
     /// What a member whose tables reach `index` lacks of this one's newest snapshot.
     fn changes_since(&self, index: u64) -> Option<Transfer> {
-        let (changes, mut records) = (Changes::since(self.map.tables(), index)?, Vec::new());
-        let keep = |record: Record<'_>| {
+        let (changes, mut records) = (MergedTableView::since(self.map.tables(), index)?, Vec::new());
+        let keep = |record: TableRecord<'_>| {
             records.push((record.part, record.key.into(), record.value.into(), record.version));
             Ok(())
         };
@@ -203,7 +205,7 @@ impl Member {
             writer => writer.unwrap(),
         };
         for (part, key, value, version) in records {
-            writer.add(Record { part, key: &key, value: &value, version }).unwrap();
+            writer.add(TableRecord { part, key: &key, value: &value, version }).unwrap();
         }
         writer.publish().unwrap();
         self.arrived = Some(snapshot);
@@ -211,7 +213,7 @@ impl Member {
 
     fn install(&mut self, tally: &mut StepCounts) {
         let Some(snapshot) = self.arrived.take().filter(|it| it.index > self.applied()) else { return };
-        self.map = snapshot.restore_on_tables(self.dir.open_cover(snapshot.index).unwrap());
+        self.map = snapshot.restore_on_tables(self.dir.open_snapshot_tables(snapshot.index).unwrap());
         tally.installs_of_changes += u32::from(self.map.tables().len() > 1);
         self.latest = snapshot;
     }
@@ -222,7 +224,7 @@ impl Member {
         if random.one_in(2) {
             table_dir(&disk).unlink_obsolete(self.recorded.index, true).unwrap();
         }
-        *self = Self::start(disk.cut(Cut::Some(random.next_u64())), self.recorded.clone());
+        *self = Self::start(disk.cut(PowerCutEffect::Some(random.next_u64())), self.recorded.clone());
     }
 
     fn assert_equals_plain_map(&self, history: &CommittedLog, random: &mut Random) {

@@ -5,7 +5,7 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::random::SplitMix64;
-use raftmap_storage::table::{BlockCache, TableDir, TableError, Tombstones};
+use raftmap_storage::table::{BlockCache, TableDir, TableError, TombstonePolicy};
 use raftmap_storage::types::DiskId;
 
 use super::model::{Rng, random_request};
@@ -40,7 +40,7 @@ impl LayeredMap {
         assert!(self.map.replace_frozen(&writer.publish().unwrap()).is_some());
     }
 
-    fn merge(&mut self, from: usize, tombstones: Tombstones) {
+    fn merge(&mut self, from: usize, tombstones: TombstonePolicy) {
         let inputs = self.map.tables()[from..].to_vec();
         let merged = self.dir.merge(&inputs, u64::MAX, tombstones, || false).unwrap().unwrap();
         assert_eq!(self.map.replace_tables(&merged).map(|replaced| replaced.len()), Some(inputs.len()));
@@ -64,7 +64,8 @@ impl LayeredMap {
             0..4 => self.freeze(),
             4..8 => self.flush(),
             8 | 9 if !self.map.tables().is_empty() => {
-                let tombstones = [Tombstones::KeepRecent, Tombstones::DropAll][rng.below(2) as usize];
+                let tombstones =
+                    [TombstonePolicy::KeepRecent, TombstonePolicy::DropAll][rng.below(2) as usize];
                 self.merge(rng.below(self.map.tables().len() as u64) as usize, tombstones);
             }
             10 if rng.below(4) == 0 => {

@@ -142,7 +142,7 @@ impl<F: Fs> MembershipEffects for LiveHost<F> {
     }
 
     fn reconnect_peers(&mut self) {
-        self.network().inspect(|peers| peers.meet_again());
+        self.network().inspect(|peers| peers.reconnect_all_peers());
     }
 
     fn send_to_leader(&mut self, request: RequestToLeader) {

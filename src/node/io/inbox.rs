@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 use crate::node::replica::ReplicaInput;
-use crate::raft::{Body, Message};
+use crate::raft::{Message, MessageBody};
 
 /// Maximum preallocated capacity of an empty inbox, in inputs.
 const INBOX_PREALLOCATED_INPUTS_MAX: usize = 256;
@@ -49,18 +49,18 @@ impl InboxLane {
     /// The lane for a member's message of size `bytes`.
     pub fn for_message(message: &Message, bytes: usize) -> Self {
         match message.body {
-            Body::Append(_) => Self::Peer(bytes),
-            Body::PreVote { .. }
-            | Body::PreVoteReply { .. }
-            | Body::Vote { .. }
-            | Body::VoteReply { .. }
-            | Body::AppendReply(_)
-            | Body::Heartbeat { .. }
-            | Body::HeartbeatReply { .. }
-            | Body::InstallSnapshot { .. }
-            | Body::TimeoutNow
-            | Body::Call { .. }
-            | Body::Greeting(_) => Self::Urgent(bytes),
+            MessageBody::Append(_) => Self::Peer(bytes),
+            MessageBody::PreVote { .. }
+            | MessageBody::PreVoteReply { .. }
+            | MessageBody::Vote { .. }
+            | MessageBody::VoteReply { .. }
+            | MessageBody::AppendReply(_)
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::InstallSnapshot { .. }
+            | MessageBody::TimeoutNow
+            | MessageBody::Call { .. }
+            | MessageBody::Greeting(_) => Self::Urgent(bytes),
         }
     }
 }

@@ -232,7 +232,7 @@ fn is_no_space(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use raftmap_storage::Wal;
-    use raftmap_storage::model::{ModelFs, Op};
+    use raftmap_storage::model::{FsOperation, ModelFs};
     use raftmap_storage::types::{ClusterId, NodeId, Position};
 
     use super::*;
@@ -276,9 +276,9 @@ mod tests {
         let fs = ModelFs::new(1);
         let (files, _wal) = open(&fs);
         for (name, file) in sample_files() {
-            let before = fs.count(Op::SyncDir);
+            let before = fs.count(FsOperation::SyncDir);
             assert_eq!(files.store(&file), Ok(()));
-            assert_eq!(fs.count(Op::SyncDir) > before, [CLUSTER, FENCED].contains(&name), "{name}");
+            assert_eq!(fs.count(FsOperation::SyncDir) > before, [CLUSTER, FENCED].contains(&name), "{name}");
         }
         assert_eq!(
             (files.read_cluster_record().unwrap(), read_cluster_id(&fs, Path::new(DIR))),
@@ -297,9 +297,12 @@ mod tests {
         let (files, _wal) = open(&fs);
         files.store(&StateFile::Commit { mark: mark(1), sync: false }).unwrap();
         for (index, sync) in [(2, false), (3, true)] {
-            let (renames, syncs) = (fs.count(Op::Persist), fs.count(Op::SyncData));
+            let (renames, syncs) = (fs.count(FsOperation::Persist), fs.count(FsOperation::SyncData));
             files.store(&StateFile::Commit { mark: mark(index), sync }).unwrap();
-            assert_eq!((fs.count(Op::Persist), fs.count(Op::SyncData) > syncs), (renames, sync));
+            assert_eq!(
+                (fs.count(FsOperation::Persist), fs.count(FsOperation::SyncData) > syncs),
+                (renames, sync)
+            );
             assert_eq!(files.read_commit_mark().unwrap(), Some(mark(index)));
         }
     }

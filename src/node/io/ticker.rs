@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::config::TICK;
+use crate::config::RAFT_TICK;
 use crate::node::replica::{IDLE_SLEEP_TICKS_MAX, Replica, ReplicaHost, ReplicaInput};
 
 /// Maximum of late ticks that are made up for, so that a busy leader still sends heartbeats. Less than the shortest election
@@ -20,12 +20,12 @@ pub struct Ticker {
 impl Ticker {
     /// For a replica that starts `now`.
     pub fn new(now: Duration) -> Self {
-        Self { next_tick_at: now + TICK, deferred_ticks: 0 }
+        Self { next_tick_at: now + RAFT_TICK, deferred_ticks: 0 }
     }
 
     /// When the task must wake up for the next tick.
     pub fn wake_at(&self) -> Duration {
-        self.next_tick_at + TICK * self.deferred_ticks
+        self.next_tick_at + RAFT_TICK * self.deferred_ticks
     }
 
     /// For an idle replica: defers the ticks that would do nothing, and returns [`wake_at`](Self::wake_at).
@@ -43,12 +43,12 @@ impl Ticker {
         host: &mut impl ReplicaHost,
     ) -> u32 {
         let passed =
-            now.checked_sub(self.next_tick_at).map_or(0, |late| late.as_nanos() / TICK.as_nanos() + 1);
+            now.checked_sub(self.next_tick_at).map_or(0, |late| late.as_nanos() / RAFT_TICK.as_nanos() + 1);
         let deferred = self.deferred_ticks.min(u32::try_from(passed).unwrap_or(u32::MAX));
         // A replica that slept for longer had no timer that counts ticks.
         let put_off = deferred.min(IDLE_SLEEP_TICKS_MAX);
         (0..put_off).for_each(|_| replica.step(now, ReplicaInput::Tick, host));
-        self.next_tick_at += TICK * deferred;
+        self.next_tick_at += RAFT_TICK * deferred;
         // Inputs go before any tick that acts, so that after a pause the leader is heard before the election timeout fires.
         inputs.into_iter().for_each(|input| replica.step(now, input, host));
         let (ticks, next_tick_at) = ticks_due(self.next_tick_at, now);
@@ -62,10 +62,10 @@ impl Ticker {
 /// pause of the process are skipped: time in which no message could be received must not count towards a timeout.
 pub fn ticks_due(next: Duration, now: Duration) -> (u32, Duration) {
     let Some(late) = now.checked_sub(next) else { return (0, next) };
-    let ticks = late.as_nanos() / TICK.as_nanos() + 1;
+    let ticks = late.as_nanos() / RAFT_TICK.as_nanos() + 1;
     match u32::try_from(ticks) {
-        Ok(ticks) if ticks <= CATCH_UP_TICKS_MAX => (ticks, next + TICK * ticks),
-        _ => (CATCH_UP_TICKS_MAX, now + TICK),
+        Ok(ticks) if ticks <= CATCH_UP_TICKS_MAX => (ticks, next + RAFT_TICK * ticks),
+        _ => (CATCH_UP_TICKS_MAX, now + RAFT_TICK),
     }
 }
 
@@ -75,9 +75,9 @@ mod tests {
 
     #[test]
     fn a_few_late_ticks_are_caught_up_and_those_of_a_long_pause_are_skipped() {
-        assert_eq!(ticks_due(TICK, TICK / 2), (0, TICK));
-        assert_eq!(ticks_due(TICK, TICK), (1, TICK * 2));
-        assert_eq!(ticks_due(TICK, TICK * 3 + TICK / 2), (3, TICK * 4));
-        assert_eq!(ticks_due(TICK, TICK * 100), (CATCH_UP_TICKS_MAX, TICK * 101));
+        assert_eq!(ticks_due(RAFT_TICK, RAFT_TICK / 2), (0, RAFT_TICK));
+        assert_eq!(ticks_due(RAFT_TICK, RAFT_TICK), (1, RAFT_TICK * 2));
+        assert_eq!(ticks_due(RAFT_TICK, RAFT_TICK * 3 + RAFT_TICK / 2), (3, RAFT_TICK * 4));
+        assert_eq!(ticks_due(RAFT_TICK, RAFT_TICK * 100), (CATCH_UP_TICKS_MAX, RAFT_TICK * 101));
     }
 }

@@ -182,7 +182,7 @@ impl<F: Fs> LogWriter<F> {
     fn report_chore_progress(&mut self, now: Duration) -> Option<ReplicaInput> {
         self.poll_at.filter(|at| *at <= now && !self.wal.no_space())?;
         self.poll_at = Some(now + LOG_WRITER_POLL_INTERVAL);
-        self.wal.chore_got_on().then(|| self.sync_report(Synced::default(), LOG_WRITER_POLL_INTERVAL))
+        self.wal.has_chore_progressed().then(|| self.sync_report(Synced::default(), LOG_WRITER_POLL_INTERVAL))
     }
 
     fn next_step(&mut self, now: Duration) -> LogWriterAction {

@@ -21,11 +21,11 @@ use raftmap_storage::types::NodeId;
 use super::Membership;
 use super::admission::PeerAdmission;
 use super::peers::PeerHandshake;
-use crate::config::ticks;
+use crate::config::duration_to_ticks;
 use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::Raft;
-use crate::raft::entry::Bootstrap;
+use crate::raft::entry::BootstrapEntry;
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskIdPrefix;
 
@@ -50,9 +50,9 @@ pub(super) enum BootstrapDecision {
 }
 
 /// The tick from which a majority of the initial members is enough.
-pub(super) fn majority_deadline_tick(bootstrap: &Bootstrap, wait_unit_ticks: u32) -> u64 {
+pub(super) fn majority_deadline_tick(bootstrap: &BootstrapEntry, wait_unit_ticks: u32) -> u64 {
     match bootstrap.voters.len() {
-        1 => ticks(SOLE_MEMBER_BOOTSTRAP_WAIT).into(),
+        1 => duration_to_ticks(SOLE_MEMBER_BOOTSTRAP_WAIT).into(),
         _ => u64::from(wait_unit_ticks) * u64::from(BOOTSTRAP_WAIT_ELECTION_TIMEOUTS),
     }
 }
@@ -60,7 +60,7 @@ pub(super) fn majority_deadline_tick(bootstrap: &Bootstrap, wait_unit_ticks: u32
 /// Implements the table in the module documentation.
 pub(super) fn decide_bootstrap(
     admission: &PeerAdmission,
-    bootstrap: &Bootstrap,
+    bootstrap: &BootstrapEntry,
     is_late: bool,
 ) -> BootstrapDecision {
     let own = admission.incarnation();
@@ -111,7 +111,7 @@ fn protocol_1_peers(admission: &PeerAdmission) -> Vec<NodeId> {
 impl Membership {
     /// Bootstraps an empty log, or records that this node never will, once that is decided.
     pub(super) fn bootstrap_or_join(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
-        if raft.has_begun() {
+        if raft.is_bootstrapped() {
             self.bootstrap_deadline_tick = None;
             return;
         }
@@ -162,7 +162,7 @@ impl Membership {
     ) {
         self.bootstrap_deadline_tick = None;
         self.bootstrapped_alone = voters.len() == 1;
-        if let Err(error) = raft.bootstrap(&Bootstrap { voters, ..self.bootstrap.clone() }) {
+        if let Err(error) = raft.bootstrap(&BootstrapEntry { voters, ..self.bootstrap.clone() }) {
             self.fault = Some(StopReason::Storage(chain(&error)));
         }
         // Peers do not remember an empty directory. Without new handshakes this node could be wiped and bootstrap again.
@@ -174,7 +174,7 @@ impl Membership {
     pub(super) fn bootstrap_state(&self, raft: &Raft) -> BootstrapState {
         if self.pending_init().is_some() {
             BootstrapState::Initializing
-        } else if raft.has_begun() {
+        } else if raft.is_bootstrapped() {
             BootstrapState::HasLog
         } else if self.has_heard_of_cluster() {
             BootstrapState::AwaitsLeader

@@ -11,7 +11,7 @@ use super::Membership;
 use super::files::StateFile;
 use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
-use crate::raft::{Body, EvictedEntries, Incarnation, Lookup, Message, Raft, RoleKind};
+use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, MessageBody, Raft, RoleKind};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::PeerNote;
 
@@ -112,12 +112,12 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) -> Option<Message> {
         let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
-        let leads = matches!(message.body, Body::Append(_) | Body::Heartbeat { .. })
+        let leads = matches!(message.body, MessageBody::Append(_) | MessageBody::Heartbeat { .. })
             && message.term >= mark.position.term;
         if !leads || !self.request_commit_mark_confirmation(from.id, host) {
             return Some(message);
         }
-        if matches!(message.body, Body::Append(_)) {
+        if matches!(message.body, MessageBody::Append(_)) {
             self.commit_marks.held_append = Some((from, message));
         }
         None
@@ -133,10 +133,10 @@ impl Membership {
         let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.mark_to_compare?)));
         for (peer, mark) in asked.collect::<Vec<_>>() {
             let is_absent = match raft.look_up(mark.position, evicted) {
-                Ok(Lookup::Reading) => continue,
-                Ok(Lookup::Entry(checksum)) => checksum != mark.checksum,
-                Ok(Lookup::Absent) => true,
-                Ok(Lookup::Compacted) => false,
+                Ok(EntryLookup::Reading) => continue,
+                Ok(EntryLookup::Entry(checksum)) => checksum != mark.checksum,
+                Ok(EntryLookup::Absent) => true,
+                Ok(EntryLookup::Compacted) => false,
                 Err(error) => return self.fault = Some(StopReason::Storage(chain(&error))),
             };
             let state = raft.soft_state();

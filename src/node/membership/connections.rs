@@ -109,8 +109,8 @@ impl Membership {
         if !self.admit_connection(&contact, host) {
             return;
         }
-        raft.met(contact.incarnation(), max_protocol, contact.socket);
-        raft.set_no_lead(id, hello.has_no_lead());
+        raft.on_peer_connected(contact.incarnation(), max_protocol, contact.socket);
+        raft.set_no_lead(id, hello.declines_leadership());
         if contact.extension().is_some() {
             // The handshake that the network sent may be from before this node's latest change.
             self.resend_handshake(&contact, host);

@@ -214,7 +214,7 @@ impl Membership {
             max_protocol: self.admission.local.hello.protocol_max,
             address: self.admission.local.process.address.clone(),
             wanted_role: self.join.wanted_role,
-            origin: raft.has_begun().then(|| raft.configuration().origin),
+            origin: raft.is_bootstrapped().then(|| raft.configuration().origin),
         }
     }
 
@@ -340,7 +340,7 @@ impl Membership {
             }
             Some(_) | None => false,
         };
-        raft.has_begun() && !raft.configuration().is_quorum(|voter| !is_stranger(voter.id))
+        raft.is_bootstrapped() && !raft.configuration().is_quorum(|voter| !is_stranger(voter.id))
     }
 
     fn stop_for_wrong_cluster(&mut self) {

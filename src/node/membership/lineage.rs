@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::files::{STATE_FILE_BYTES_MAX, append_hash, strip_magic_and_hash};
 use crate::codec;
 use crate::kv::{Limits, Proposal, Request};
-use crate::raft::entry::{self, Kind};
+use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// Magic and format version.
@@ -89,10 +89,10 @@ pub(super) fn recency_key(base: Position) -> (u64, u64) {
 
 /// Whether an entry is, or may be, a client's write. Sessions and the passing of log time are none.
 pub fn is_client_write(entry: &Entry, limits: &Limits) -> bool {
-    match entry::kind(&entry.payload) {
-        Ok(Kind::NoOp | Kind::Bootstrap | Kind::Configuration) => false,
-        Ok(Kind::Span) | Err(_) => true,
-        Ok(Kind::Command) => {
+    match entry::entry_kind(&entry.payload) {
+        Ok(EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration) => false,
+        Ok(EntryKind::Span) | Err(_) => true,
+        Ok(EntryKind::Command) => {
             let body = entry.payload.get(1..).unwrap_or_default();
             match Proposal::decode(body, limits).map(|proposal| proposal.request) {
                 Ok(Request::Open { .. } | Request::Close { .. } | Request::Tick) => false,

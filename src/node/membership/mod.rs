@@ -50,7 +50,7 @@ use self::siblings::SiblingClusters;
 use crate::kv::StateMachine;
 use crate::node::host::{HostMeasurements, MembershipEffects};
 use crate::node::stop::StopReason;
-use crate::raft::entry::Bootstrap;
+use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::raft::membership::request::WantedRole;
 use crate::raft::{Raft, Version};
@@ -74,7 +74,7 @@ pub struct MembershipSettings {
     /// The role that it asks for.
     pub wanted_role: WantedRole,
     /// The first log entry, if the node bootstraps from its command line.
-    pub bootstrap: Bootstrap,
+    pub bootstrap: BootstrapEntry,
     /// The unit of the wait for missing initial members. Outside tests, the longest election timeout.
     pub wait_unit_ticks: u32,
     /// A random cluster id, in case this node is the one to propose it.
@@ -140,7 +140,7 @@ pub struct Membership {
     /// The file lacks the latest change: the disk is full.
     record_needs_storing: bool,
     quarantine: Option<QuarantinedFiles>,
-    bootstrap: Bootstrap,
+    bootstrap: BootstrapEntry,
     /// While this node may bootstrap by its command line: the tick from which a majority is enough.
     bootstrap_deadline_tick: Option<u64>,
     bootstrapped_alone: bool,
@@ -184,7 +184,7 @@ impl Membership {
             bootstrapped_alone,
             lineage,
         } = found;
-        let (is_empty, joins) = (!raft.has_begun(), !local.join.is_empty());
+        let (is_empty, joins) = (!raft.is_bootstrapped(), !local.join.is_empty());
         let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
         let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
         let peers = PeerTable::new(legacy::initial_peer_starts(last_starts, has_id, raft));
@@ -356,7 +356,7 @@ impl Membership {
         let has_other_log = (before.cluster_id, before.has_log(), before.awaits_leader)
             != (view.cluster_id, view.has_log(), view.awaits_leader);
         // A member that has just started learns only now that it must not replicate to an older release.
-        let is_raised = view.committed.cluster_version.has_spans()
+        let is_raised = view.committed.cluster_version.has_multi_write_entries()
             && view.committed.cluster_version > before.committed.cluster_version;
         if !before.is_same_as(&view) {
             self.admission_mut().log = view;
@@ -397,7 +397,7 @@ impl Membership {
 
     fn log_view(&self, raft: &Raft) -> AdmissionLogSummary {
         let (newest, settled, has_begun) =
-            (raft.configuration(), raft.settled_configuration(), raft.has_begun());
+            (raft.configuration(), raft.settled_configuration(), raft.is_bootstrapped());
         let before = &self.admission.log;
         let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, settled);
         let recorded = self.cluster_record.as_ref().and_then(|record| record.id);

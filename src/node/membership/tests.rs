@@ -14,9 +14,9 @@ use super::*;
 use crate::kv::Limits;
 use crate::node::log::evicted::EvictedLogReader;
 use crate::raft::Version;
-use crate::raft::entry::no_op;
+use crate::raft::entry::no_op_payload;
 use crate::raft::membership::configuration::{Configuration, LOST_DISK, Member, Role};
-use crate::raft::{Body, Config, Greeting, Incarnation, Message, Restored, Start};
+use crate::raft::{Greeting, Incarnation, Message, MessageBody, PersistedRaftState, RaftConfig, Start};
 use crate::wire::handshake::{Handshake, NodeProcessInfo, PeerNote};
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
@@ -169,9 +169,9 @@ impl NodeSetup {
         self
     }
 
-    fn bootstrap(&self, voters: BTreeSet<NodeId>) -> Bootstrap {
+    fn bootstrap(&self, voters: BTreeSet<NodeId>) -> BootstrapEntry {
         let limits = Limits::default().encode().unwrap().into();
-        Bootstrap { cluster: ClusterId([9; 16]), voters, limits }
+        BootstrapEntry { cluster: ClusterId([9; 16]), voters, limits }
     }
 
     /// The membership of this node over a core and a map of the caller's.
@@ -203,9 +203,9 @@ impl NodeSetup {
         Membership::new(settings, self.recovered.clone(), raft, map)
     }
 
-    fn restored_raft_state(&self) -> Restored {
+    fn restored_raft_state(&self) -> PersistedRaftState {
         if self.committed.members.is_empty() {
-            return Restored::default();
+            return PersistedRaftState::default();
         }
         let (membership, mut configurations, mut tail) =
             (self.committed.membership(), Vec::new(), Vec::new());
@@ -219,12 +219,12 @@ impl NodeSetup {
         configurations
             .extend(self.uncommitted.clone().map(|configuration| (index.next(), Arc::new(configuration))));
         let configuration = self.uncommitted.iter().map(|configuration| configuration.encode().unwrap());
-        for payload in configuration.chain((0..self.no_ops).map(|_| no_op())) {
+        for payload in configuration.chain((0..self.no_ops).map(|_| no_op_payload())) {
             index = index.next();
             tail.push(Entry::new(Position { index, term }, payload));
         }
         let meta = |entry: &Entry| EntryMeta { term, payload_len: entry.payload.len() as u32 };
-        Restored {
+        PersistedRaftState {
             hard_state: HardState { term, vote: None },
             snapshot,
             membership,
@@ -236,7 +236,7 @@ impl NodeSetup {
     }
 
     fn start(&self) -> TestNode {
-        let config = Config {
+        let config = RaftConfig {
             id: NodeId(self.id),
             disk: self.disk,
             start: Start::default(),
@@ -381,8 +381,10 @@ impl TestNode {
     fn receive_greeting(&mut self, peer: u64) {
         let greeting =
             Greeting { to: Start::default(), last: Position::ZERO, voters: Vec::new(), known: None };
-        self.raft
-            .step(incarnation(peer), Message { term: Term(1), body: Body::Greeting(Box::new(greeting)) });
+        self.raft.step(
+            incarnation(peer),
+            Message { term: Term(1), body: MessageBody::Greeting(Box::new(greeting)) },
+        );
     }
 
     fn follow_leader(&mut self, leader: u64) {
@@ -418,5 +420,5 @@ fn incarnation(id: u64) -> Incarnation {
 }
 
 fn heartbeat(term: Term) -> Message {
-    Message { term, body: Body::Heartbeat { commit: Index(0), round: 1 } }
+    Message { term, body: MessageBody::Heartbeat { commit: Index(0), round: 1 } }
 }

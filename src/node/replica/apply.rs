@@ -26,7 +26,7 @@ use crate::node::stop::{StopReason, chain};
 use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::{TableJob, storage_stop_reason};
 use crate::raft::RoleKind;
-use crate::raft::entry::{self, Kind};
+use crate::raft::entry::{self, EntryKind};
 use crate::wire::client::response_for_outcome;
 
 /// Responses leave after this many indexes, so that in-process callers run while the next ones are applied.
@@ -110,7 +110,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<bool, StopReason> {
         if self.backlog.is_empty() {
-            self.raft.hold_committed(self.awaits_repair(), false);
+            self.raft.pause_applying(self.awaits_repair(), false);
             return Ok(false);
         }
         let before = self.map.applied();
@@ -120,7 +120,7 @@ impl Replica {
         }
         if self.awaits_repair() {
             // Not as blocked: it may be the only node that can be elected.
-            self.raft.hold_committed(true, false);
+            self.raft.pause_applying(true, false);
             return Ok(false);
         }
         while !self.backlog.has_running_job
@@ -137,7 +137,7 @@ impl Replica {
         }
         let is_waiting = !self.backlog.entries.is_empty();
         let is_blocked = self.backlog.has_running_job || self.backlog.retry_ticks > 0 || self.is_disk_full();
-        self.raft.hold_committed(is_waiting, is_waiting && is_blocked);
+        self.raft.pause_applying(is_waiting, is_waiting && is_blocked);
         Ok(self.map.applied() != before)
     }
 
@@ -155,8 +155,9 @@ impl Replica {
 
     /// Applies the first entries of the backlog, or gives them to a job. Raft's own entries end a batch, and read no table.
     fn apply_next_batch(&mut self, now: Duration, host: &mut impl ReplicaHost) -> Result<(), StopReason> {
-        let holds_commands =
-            |entry: &&Entry| matches!(entry::kind(&entry.payload), Ok(Kind::Command | Kind::Span));
+        let holds_commands = |entry: &&Entry| {
+            matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Command | EntryKind::Span))
+        };
         let commands = self.backlog.entries.iter().take_while(holds_commands);
         if !self.map.has_tables() || commands.clone().next().is_none() {
             let next = self.backlog.entries.pop_front();
@@ -266,16 +267,16 @@ impl Replica {
         unsent: &mut UnsentResponses,
     ) -> Result<(), StopReason> {
         let position = entry.position;
-        match entry::kind(&entry.payload).map_err(|error| undecodable_entry_error(entry, &error))? {
-            Kind::NoOp => {
+        match entry::entry_kind(&entry.payload).map_err(|error| undecodable_entry_error(entry, &error))? {
+            EntryKind::NoOp => {
                 self.map.skip_entry(position);
                 if self.soft_state.role == RoleKind::Leader && position.term == self.soft_state.term {
                     // All entries of earlier terms are applied: log time continues from the latest of them.
                     self.expiry.restart_at(now, self.map.log_time());
                 }
             }
-            Kind::Bootstrap | Kind::Configuration => self.map.skip_entry(position),
-            Kind::Command | Kind::Span => {
+            EntryKind::Bootstrap | EntryKind::Configuration => self.map.skip_entry(position),
+            EntryKind::Command | EntryKind::Span => {
                 self.membership.before_applying_command(entry, &self.map, &mut self.raft, host);
                 let Self { map, watches, pending, write_latencies, .. } = self;
                 match apply_commands(

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::config::ticks;
+use crate::config::duration_to_ticks;
 use crate::kv::{LogTime, StateMachine};
 
 /// Maximum time counted between two clock readings. A leader reads the clock at each tick, so a longer gap means that its process
@@ -82,7 +82,7 @@ impl LogClock {
     pub(super) fn skip_ticks(&mut self, now: Duration) {
         self.ticks_until_entry = self
             .ticks_until_entry
-            .saturating_sub(ticks(now.saturating_sub(self.last_reading)).saturating_sub(1));
+            .saturating_sub(duration_to_ticks(now.saturating_sub(self.last_reading)).saturating_sub(1));
     }
 
     /// Counts the whole time since the latest reading, if the host may have slept through it. It was paused if it woke up late.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Replica;
-use crate::config::ticks;
+use crate::config::duration_to_ticks;
 
 /// The most ticks that a replica with peers defers: waking up costs more than the work of an idle tick.
 const IDLE_DEFERRED_TICKS_MAX: u32 = 8;
@@ -43,7 +43,7 @@ impl Replica {
                 .map(|ticks| Some(ticks?.min(IDLE_SLEEP_TICKS_MAX)));
         counted
             .into_iter()
-            .chain([self.time_until_expiry_check().map(ticks), self.ticks_until_scrub_step()])
+            .chain([self.time_until_expiry_check().map(duration_to_ticks), self.ticks_until_scrub_step()])
             .flatten()
             .min()
             .map_or(u32::MAX, |ticks| ticks.max(1))

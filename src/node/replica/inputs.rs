@@ -125,7 +125,7 @@ impl Replica {
             Some(through) => self.raft.on_durable(through),
             None => self.raft.on_sync_progress(),
         }
-        self.raft.places(durable.log_capacity_bytes, durable.expects_spare);
+        self.raft.set_preallocated_bytes(durable.log_capacity_bytes, durable.expects_spare);
         if let Some(segment) = durable.sealed {
             // Must follow `on_durable`: the core treats only durable entries as sealed.
             self.raft.sealed(segment.last());

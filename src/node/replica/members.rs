@@ -12,7 +12,7 @@ use raftmap_storage::types::{Index, NodeId};
 use super::{Replica, ReplicaHost, Requester};
 use crate::node::monitor::ClusterView;
 use crate::raft::membership::configuration::{ANY_DISK, Configuration, Member, Role};
-use crate::raft::{Incarnation, RoleKind, Status, Tolerance, VoterCheck};
+use crate::raft::{FaultTolerance, Incarnation, RoleKind, Status, VoterCheck};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
@@ -72,9 +72,9 @@ impl Replica {
         // A later check requires at least as much as an earlier one, so none ends before the oldest.
         while let Some((check, _)) = self.member_requests.running.front() {
             let tolerates = match self.raft.tolerance_without(check, &self.damaged_members()) {
-                Tolerance::Pending => return,
-                Tolerance::Voters(voters) => u32::try_from(voters).ok(),
-                Tolerance::NotLeader => None,
+                FaultTolerance::Pending => return,
+                FaultTolerance::Voters(voters) => u32::try_from(voters).ok(),
+                FaultTolerance::NotLeader => None,
             };
             let Some((_, requesters)) = self.member_requests.running.pop_front() else { return };
             self.reply_members(&requesters, tolerates, host);

@@ -52,7 +52,7 @@ impl Replica {
     pub(super) fn refuses_transfer_to(&self, to: NodeId) -> bool {
         match to == self.raft.status().id {
             true => self.config.no_lead,
-            false => self.soft_state.role == RoleKind::Leader && self.raft.has_no_lead(to),
+            false => self.soft_state.role == RoleKind::Leader && self.raft.declines_leadership(to),
         }
     }
 
@@ -74,7 +74,7 @@ impl Replica {
         let is_able = |peer: &&PeerStatus| {
             let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
             let is_heard = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
-            let would_stay = !self.raft.has_no_lead(peer.id) && !self.transfers.is_damaged(peer.id);
+            let would_stay = !self.raft.declines_leadership(peer.id) && !self.transfers.is_damaged(peer.id);
             is_voter && is_heard && peer.matched >= status.committed && would_stay
         };
         let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();

@@ -106,7 +106,7 @@ impl Replica {
     /// Whether this node's map belongs to a cluster: its log is not empty, `init` is not still in progress, and it is
     /// not a restored copy that may yet give way.
     pub(super) fn is_in_serving_cluster(&self) -> bool {
-        self.raft.has_begun()
+        self.raft.is_bootstrapped()
             && !matches!(
                 self.membership.not_serving_reason(&self.raft),
                 Some(NotServingReason::Initializing | NotServingReason::Restored)

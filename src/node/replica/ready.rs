@@ -170,10 +170,10 @@ impl Replica {
     /// do, so that a quorum still responds to the leader if all disks stall at once.
     fn may_sync_inline(&self, batch: &Batch) -> bool {
         let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
-        let indexes = entries.iter().map(|entry| entry::span(&entry.payload) as usize).sum();
+        let indexes = entries.iter().map(|entry| entry::index_count(&entry.payload) as usize).sum();
         let is_small = (1..=INLINE_SYNC_ENTRIES_MAX).contains(&indexes)
             && entries.iter().all(|entry| entry.payload.len() <= INLINE_SYNC_ENTRY_BYTES_MAX);
-        is_small && (self.raft.is_spare_follower() || self.is_sole_member())
+        is_small && (self.raft.is_follower_spare_for_quorum() || self.is_sole_member())
     }
 
     fn on_role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl ReplicaHost) {

@@ -132,7 +132,11 @@ impl Replica {
     pub(super) fn update_log_bound(&mut self) {
         self.snapshot.largest_map_bytes = 0;
         // Such a snapshot's file is short, and says nothing about the cost of sending it.
-        self.raft.keep_trailing(if self.map.has_tables() { self.tables.sizes.trailing_bytes } else { 0 });
+        self.raft.keep_compacted_bytes_for_followers(if self.map.has_tables() {
+            self.tables.sizes.trailing_bytes
+        } else {
+            0
+        });
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
     }
 
@@ -341,7 +345,7 @@ impl Replica {
 
     /// Drops the entries that the snapshot covers: followers that need them get the snapshot.
     pub(super) fn drop_trailing_log(&mut self) {
-        self.raft.make_room();
+        self.raft.release_entries_kept_for_followers();
         self.evicted.drop_segments_through(self.raft.forget_evicted());
     }
 

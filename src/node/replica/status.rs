@@ -128,7 +128,7 @@ impl Replica {
                 .or_else(|| self.damage_message().filter(|_| self.awaits_repair())),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
-            limits: self.raft.has_begun().then(|| *self.map.limits()),
+            limits: self.raft.is_bootstrapped().then(|| *self.map.limits()),
             ..host_info
         }
     }

@@ -18,7 +18,7 @@ use super::pending::WriteOrigin;
 use super::{Replica, ReplicaHost};
 use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteRef};
 use crate::node::membership::{NotServingReason, id_entry};
-use crate::raft::entry::COMMAND;
+use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::raft::membership::request::AdminError;
 use crate::raft::{ProposeError, RoleKind};
 use crate::wire::client::Refusal;
@@ -230,7 +230,7 @@ impl Replica {
     }
 
     fn encode_proposal(&self, proposal: &Proposal) -> Result<Bytes, Refusal> {
-        let mut payload = vec![COMMAND];
+        let mut payload = vec![COMMAND_ENTRY_TAG];
         let encoded = proposal.encode_into(&mut payload, self.map.limits());
         encoded.map(|()| payload.into()).map_err(|error| Refusal::TooLarge { what: error.to_string() })
     }

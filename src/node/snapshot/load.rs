@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-use raftmap_storage::snapshot::{Reader, SnapshotError};
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::types::{ClusterId, Position};
 
 use crate::kv::{SnapshotDecodeError, SnapshotDecoder, StateMachine};
@@ -99,7 +99,7 @@ pub enum SnapshotLoadError {
 ///
 /// # Errors
 /// See [`SnapshotLoadError`].
-pub fn read_map_from_snapshot(reader: &Reader) -> Result<StateMachine, SnapshotLoadError> {
+pub fn read_map_from_snapshot(reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
     let mut building = SnapshotMapBuilder::new(reader.id().length);
     for slice in reader.content() {
         building.feed(&slice?);
@@ -110,7 +110,7 @@ pub fn read_map_from_snapshot(reader: &Reader) -> Result<StateMachine, SnapshotL
 /// The map, if it ends where its snapshot's name says.
 pub(in crate::node) fn check_snapshot_position(
     map: StateMachine,
-    reader: &Reader,
+    reader: &SnapshotFileReader,
 ) -> Result<StateMachine, SnapshotLoadError> {
     let name = reader.id().position;
     match map.applied() {
@@ -123,7 +123,7 @@ pub(in crate::node) fn check_snapshot_position(
 ///
 /// # Errors
 /// The file is intact, but this version cannot decode its configuration.
-pub fn read_snapshot_configuration(reader: &Reader) -> Result<Configuration, ConfigurationError> {
+pub fn read_snapshot_configuration(reader: &SnapshotFileReader) -> Result<Configuration, ConfigurationError> {
     match reader.roster() {
         bytes if bytes.is_empty() => Ok(Configuration::first(&reader.header().membership.voters)),
         bytes => Configuration::decode(bytes),
@@ -132,7 +132,7 @@ pub fn read_snapshot_configuration(reader: &Reader) -> Result<Configuration, Con
 
 /// As [`read_snapshot_configuration`], if the snapshot is of this cluster.
 pub(in crate::node) fn read_configuration_of_cluster(
-    reader: &Reader,
+    reader: &SnapshotFileReader,
     cluster: ClusterId,
 ) -> Result<Arc<Configuration>, SnapshotLoadError> {
     let found = reader.header().cluster;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{CHUNK, Reader, Receiver, SnapshotError};
+use raftmap_storage::snapshot::{CHUNK, SnapshotError, SnapshotFileReader, SnapshotFileReceiver};
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, Index, NodeId, SnapshotId};
 
@@ -50,7 +50,7 @@ struct SnapshotTransferId {
 /// What has arrived of a transfer.
 enum PartialSnapshotTransfer<F: Fs> {
     /// A snapshot file with all pairs, and its map so far.
-    File(Box<Receiver<F>>, Option<IncomingMap<F>>),
+    File(Box<SnapshotFileReceiver<F>>, Option<IncomingMap<F>>),
     Stream(Box<IncomingSnapshotStream<F>>),
 }
 
@@ -201,7 +201,8 @@ impl<F: Fs> SnapshotReceiver<F> {
         &self,
         SnapshotTransferId { snapshot, changes_after, length }: SnapshotTransferId,
     ) -> Result<PartialSnapshotTransfer<F>, SnapshotReceiveError> {
-        let mut receiver = Receiver::create(self.fs.clone(), &self.dir, snapshot, SNAPSHOT_BYTES_MAX)?;
+        let mut receiver =
+            SnapshotFileReceiver::create(self.fs.clone(), &self.dir, snapshot, SNAPSHOT_BYTES_MAX)?;
         if let Some(guard) = &self.guard {
             receiver = receiver.guarded(guard.clone());
         }
@@ -217,7 +218,7 @@ impl<F: Fs> SnapshotReceiver<F> {
     /// Passes the next chunk to the map, if it has arrived. Where the map is built is decided at the first.
     fn load_next_chunk(
         &self,
-        receiver: &mut Receiver<F>,
+        receiver: &mut SnapshotFileReceiver<F>,
         loading: &mut Option<IncomingMap<F>>,
     ) -> Result<bool, SnapshotReceiveError> {
         if loading.is_none() && receiver.read_back()?.is_some() {
@@ -225,7 +226,7 @@ impl<F: Fs> SnapshotReceiver<F> {
                 (*receiver.id(), Configuration::decode(receiver.roster()));
             let is_allowed = configuration.is_ok_and(|it| it.cluster_version.has_tables());
             let is_for_tables = |(dir, bytes): &(Arc<TableDir<F>>, u64)| {
-                length > *bytes || dir.covered().is_ok_and(|through| through > 0)
+                length > *bytes || dir.highest_covered_index().is_ok_and(|through| through > 0)
             };
             *loading =
                 Some(match self.tables.as_ref().filter(|tables| is_allowed && is_for_tables(tables)) {
@@ -332,13 +333,16 @@ impl<F: Fs> IncomingSnapshot<F> {
 
     fn finish_file(
         &self,
-        mut receiver: Receiver<F>,
+        mut receiver: SnapshotFileReceiver<F>,
         mut loading: Option<IncomingMap<F>>,
     ) -> Result<(Arc<Configuration>, StateMachine), SnapshotReceiveError> {
         while self.receiver.load_next_chunk(&mut receiver, &mut loading)? {}
         receiver.publish()?;
-        let reader =
-            Reader::open_verified(&self.receiver.fs, &self.receiver.dir, &self.transfer_id.snapshot)?;
+        let reader = SnapshotFileReader::open_verified(
+            &self.receiver.fs,
+            &self.receiver.dir,
+            &self.transfer_id.snapshot,
+        )?;
         let configuration = self.checked_configuration(&reader)?;
         let map = match loading.unwrap_or_else(|| IncomingMap::InMemory(SnapshotMapBuilder::new(0))) {
             IncomingMap::InMemory(building) => {
@@ -350,7 +354,10 @@ impl<F: Fs> IncomingSnapshot<F> {
     }
 
     /// The configuration in the file, if that is of this cluster and as announced.
-    fn checked_configuration(&self, reader: &Reader) -> Result<Arc<Configuration>, SnapshotReceiveError> {
+    fn checked_configuration(
+        &self,
+        reader: &SnapshotFileReader,
+    ) -> Result<Arc<Configuration>, SnapshotReceiveError> {
         let configuration = load::read_configuration_of_cluster(reader, self.receiver.cluster)?;
         if configuration.membership() != self.announcement.membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());

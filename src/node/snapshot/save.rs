@@ -5,7 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name};
+use raftmap_storage::snapshot::{Header, SnapshotError, SnapshotFileReader, SnapshotFileWriter, file_name};
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
@@ -70,7 +70,10 @@ pub fn run_snapshot_job<F: Fs>(
         // A file at this position is kept. That of a stream that came too late has no pairs, and this map keeps no table for it.
         let has_arrived =
             || tables.list().is_ok_and(|all| all.iter().any(|it| it.through == position.index.0));
-        match !has_tables && has_arrived() && tables::snapshot_needs_tables(&Reader::open(fs, dir, &id)?)? {
+        match !has_tables
+            && has_arrived()
+            && tables::snapshot_needs_tables(&SnapshotFileReader::open(fs, dir, &id)?)?
+        {
             true => Err(SnapshotError::Exists { path: dir.join(file_name(position)) }),
             false => Ok(id),
         }
@@ -91,7 +94,7 @@ pub(crate) fn write_chunks<F: Fs>(
         what: "a configuration that cannot be written",
     })?;
     format::require_format_for(guard, configuration)?;
-    let mut writer = Writer::with_roster(fs.clone(), dir, header, &bytes)?;
+    let mut writer = SnapshotFileWriter::with_roster(fs.clone(), dir, header, &bytes)?;
     if let Some(guard) = guard {
         writer = writer.guarded(guard.clone());
     }
@@ -147,7 +150,7 @@ mod tests {
         for (index, configuration) in [(1, first), (2, named)] {
             map.skip_entry(Position::new(index, 1));
             let snapshot = write_snapshot(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
-            let reader = Reader::open(&fs, dir, &snapshot).unwrap();
+            let reader = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap();
             let (found, restored) = (
                 read_configuration_of_cluster(&reader, cluster).unwrap(),
                 read_map_from_snapshot(&reader).unwrap(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftmap_net::{Peers, SnapshotBody, SnapshotReport};
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Reader, SnapshotError, verify};
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, verify};
 use raftmap_storage::table::Table;
 
 use super::load::SnapshotLoadError;
@@ -35,7 +35,7 @@ pub(in crate::node) struct SnapshotSendAttempt<F: Fs> {
 
 /// What is read as it is sent.
 enum SnapshotTransferBody<F: Fs> {
-    File(Arc<SnapshotSendAttempt<F>>, Reader),
+    File(Arc<SnapshotSendAttempt<F>>, SnapshotFileReader),
     Stream(Arc<SnapshotSendAttempt<F>>, Arc<OutgoingSnapshotStream>, u64),
 }
 
@@ -91,7 +91,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         let begun = this.open_body(tables, stream).and_then(|(offer, body)| {
             let offer = offer.encode().map_err(|error| chain(&error))?;
             peers
-                .send_snapshot_from(this.peer.id.0, offer, Arc::new(body), report)
+                .send_streamed_snapshot(this.peer.id.0, offer, Arc::new(body), report)
                 .map_err(|error| chain(&error))
         });
         if begun.is_err() {
@@ -121,7 +121,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         if let Some((stream, length)) = stream.clone().zip(stream.as_ref().and_then(|it| it.length())) {
             return streamed(stream, length);
         }
-        let own = Reader::open_verified(fs, dir, &announcement.snapshot)
+        let own = SnapshotFileReader::open_verified(fs, dir, &announcement.snapshot)
             .map_err(|error| self.report_if_snapshot_damaged(&error))?;
         let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::can_begin_with(&own)) else {
             let whole = snapshot_with_all_pairs((fs, dir), own, tables, || threads.is_cancelled());

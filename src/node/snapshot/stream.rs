@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Integers are little-endian, and keys rise. The snapshot file is the sender's own, with the sessions and the TTLs. The records
-//! are the [`Changes`] since the index that the [announcement](crate::wire::peer::SnapshotTransferOffer) names: all pairs if that is 0.
+//! are the [`MergedTableView`] since the index that the [announcement](crate::wire::peer::SnapshotTransferOffer) names: all pairs
+//! if that is 0.
 
 #[cfg(test)]
 mod tests;
@@ -18,8 +19,10 @@ use std::sync::{Mutex, OnceLock};
 
 use bytes::{BufMut, Bytes};
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Reader, Receiver, SnapshotError};
-use raftmap_storage::table::{Changes, Part, Record, Records, TableDir, TableName, Writer};
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileReceiver};
+use raftmap_storage::table::{
+    MergedRecordCursor, MergedTableView, TableDir, TableName, TablePart, TableRecord, TableWriter,
+};
 
 use super::load::{SnapshotLoadError, check_snapshot_position};
 use super::receive::SnapshotReceiveError;
@@ -39,9 +42,9 @@ const STREAM_CHECKPOINTS_MAX: usize = 32;
 /// The sender's side. It holds its tables and its snapshot file, so that a later attempt can resume after both were replaced.
 #[derive(Debug)]
 pub struct OutgoingSnapshotStream {
-    changes: Changes,
+    changes: MergedTableView,
     /// The snapshot file, and the length of the stream.
-    opened: OnceLock<(Reader, u64)>,
+    opened: OnceLock<(SnapshotFileReader, u64)>,
     encoder: Mutex<Option<SnapshotStreamEncoder>>,
     furthest_offset: AtomicU64,
 }
@@ -49,7 +52,7 @@ pub struct OutgoingSnapshotStream {
 /// Encodes the records in order.
 #[derive(Debug)]
 struct SnapshotStreamEncoder {
-    records: Records,
+    records: MergedRecordCursor,
     /// The state after the last record in `buffer`.
     end: SnapshotStreamCheckpoint,
     /// Encoded records, up to `end`.
@@ -85,7 +88,7 @@ pub enum SnapshotStreamSendError {
 
 impl OutgoingSnapshotStream {
     /// Reads nothing.
-    pub fn new(changes: Changes) -> Self {
+    pub fn new(changes: MergedTableView) -> Self {
         Self {
             changes,
             opened: OnceLock::new(),
@@ -111,7 +114,7 @@ impl OutgoingSnapshotStream {
 
     /// Whether a stream can begin with this file. One with all pairs is kept if it stands where its node writes one without, and
     /// is sent as it is.
-    pub fn can_begin_with(snapshot: &Reader) -> bool {
+    pub fn can_begin_with(snapshot: &SnapshotFileReader) -> bool {
         snapshot_needs_tables(snapshot).unwrap_or(true)
     }
 
@@ -121,7 +124,7 @@ impl OutgoingSnapshotStream {
     /// See [`SnapshotStreamSendError`].
     pub fn open(
         &self,
-        snapshot: Reader,
+        snapshot: SnapshotFileReader,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<u64, SnapshotStreamSendError> {
         let mut bytes = 0;
@@ -129,7 +132,7 @@ impl OutgoingSnapshotStream {
             let map = read_map_on_tables(&snapshot, self.changes.tables().to_vec())?;
             bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
         } else {
-            let count = |record: Record<'_>| {
+            let count = |record: TableRecord<'_>| {
                 bytes += (STREAM_RECORD_HEADER_BYTES + record.key.len() + record.value.len()) as u64;
                 Ok(())
             };
@@ -178,7 +181,7 @@ impl SnapshotStreamEncoder {
     /// An encoder that has not passed `offset`: `kept` itself, or one from its last checkpoint before that.
     fn resume_at(
         kept: Option<Self>,
-        changes: &Changes,
+        changes: &MergedTableView,
         offset: u64,
     ) -> Result<Self, SnapshotStreamSendError> {
         let mut checkpoints = match kept {
@@ -234,10 +237,10 @@ impl SnapshotStreamEncoder {
         let Self { records, end, buffer, checkpoints } = self;
         let before = buffer.len();
         while end.offset + ((buffer.len() - before) as u64) < offset {
-            let put = |Record { part, key, value, version }: Record<'_>| {
+            let put = |TableRecord { part, key, value, version }: TableRecord<'_>| {
                 buffer.put_u64_le(version);
                 buffer.put_u32_le(key.len() as u32);
-                buffer.put_u32_le(if part == Part::Pairs {
+                buffer.put_u32_le(if part == TablePart::Pairs {
                     value.len() as u32
                 } else {
                     TOMBSTONE_VALUE_LENGTH
@@ -270,8 +273,8 @@ fn extend_crc(crc: u32, bytes: &[u8]) -> u32 {
 
 /// The receiver's side. Dropped unfinished, it leaves nothing behind.
 pub(super) struct IncomingSnapshotStream<F: Fs> {
-    snapshot: Receiver<F>,
-    table: Writer<F>,
+    snapshot: SnapshotFileReceiver<F>,
+    table: TableWriter<F>,
     name: TableName,
     length: u64,
     /// The bytes received.
@@ -289,7 +292,7 @@ pub(super) struct IncomingSnapshotStream<F: Fs> {
 impl<F: Fs> IncomingSnapshotStream<F> {
     /// Begins a stream of `length` bytes with the changes after `after`.
     pub(super) fn new(
-        snapshot: Receiver<F>,
+        snapshot: SnapshotFileReceiver<F>,
         dir: &TableDir<F>,
         after: u64,
         length: u64,
@@ -299,7 +302,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             after < name.through && length >= snapshot.id().length + STREAM_CRC_BYTES,
             "its announcement",
         )?;
-        let table = dir.receive(name, dir.covered()?)?;
+        let table = dir.receive(name, dir.highest_covered_index()?)?;
         let (pending, last_key, pairs, longest_key_and_value) = Default::default();
         Ok(Self {
             snapshot,
@@ -339,16 +342,19 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         Ok(())
     }
 
-    fn add_record(&mut self, record: Record<'_>) -> Result<(), SnapshotReceiveError> {
-        let Record { part, key, value, version } = record;
+    fn add_record(&mut self, record: TableRecord<'_>) -> Result<(), SnapshotReceiveError> {
+        let TableRecord { part, key, value, version } = record;
         ensure_stream_is_valid(*key > *self.last_key, "the order of its keys")?;
         ensure_stream_is_valid(
             self.name.after < version && version <= self.name.through,
             "the version of a record",
         )?;
-        ensure_stream_is_valid(part == Part::Pairs || self.name.after > 0, "a tombstone in a whole map")?;
+        ensure_stream_is_valid(
+            part == TablePart::Pairs || self.name.after > 0,
+            "a tombstone in a whole map",
+        )?;
         key.clone_into(&mut self.last_key);
-        if part == Part::Pairs {
+        if part == TablePart::Pairs {
             self.pairs = (self.pairs.0 + 1, self.pairs.1 + (key.len() + value.len()) as u64);
         }
         self.longest_key_and_value =
@@ -361,7 +367,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
     pub(super) fn finish<T>(
         self,
         (fs, dir): (&F, &Path),
-        admit: impl FnOnce(&Reader) -> Result<T, SnapshotReceiveError>,
+        admit: impl FnOnce(&SnapshotFileReader) -> Result<T, SnapshotReceiveError>,
     ) -> Result<(T, StateMachine), SnapshotReceiveError> {
         ensure_stream_is_valid(
             self.offset == self.length && self.pending == self.crc.to_le_bytes(),
@@ -369,7 +375,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         )?;
         let id = *self.snapshot.id();
         self.snapshot.publish()?;
-        let reader = Reader::open_verified(fs, dir, &id)?;
+        let reader = SnapshotFileReader::open_verified(fs, dir, &id)?;
         let admitted = admit(&reader)?;
         ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
         let mut restore = SnapshotDecoder::for_tables();
@@ -389,16 +395,16 @@ impl<F: Fs> IncomingSnapshotStream<F> {
 }
 
 /// The first record of `bytes`, which advance past it. `None`: it is incomplete.
-fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, SnapshotReceiveError> {
+fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>>, SnapshotReceiveError> {
     let Some((header, rest)) = bytes.split_first_chunk::<STREAM_RECORD_HEADER_BYTES>() else {
         return Ok(None);
     };
     let header = u128::from_le_bytes(*header);
     let (version, key_length, value_length) = (header as u64, (header >> 64) as u32, (header >> 96) as u32);
     let (part, value_length) = if value_length == TOMBSTONE_VALUE_LENGTH {
-        (Part::Tombstones, 0)
+        (TablePart::Tombstones, 0)
     } else {
-        (Part::Pairs, value_length as usize)
+        (TablePart::Pairs, value_length as usize)
     };
     ensure_stream_is_valid(
         key_length as usize <= KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
@@ -409,7 +415,7 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, Sn
     };
     let (key, value) = both.split_at(key_length as usize);
     *bytes = rest;
-    Ok(Some(Record { part, key, value, version }))
+    Ok(Some(TableRecord { part, key, value, version }))
 }
 
 fn ensure_stream_is_valid(holds: bool, what: &str) -> Result<(), SnapshotReceiveError> {

@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Reader, SnapshotError, Writer as SnapshotWriter};
-use raftmap_storage::table::{Table, TableDir, TableName, Writer};
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileWriter as SnapshotWriter};
+use raftmap_storage::table::{Table, TableDir, TableName, TableWriter};
 
 use super::load::{SnapshotLoadError, check_snapshot_position};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine};
@@ -25,7 +25,7 @@ pub(super) fn flush_frozen_tree<F: Fs>(
 ///
 /// # Errors
 /// Its first chunk cannot be read.
-pub fn snapshot_needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
+pub fn snapshot_needs_tables(reader: &SnapshotFileReader) -> Result<bool, SnapshotError> {
     Ok(reader.content().next().transpose()?.is_some_and(|start| SnapshotDecoder::needs_tables(&start)))
 }
 
@@ -33,7 +33,10 @@ pub fn snapshot_needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
 ///
 /// # Errors
 /// See [`SnapshotLoadError`].
-pub fn read_map_on_tables(reader: &Reader, tables: Vec<Table>) -> Result<StateMachine, SnapshotLoadError> {
+pub fn read_map_on_tables(
+    reader: &SnapshotFileReader,
+    tables: Vec<Table>,
+) -> Result<StateMachine, SnapshotLoadError> {
     let mut restore = SnapshotDecoder::for_tables();
     reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
     check_snapshot_position(restore.finish_on_tables(tables)?, reader)
@@ -43,7 +46,7 @@ pub fn read_map_on_tables(reader: &Reader, tables: Vec<Table>) -> Result<StateMa
 pub(crate) struct SnapshotToTableConverter<F: Fs> {
     restore: SnapshotDecoder,
     /// The first error, once there is one.
-    writer: Result<Writer<F>, SnapshotError>,
+    writer: Result<TableWriter<F>, SnapshotError>,
 }
 
 impl<F: Fs> SnapshotToTableConverter<F> {
@@ -66,7 +69,7 @@ impl<F: Fs> SnapshotToTableConverter<F> {
     }
 
     /// Publishes the table, if the content is that of the whole map at `index`.
-    pub(crate) fn finish(self, reader: &Reader) -> Result<StateMachine, SnapshotLoadError> {
+    pub(crate) fn finish(self, reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
         let (writer, position) = (self.writer?, self.restore.check_complete_with_pairs()?);
         if position != reader.id().position {
             return Err(SnapshotLoadError::OtherPosition { name: reader.id().position, found: position });
@@ -81,10 +84,10 @@ impl<F: Fs> SnapshotToTableConverter<F> {
 /// See [`SnapshotLoadError`]. `None`: `is_cancelled` has become true.
 pub fn snapshot_with_all_pairs<F: Fs>(
     (fs, dir): (&F, &Path),
-    reader: Reader,
+    reader: SnapshotFileReader,
     tables: Vec<Table>,
     is_cancelled: impl Fn() -> bool,
-) -> Result<Option<Reader>, SnapshotLoadError> {
+) -> Result<Option<SnapshotFileReader>, SnapshotLoadError> {
     if !snapshot_needs_tables(&reader)? {
         return Ok(Some(reader));
     }

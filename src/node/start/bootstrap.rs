@@ -13,16 +13,16 @@ use crate::node::StartError;
 use crate::node::options::NodeOptions;
 use crate::node::replica::BOOTSTRAP_HARD_STATE;
 use crate::node::stop::chain;
-use crate::raft::entry::Bootstrap;
+use crate::raft::entry::BootstrapEntry;
 
 /// The first entry of the log, equal on every member.
 pub(super) fn bootstrap_from_options(
     options: &NodeOptions,
     cluster: ClusterId,
-) -> Result<Bootstrap, StartError> {
+) -> Result<BootstrapEntry, StartError> {
     let voters: BTreeSet<NodeId> = options.members().into_keys().collect();
     let limits = options.config.limits.encode().map_err(bootstrap_error)?.into();
-    Ok(Bootstrap { cluster, voters, limits })
+    Ok(BootstrapEntry { cluster, voters, limits })
 }
 
 /// Makes the bootstrap entry durable before the node sends any message.
@@ -49,7 +49,7 @@ pub(super) fn write_bootstrap_entry<F: Fs>(
 /// The voters and the limits in the bootstrap entry.
 pub(super) fn read_bootstrap_entry(recovered: &Recovered) -> Result<(BTreeSet<NodeId>, Limits), StartError> {
     let bootstrap =
-        Bootstrap::decode(&read_entry(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
+        BootstrapEntry::decode(&read_entry(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
             .map_err(bootstrap_error)?;
     let limits = Limits::decode(&bootstrap.limits).map_err(bootstrap_error)?;
     Ok((bootstrap.voters, limits))

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use raftmap_storage::fs::{File, Fs};
 use raftmap_storage::os::{OsDir, anchored};
-use raftmap_storage::{Kind, foreign_file, has_log};
+use raftmap_storage::{PathKind, foreign_file, has_log};
 
 use crate::node::options::NodeOptions;
 use crate::node::{Node, StartError, StartFuture};
@@ -33,10 +33,10 @@ where
     Box::pin(async move {
         let starting = Arc::new(());
         let is_starting = Arc::downgrade(&starting);
-        dir.stays_while(move || is_starting.strong_count() > 0);
+        dir.refuse_local_lockers_while(move || is_starting.strong_count() > 0);
         let node = start(dir.clone(), options).await?;
         let shared = Arc::downgrade(&node.shared);
-        dir.stays_while(move || {
+        dir.refuse_local_lockers_while(move || {
             shared
                 .upgrade()
                 .is_some_and(|it| !it.is_stopping.load(Ordering::Acquire) && !it.inbox.is_closed())
@@ -62,13 +62,13 @@ pub(super) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> Result<()
 }
 
 /// A new, empty log one level above the data, or among certificates, is a mistaken path that would look like lost data.
-fn may_hold_log(kind: &Kind, options: &NodeOptions) -> bool {
+fn may_hold_log(kind: &PathKind, options: &NodeOptions) -> bool {
     let config = &options.config;
     let is_own = |identity: &PathBuf| identity.canonicalize().ok() == config.dir.canonicalize().ok();
     match kind {
-        Kind::DataDirectories(_) => false,
+        PathKind::DataDirectories(_) => false,
         // A private map may share the directory of its program.
-        Kind::Certificates => options.private.is_some() || config.identity.as_ref().is_some_and(is_own),
+        PathKind::Certificates => options.private.is_some() || config.identity.as_ref().is_some_and(is_own),
         kind => kind.is_directory(),
     }
 }

@@ -20,7 +20,7 @@ use super::settings::{RandomIds, initial_hello, raft_config, replica_config, wit
 use super::sizes::{NodeSizeLimits, entry_payload_max};
 use super::snapshot::{self, LoadedSnapshot};
 use super::{directory, memory, restored};
-use crate::config::ticks;
+use crate::config::duration_to_ticks;
 use crate::kv::{Limits, StateMachine};
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::membership::files::{StateFile, StateFileError};
@@ -32,7 +32,7 @@ use crate::node::tables::sizes::TableSizeLimits;
 use crate::node::{StartError, format};
 use crate::raft::entry::{self, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{Config, Raft, Restored, Start, Version};
+use crate::raft::{PersistedRaftState, Raft, RaftConfig, Start, Version};
 use crate::wire::handshake::NodeProcessInfo;
 use crate::wire::hello::MemberHello;
 
@@ -137,7 +137,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     if sizes.first_segment_bytes.is_some() {
         wal.grow_to(sizes.log)?;
     }
-    wal.allow_spans(entry::span);
+    wal.allow_spans(entry::index_count);
     wal.require_formats(format::format_required_by_entry);
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
@@ -258,7 +258,9 @@ fn open_unless_yielded_to_sibling<F: Fs>(
         bootstrap: configured,
         wait_unit_ticks: options.wait_unit_ticks(),
         random_cluster_id: cluster_id,
-        startup_wait_ticks: ticks(options.startup_wait.max(config.timing.election_max.saturating_mul(2))),
+        startup_wait_ticks: duration_to_ticks(
+            options.startup_wait.max(config.timing.election_max.saturating_mul(2)),
+        ),
     };
     // An empty log may catch up from a cluster with any limits.
     let limits = if waits { &Limits::WIDEST } else { map.limits() };
@@ -351,13 +353,13 @@ pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
 }
 
 fn restore_raft(
-    config: Config,
+    config: RaftConfig,
     recovered: Recovered,
     membership: Voters,
     configurations: Vec<(Index, Arc<Configuration>)>,
 ) -> Result<Raft, StartError> {
     let sealed_through = last_sealed_index(&recovered);
-    let restored = Restored {
+    let restored = PersistedRaftState {
         hard_state: recovered.hard_state,
         snapshot: recovered.snapshot,
         membership,

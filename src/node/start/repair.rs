@@ -11,7 +11,7 @@ use std::time::Duration;
 use raftmap_net::{ClientEndpoint, Identity};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::is_of_node;
-use raftmap_storage::snapshot::Reader;
+use raftmap_storage::snapshot::SnapshotFileReader;
 use raftmap_storage::types::NodeId;
 use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of, salvage};
 use tokio::runtime::Handle;
@@ -100,9 +100,9 @@ fn salvage_configurations<F: Fs>(fs: &F, dir: &Path) -> Vec<Configuration> {
     let Ok(log) = salvage(fs.clone(), dir, CONFIGURATION) else { return Vec::new() };
     let of_entry = log.kept().last().and_then(|entry| Configuration::decode(&entry.payload).ok());
     let snapshots = log.snapshots().unwrap_or_default();
-    let of_snapshot = snapshots
-        .iter()
-        .find_map(|file| load::read_snapshot_configuration(&Reader::open_file(fs, file).ok()?).ok());
+    let of_snapshot = snapshots.iter().find_map(|file| {
+        load::read_snapshot_configuration(&SnapshotFileReader::open_file(fs, file).ok()?).ok()
+    });
     of_entry.into_iter().chain(of_snapshot).collect()
 }
 

@@ -10,14 +10,14 @@ use raftmap_storage::types::{DiskId, Index, NodeId};
 
 use super::bootstrap::{bootstrap_error, describe_settings};
 use super::sizes::{NodeSizeLimits, entry_payload_max};
-use crate::config::{TICK, ticks};
+use crate::config::{RAFT_TICK, duration_to_ticks};
 use crate::kv::Limits;
 use crate::node::StartError;
 use crate::node::options::{NodeOptions, Repair};
 use crate::node::replica::ReplicaConfig;
-use crate::raft::entry::Bootstrap;
+use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
-use crate::raft::{Config, Start, Version};
+use crate::raft::{RaftConfig, Start, Version};
 use crate::wire::hello::MemberHello;
 
 /// Segments that the frames on disk may fill beyond twice the log's bound before they trigger a snapshot. A purge leaves this
@@ -60,18 +60,18 @@ pub(super) fn raft_config(
     sizes: &NodeSizeLimits,
     (disk, start): (DiskId, Start),
     seed: u64,
-) -> Config {
+) -> RaftConfig {
     let config = &options.config;
     let (heartbeat_ticks, election_min, election_max) = config.timing.ticks();
-    Config {
+    RaftConfig {
         id: NodeId(config.id),
         disk,
         start,
         max_protocol: options.max_protocol, // at most the newest
         addresses: options.members(),
-        tick_ms: TICK.as_millis() as u64,
+        tick_ms: RAFT_TICK.as_millis() as u64,
         election_ticks: (election_min, election_max),
-        startup_wait_ticks: ticks(options.startup_wait),
+        startup_wait_ticks: duration_to_ticks(options.startup_wait),
         wait_unit_ticks: options.wait_unit_ticks(),
         heartbeat_ticks,
         append_bytes_max: sizes.append_bytes,
@@ -110,7 +110,7 @@ pub(super) fn initial_hello<F: Fs>(
     options: &NodeOptions,
     wal: &Wal<F>,
     boot: u64,
-    begun: &Bootstrap,
+    begun: &BootstrapEntry,
     limits: &Limits,
 ) -> Result<MemberHello, StartError> {
     Ok(MemberHello {

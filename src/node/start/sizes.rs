@@ -5,7 +5,7 @@ use raftmap_storage::Options;
 use super::memory;
 use crate::kv::{Limits, ReadSnapshotLimits};
 use crate::node::tables::sizes::TableSizeLimits;
-use crate::raft::entry::{LIMITS_BYTES_MAX, VOTERS_MAX};
+use crate::raft::entry::{ENCODED_LIMITS_BYTES_MAX, VOTERS_MAX};
 use crate::raft::membership::configuration::CONFIGURATION_BYTES_MAX;
 use crate::wire::peer::ENTRIES_PER_MESSAGE_MAX;
 
@@ -113,7 +113,7 @@ const FIRST_LOG_SEGMENT_BYTES: u64 = 32 << 10;
 const LOG_TAIL_BYTES_MAX: usize = 8 << 20;
 
 /// Room for a bootstrap entry with the maximum number of members.
-const BOOTSTRAP_ENTRY_BYTES_MAX: usize = 8 * VOTERS_MAX + LIMITS_BYTES_MAX + 64;
+const BOOTSTRAP_ENTRY_BYTES_MAX: usize = 8 * VOTERS_MAX + ENCODED_LIMITS_BYTES_MAX + 64;
 
 /// Bytes of the largest entry: its kind and a proposal, the bootstrap entry, or a configuration.
 pub fn entry_payload_max(limits: &Limits) -> usize {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::Reader;
+use raftmap_storage::snapshot::SnapshotFileReader;
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
@@ -32,7 +32,8 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
     map_bytes: u64,
 ) -> Result<LoadedSnapshot, StartError> {
     let load = || {
-        let (reader, index) = (Reader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
+        let (reader, index) =
+            (SnapshotFileReader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
         let configuration = load::read_configuration_of_cluster(&reader, cluster)?;
         if tables::snapshot_needs_tables(&reader)? {
             let map = tables::read_map_on_tables(&reader, dir.recover(index)?)?;

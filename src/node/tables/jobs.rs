@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::table::{Table, TableDir, Tombstones};
+use raftmap_storage::table::{Table, TableDir, TombstonePolicy};
 
 use super::damage::TableDamage;
 use crate::clerk::machine::LentMap;
@@ -44,7 +44,7 @@ pub enum TableJob {
         /// The index of the snapshot whose record is durable.
         recorded_index: u64,
         /// Which tombstones stay.
-        tombstones: Tombstones,
+        tombstones: TombstonePolicy,
     },
     /// Give space back and measure it, and report [`TableEvent::Swept`]. One runs at a time.
     Sweep {

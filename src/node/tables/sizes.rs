@@ -4,7 +4,7 @@
 //! copies. With tables, one is the block cache, and one holds the tree and the frozen tree. TTLs may take half of the third. The
 //! trees that read snapshots and a backup keep take the rest, and at worst a part of the reserve.
 
-use raftmap_storage::table::BLOCK_BYTES;
+use raftmap_storage::table::TABLE_BLOCK_BYTES;
 
 use crate::node::replica::automatic_quota;
 
@@ -75,7 +75,7 @@ impl TableSizeLimits {
             cache_bytes: share,
             ttl_bytes: share / 2,
             held_tree_bytes: share,
-            block_bytes: BLOCK_BYTES,
+            block_bytes: TABLE_BLOCK_BYTES,
             tables_max: 96,
             slack_bytes: tree_bytes.min(TABLE_SLACK_BYTES_MAX),
             readers: memory.map_or(TABLE_READER_THREADS_MAX, |it| {

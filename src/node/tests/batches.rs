@@ -191,7 +191,7 @@ fn a_span_is_no_larger_than_the_clusters_limits_allow_an_entry_to_be() {
         let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
         let (mut setup, disk) = (NodeSetup::empty(id).on_disk(id as u8), DiskId([id as u8; 16]));
         setup.max_protocol = Version::V3;
-        let raft = Config { disk, max_protocol: Version::V3, addresses, ..raft_config(id, None) };
+        let raft = RaftConfig { disk, max_protocol: Version::V3, addresses, ..raft_config(id, None) };
         let raft = Raft::new(raft, recovered_log((1, 0), &membership, limits)).expect("valid");
         let config = ReplicaConfig { pending_max: 64, ..replica_config(&membership, None) };
         (replica_from_setup(&setup, raft, limits, config), RecordingHost { disk, ..RecordingHost::default() })
@@ -203,7 +203,7 @@ fn a_span_is_no_larger_than_the_clusters_limits_allow_an_entry_to_be() {
     let (session, value) = (cluster.open_session(leader), "v".repeat(1_000));
     cluster.send_request(leader, append_batch(session, &[value.as_str(); 60]));
     let entries = cluster.nodes[leader].1.sent.iter().flat_map(|sent| match &sent.message.body {
-        Body::Append(append) => append.entries.as_slice(),
+        MessageBody::Append(append) => append.entries.as_slice(),
         _ => &[],
     });
     let (largest, most) =

@@ -214,7 +214,7 @@ fn the_responses_that_a_follower_queues_behind_a_hanging_sync_are_bounded() {
     let term = cluster.nodes[leader].0.soft_state().term.next();
     let heartbeat = |round| ReplicaInput::Peer {
         from: member_at(leader),
-        message: Message { term, body: Body::Heartbeat { commit: Index(0), round } },
+        message: Message { term, body: MessageBody::Heartbeat { commit: Index(0), round } },
     };
     (0..10_000).for_each(|round| cluster.step(follower, heartbeat(round)));
     cluster.nodes[follower].1.sent.clear();

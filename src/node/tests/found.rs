@@ -21,11 +21,17 @@ fn a_stale_read_after_a_restart_waits_until_the_recovered_log_is_applied() {
         let _wholly = replica.advance(now, &mut host).expect("no disk");
         assert_eq!(host.replies, []);
         // The leader has the whole log, or has never had its end.
-        let entries = (shown.index.0 + 1..=end).map(|index| Entry::new(Position::new(index, 2), no_op()));
+        let entries =
+            (shown.index.0 + 1..=end).map(|index| Entry::new(Position::new(index, 2), no_op_payload()));
         let commit = Index(end);
         replica.step(
             now,
-            from_leader(Body::Append(Append { number: 1, prev: shown, commit, entries: entries.collect() })),
+            from_leader(MessageBody::Append(Append {
+                number: 1,
+                prev: shown,
+                commit,
+                entries: entries.collect(),
+            })),
             &mut host,
         );
         let _wholly = replica.advance(now, &mut host).expect("no disk");
@@ -58,7 +64,11 @@ fn a_stale_read_after_a_restart_is_refused_if_no_leader_appears() {
 fn a_stale_read_after_a_restart_is_refused_if_a_hanging_disk_prevents_an_election() {
     let (mut replica, mut host, from_leader) = restarted_follower();
     let now = Duration::ZERO;
-    replica.step(now, from_leader(Body::Vote { last: Position::new(5, 1), transfer: false }), &mut host);
+    replica.step(
+        now,
+        from_leader(MessageBody::Vote { last: Position::new(5, 1), transfer: false }),
+        &mut host,
+    );
     let _wholly = replica.advance(now, &mut host).expect("no disk");
     replica.step(now, stale_read_input(1), &mut host);
     for _ in 0..100 {
@@ -91,7 +101,7 @@ fn leader_of_a_sealed_log() -> TestCluster {
 fn finish_evicted_read(cluster: &mut TestCluster, entries: Result<std::ops::RangeInclusive<u64>, ReadError>) {
     let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
     assert!(matches!(jobs.as_slice(), [BackgroundJob::ReadEvicted(SegmentJob::Read(_))]), "{jobs:?}");
-    let entry = |index| Entry::new(Position::new(index, 1), no_op());
+    let entry = |index| Entry::new(Position::new(index, 1), no_op_payload());
     cluster.step(0, ReplicaInput::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
     cluster.run_until_idle();
 }
@@ -129,8 +139,8 @@ fn an_unreadable_entry_that_no_snapshot_covers_stops_the_node() {
 #[test]
 fn a_node_is_fenced_if_a_leader_contradicts_its_committed_entries() {
     let (mut replica, mut host, from_leader) = restarted_follower();
-    let entry = |index, term| Entry::new(Position::new(index, term), no_op());
-    let append = |prev, entries| Body::Append(Append { number: 1, prev, commit: Index(5), entries });
+    let entry = |index, term| Entry::new(Position::new(index, term), no_op_payload());
+    let append = |prev, entries| MessageBody::Append(Append { number: 1, prev, commit: Index(5), entries });
     replica.step(Duration::ZERO, from_leader(append(Position::new(5, 1), vec![])), &mut host);
     let _wholly = replica.advance(Duration::ZERO, &mut host).expect("the same log");
     replica.step(Duration::ZERO, from_leader(append(Position::new(1, 1), vec![entry(2, 2)])), &mut host);

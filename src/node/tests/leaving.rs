@@ -22,7 +22,8 @@ fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
     for _ in 0..1_000 {
         let _under_way = cluster.call(leader, join.clone());
         cluster.run_snapshot_jobs(leader);
-        if cluster.nodes[leader].0.raft().is_changing_members() && cluster.nodes[joiner].0.raft().has_begun()
+        if cluster.nodes[leader].0.raft().is_changing_members()
+            && cluster.nodes[joiner].0.raft().is_bootstrapped()
         {
             return (cluster, [leader, follower, joiner]);
         }

@@ -25,8 +25,8 @@ fn empty_node_with(
     setup.max_protocol = max_protocol;
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
-    let raft = Config { disk, max_protocol, addresses, ..raft_config(id, max_raft_state) };
-    let raft = Raft::new(raft, Restored::default()).expect("valid");
+    let raft = RaftConfig { disk, max_protocol, addresses, ..raft_config(id, max_raft_state) };
+    let raft = Raft::new(raft, PersistedRaftState::default()).expect("valid");
     let replica = replica_from_setup(
         &setup,
         raft,
@@ -118,7 +118,7 @@ pub(super) fn cluster_with_config(
     let mut cluster = TestCluster::unstarted(nodes);
     cluster.run_ticks(100);
     assert!(
-        cluster.nodes.iter().all(|(replica, _)| !replica.raft().has_begun()),
+        cluster.nodes.iter().all(|(replica, _)| !replica.raft().is_bootstrapped()),
         "no handshake has happened"
     );
     (0..3).for_each(|at| cluster.connect_to_all(at));

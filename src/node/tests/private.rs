@@ -10,10 +10,10 @@ const HOUR: Duration = Duration::from_secs(3_600);
 fn sole_voter(limits: Limits) -> TestCluster {
     let (disk, voters) = (DiskId([1; 16]), [NodeId(1)].into());
     let addresses = [(NodeId(1), address(NodeId(1)).into())].into();
-    let config = Config { disk, addresses, max_protocol: Version::V3, ..raft_config(1, None) };
-    let mut raft = Raft::new(config, Restored::default()).expect("valid");
+    let config = RaftConfig { disk, addresses, max_protocol: Version::V3, ..raft_config(1, None) };
+    let mut raft = Raft::new(config, PersistedRaftState::default()).expect("valid");
     let bootstrap =
-        Bootstrap { cluster: ClusterId([9; 16]), voters, limits: limits.encode().unwrap().into() };
+        BootstrapEntry { cluster: ClusterId([9; 16]), voters, limits: limits.encode().unwrap().into() };
     raft.bootstrap(&bootstrap).expect("valid");
     let config = replica_config(&Membership { voters: bootstrap.voters }, None);
     TestCluster::from_replicas(vec![replica_from_setup(&NodeSetup::empty(1), raft, limits, config)])

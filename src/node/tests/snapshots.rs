@@ -162,17 +162,23 @@ fn a_snapshot_begins_while_there_is_still_more_to_apply() {
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
     let Status { term, last, committed, .. } = cluster.nodes[follower].0.raft().status();
-    let entry = |index| Entry::new(Position { index: Index(index), term }, no_op());
+    let entry = |index| Entry::new(Position { index: Index(index), term }, no_op_payload());
     let from_leader = |body| ReplicaInput::Peer { from: member_at(leader), message: Message { term, body } };
     for (number, first) in (1..).zip([last.index.0 + 1, last.index.0 + 3_001]) {
         let prev = Position { index: Index(first - 1), term };
         let entries = (first..first + 3_000).map(entry).collect();
-        cluster
-            .step(follower, from_leader(Body::Append(Append { number, prev, commit: committed, entries })));
+        cluster.step(
+            follower,
+            from_leader(MessageBody::Append(Append { number, prev, commit: committed, entries })),
+        );
     }
     cluster.run_until_idle();
     let (now, (replica, host)) = (cluster.now, &mut cluster.nodes[follower]);
-    replica.step(now, from_leader(Body::Heartbeat { commit: Index(last.index.0 + 6_000), round: 0 }), host);
+    replica.step(
+        now,
+        from_leader(MessageBody::Heartbeat { commit: Index(last.index.0 + 6_000), round: 0 }),
+        host,
+    );
     assert_eq!(replica.advance(now, host).expect("no disk"), ReplicaAdvanceOutcome::MoreWork);
     assert!(matches!(host.jobs.as_slice(), [BackgroundJob::WriteSnapshot { .. }]), "{:?}", host.jobs);
     while replica.advance(now, host).expect("no disk") == ReplicaAdvanceOutcome::MoreWork {}
@@ -282,7 +288,7 @@ fn of_two_snapshots_received_together_the_newer_is_installed() {
 fn a_snapshot_from_the_previous_terms_leader_is_installed_after_an_election() {
     let (mut replica, mut host, from_leader) = restarted_follower();
     for input in [
-        from_leader(Body::Heartbeat { commit: Index(0), round: 0 }),
+        from_leader(MessageBody::Heartbeat { commit: Index(0), round: 0 }),
         received_snapshot_input(2, Term(1), 120, Limits::default()),
     ] {
         replica.step(Duration::ZERO, input, &mut host);
@@ -317,14 +323,14 @@ fn a_snapshot_received_without_a_leader_is_installed_under_the_next_leader() {
         let _wholly = replica.advance(Duration::ZERO, &mut host).expect("no disk");
         (replica.map().applied().index, replica.held_counts().received_snapshots)
     };
-    hear(from_leader(Body::Vote { last: Position::new(200, 1), transfer: false }));
+    hear(from_leader(MessageBody::Vote { last: Position::new(200, 1), transfer: false }));
     assert_eq!(hear(received_snapshot_input(2, Term(1), 120, Limits::default())), (Index(0), 1));
     assert_eq!(
         hear(received_snapshot_input(2, Term(1), 110, Limits::default())),
         (Index(0), 1),
         "one at a time"
     );
-    assert_eq!(hear(from_leader(Body::Heartbeat { commit: Index(0), round: 0 })), (Index(120), 0));
+    assert_eq!(hear(from_leader(MessageBody::Heartbeat { commit: Index(0), round: 0 })), (Index(120), 0));
 }
 
 #[test]

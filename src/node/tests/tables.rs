@@ -7,9 +7,9 @@ mod transfers;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
-use raftmap_storage::snapshot::Reader;
-use raftmap_storage::table::{BlockCache, Part, TableDir, TableName};
+use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
+use raftmap_storage::snapshot::SnapshotFileReader;
+use raftmap_storage::table::{BlockCache, TableDir, TableName, TablePart};
 
 use super::*;
 use crate::kv::{Transact, Transaction, WriteBatch};
@@ -72,7 +72,7 @@ impl TableCluster {
 
     fn sole_node_with(adjust: impl FnOnce(ReplicaConfig) -> ReplicaConfig) -> Self {
         let (limits, membership) = (Limits::default(), Membership { voters: [NodeId(1)].into() });
-        let raft = Config { max_protocol: Version::V4, ..raft_config(1, MAX_RAFT_STATE) };
+        let raft = RaftConfig { max_protocol: Version::V4, ..raft_config(1, MAX_RAFT_STATE) };
         let raft = Raft::new(raft, recovered_log((1, 0), &membership, limits)).expect("valid");
         let config = adjust(ReplicaConfig {
             tables: small_table_sizes(),
@@ -222,7 +222,7 @@ impl TableCluster {
             }
             BackgroundJob::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
             BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream: None, configuration } => {
-                let own = Reader::open(&fs, dir, &snapshot).unwrap();
+                let own = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap();
                 let sent = snapshot_with_all_pairs((&fs, dir), own, tables, || false).unwrap().unwrap();
                 let (from, map) = (member_at(at).id, load::read_map_from_snapshot(&sent).unwrap());
                 let arrived = ReceivedSnapshot {
@@ -239,7 +239,8 @@ impl TableCluster {
             BackgroundJob::SendSnapshot {
                 peer, term, snapshot, stream: Some(stream), configuration, ..
             } => {
-                let length = stream.open(Reader::open(&fs, dir, &snapshot).unwrap(), || false).unwrap();
+                let length =
+                    stream.open(SnapshotFileReader::open(&fs, dir, &snapshot).unwrap(), || false).unwrap();
                 let announcement =
                     SnapshotAnnouncement { term, snapshot, membership: configuration.membership() };
                 let offer = SnapshotTransferOffer { announcement, changes_after: Some(stream.base_index()) }
@@ -378,7 +379,12 @@ fn a_failed_apply_job_leaves_the_map_unchanged_and_is_retried() {
     let before = cluster.replica(0).map().digest().unwrap();
     let write = cluster.send_write(Command::Append { key: UNCACHED_KEY.into(), value: "!".into() });
     let batch = cluster.take_job(0, is_apply_job).expect("the value is not in the cache");
-    cluster.disks[0].0.fail(Fault { on: Some(Op::ReadAt), after: 0, effect: Effect::Eio, lasting: false });
+    cluster.disks[0].0.fail(Fault {
+        on: Some(FsOperation::ReadAt),
+        after: 0,
+        effect: FaultEffect::Eio,
+        lasting: false,
+    });
     cluster.run_job(0, batch);
     assert_eq!((cluster.take_response(write), cluster.replica(0).map().digest().unwrap()), (None, before));
     assert!(cluster.take_job(0, is_apply_job).is_none(), "a disk that fails is given a pause");
@@ -449,7 +455,7 @@ fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
 
 #[test]
 fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
-    for (on, effect) in [(Op::List, Effect::Eio), (Op::Remove, Effect::Enospc)] {
+    for (on, effect) in [(FsOperation::List, FaultEffect::Eio), (FsOperation::Remove, FaultEffect::Enospc)] {
         let mut cluster = TableCluster::sole_node(TableSizeLimits { tables_max: 2, ..small_table_sizes() });
         cluster.disks[0].0.fail(Fault { on: Some(on), after: 0, effect, lasting: true });
         cluster.fill_tree();
@@ -474,7 +480,7 @@ fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
 #[test]
 fn an_idle_node_merges_once_its_disk_has_room_again() {
     let mut cluster = TableCluster::sole_node(TableSizeLimits { slack_bytes: 0, ..small_table_sizes() });
-    let filler = cluster.replica(0).map().tables()[0].key_range(Part::Pairs).unwrap().1.clone();
+    let filler = cluster.replica(0).map().tables()[0].key_range(TablePart::Pairs).unwrap().1.clone();
     cluster.write(Command::Delete { key: filler });
     let snapshot = cluster.take_job(0, is_snapshot_job).expect("the map has shrunk");
     cluster.run_job(0, snapshot);
@@ -540,10 +546,10 @@ fn with_tables_a_log_entry_holds_at_most_16_appends() {
 fn sent_spans(cluster: &TableCluster) -> Vec<u64> {
     let sent = &cluster.cluster.nodes[cluster.leader].1.sent;
     let entries = sent.iter().filter(|it| it.to == sent[0].to).flat_map(|it| match &it.message.body {
-        Body::Append(Append { entries, .. }) => entries.as_slice(),
+        MessageBody::Append(Append { entries, .. }) => entries.as_slice(),
         _ => &[],
     });
-    entries.map(|it| entry::span(&it.payload)).collect()
+    entries.map(|it| entry::index_count(&it.payload)).collect()
 }
 
 /// After how many of these commands a snapshot begins.
@@ -626,7 +632,12 @@ fn a_stopping_node_does_not_wait_for_a_failing_apply_job() {
     cluster.cluster.step(0, ReplicaInput::BeginShutdown);
     cluster.cluster.run_until_idle();
     assert!(!cluster.replica(0).is_ready_to_stop(), "the write may still get its result");
-    cluster.disks[0].0.fail(Fault { on: Some(Op::ReadAt), after: 0, effect: Effect::Eio, lasting: false });
+    cluster.disks[0].0.fail(Fault {
+        on: Some(FsOperation::ReadAt),
+        after: 0,
+        effect: FaultEffect::Eio,
+        lasting: false,
+    });
     cluster.run_job(0, batch);
     assert!(cluster.replica(0).is_ready_to_stop());
 }

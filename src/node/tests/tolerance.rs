@@ -116,7 +116,7 @@ fn each_member_list_request_gets_one_response_when_the_leader_steps_down_or_stop
             cluster.send_request(leader, RequestBody::Members),
             cluster.send_request(leader, RequestBody::Members),
         ];
-        let body = Body::Heartbeat { commit: Index(0), round: 0 };
+        let body = MessageBody::Heartbeat { commit: Index(0), round: 0 };
         let deposed =
             ReplicaInput::Peer { from: member_at(follower), message: Message { term: Term(9), body } };
         cluster.step(leader, if stops { ReplicaInput::Stop } else { deposed });

@@ -6,14 +6,16 @@
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::configuration::{
-    ANY_DISK, Address, BARRED_MAX, Configuration, LOST_DISK, MEMBERS_MAX, Member, Role,
+    ANY_DISK, Address, CLOSED_IDS_OR_REVOKED_KEYS_MAX, Configuration, LOST_DISK, MEMBERS_MAX, Member, Role,
 };
-use super::request::{AdminError, AdminRequest, COMMIT, Joiner, TRANSFER, WantedRole};
+use super::request::{
+    AdminError, AdminRequest, Joiner, WAITING_FOR_COMMIT_TEXT, WAITING_FOR_TRANSFER_TEXT, WantedRole,
+};
 use crate::raft::ChangeError;
 use crate::raft::Version;
-use crate::raft::core::Core;
+use crate::raft::core::RaftCore;
 use crate::raft::role::leader::Leader;
-use crate::raft::role::progress::{Progress, ReplicationMode};
+use crate::raft::role::progress::{FollowerProgress, ReplicationMode};
 
 /// How long a quorum check stays valid while waiting for the request to be repeated. A non-voter repeats its request every 10 s.
 const QUORUM_CHECK_VALID_MS: u64 = 30_000;
@@ -22,7 +24,7 @@ impl Leader {
     /// Takes the next step towards an admin request. `Ok`: the requested state is reached and committed.
     pub(in crate::raft) fn admin_request(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         admin_request: &AdminRequest,
     ) -> Result<(), AdminError> {
         let wanted = match admin_request {
@@ -56,7 +58,7 @@ impl Leader {
 
     /// A final error stops the joiner for good, so return it only if the configuration is committed and a quorum confirms this
     /// leader.
-    fn error_once_confirmed(&mut self, core: &mut Core, error: AdminError) -> AdminError {
+    fn error_once_confirmed(&mut self, core: &mut RaftCore, error: AdminError) -> AdminError {
         if !self.may_change(core) {
             return self.under_way_error(core);
         }
@@ -66,7 +68,7 @@ impl Leader {
 
     fn append_requested_configuration(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         mut next: Configuration,
     ) -> Result<(), AdminError> {
         let before = core.configuration();
@@ -87,14 +89,16 @@ impl Leader {
                 self.transfer_leadership(core, None);
                 Err(self.under_way_error(core))
             }
-            Err(ChangeError::NoMajority) => Err(self.no_majority_error(core, Progress::is_recently_active)),
+            Err(ChangeError::NoMajority) => {
+                Err(self.no_majority_error(core, FollowerProgress::is_recently_active))
+            }
             Err(error @ (ChangeError::Refused(_) | ChangeError::Configuration(_))) => {
                 Err(AdminError::Refused(error.to_string()))
             }
         }
     }
 
-    fn transfer_on_request(&mut self, core: &mut Core, to: Option<NodeId>) -> Result<(), AdminError> {
+    fn transfer_on_request(&mut self, core: &mut RaftCore, to: Option<NodeId>) -> Result<(), AdminError> {
         match to {
             Some(id) if id == core.id() && !self.is_transferring_leadership() => Ok(()),
             Some(id) if !core.is_voter(id) => Err(AdminError::Refused(format!("node {id} has no vote"))),
@@ -107,21 +111,27 @@ impl Leader {
         }
     }
 
-    fn with_revoked(&self, core: &Core, key: [u8; 32]) -> Result<Option<Configuration>, AdminError> {
+    fn with_revoked(&self, core: &RaftCore, key: [u8; 32]) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         if configuration.cluster_version.has_static_membership() {
             return self.with_disk_ids(core, &[]).map(Some);
         }
-        if configuration.revoked.len() == BARRED_MAX && !configuration.revoked.contains(&key) {
+        if configuration.revoked.len() == CLOSED_IDS_OR_REVOKED_KEYS_MAX
+            && !configuration.revoked.contains(&key)
+        {
             return Err(AdminError::Refused(format!(
-                "{BARRED_MAX} keys are already revoked, which is the limit: rotate the CA"
+                "{CLOSED_IDS_OR_REVOKED_KEYS_MAX} keys are already revoked, which is the limit: rotate the CA"
             )));
         }
         Ok(changed_configuration(configuration, |next| _ = next.revoked.insert(key)))
     }
 
     /// The newest configuration with a node removed and barred from rejoining.
-    fn configuration_without(&self, core: &Core, id: NodeId) -> Result<Option<Configuration>, AdminError> {
+    fn configuration_without(
+        &self,
+        core: &RaftCore,
+        id: NodeId,
+    ) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         if configuration.voters().all(|voter| voter.id == id) {
             return Err(AdminError::LastVoter);
@@ -133,9 +143,10 @@ impl Leader {
                 .then(|| self.with_disk_ids(core, &[id]))
                 .transpose();
         }
-        if configuration.closed.len() == BARRED_MAX && !configuration.closed.contains(&id) {
+        if configuration.closed.len() == CLOSED_IDS_OR_REVOKED_KEYS_MAX && !configuration.closed.contains(&id)
+        {
             return Err(AdminError::Refused(format!(
-                "{BARRED_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
+                "{CLOSED_IDS_OR_REVOKED_KEYS_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
             )));
         }
         Ok(changed_configuration(configuration, |next| {
@@ -145,7 +156,7 @@ impl Leader {
     }
 
     /// The newest configuration with the joiner as a member.
-    fn with_joiner(&self, core: &Core, joiner: &Joiner) -> Result<Option<Configuration>, AdminError> {
+    fn with_joiner(&self, core: &RaftCore, joiner: &Joiner) -> Result<Option<Configuration>, AdminError> {
         let (configuration, incarnation) = (core.configuration(), joiner.incarnation);
         if joiner.max_protocol < configuration.cluster_version.max(Version::V2) {
             return Err(AdminError::Older { ids: vec![incarnation.id] });
@@ -156,7 +167,8 @@ impl Leader {
             }
             // The joiner sent the request while its log was empty, and has since bootstrapped the cluster with the others. A node
             // that stays empty sends no response that counts, and eventually times out.
-            let answered = self.peers.get(&incarnation.id).and_then(Progress::disk) == Some(incarnation.disk);
+            let answered =
+                self.peers.get(&incarnation.id).and_then(FollowerProgress::disk) == Some(incarnation.disk);
             if answered && !self.is_silent(core, incarnation.id) {
                 return Ok(None);
             }
@@ -182,7 +194,7 @@ impl Leader {
 
     /// A joiner with no member to replace may name one only if that member is unreachable: a repeated request may carry an id
     /// that was reused after the replaced member left.
-    fn effective_wanted_role(&self, core: &Core, joiner: &Joiner) -> WantedRole {
+    fn effective_wanted_role(&self, core: &RaftCore, joiner: &Joiner) -> WantedRole {
         let lives = |other| other == core.id() || !self.is_silent(core, other);
         match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
             Some(Role::Joining { replacing: None }) if joiner.wanted_role.replacing().is_some_and(lives) => {
@@ -193,7 +205,7 @@ impl Leader {
     }
 
     /// Whether a new incarnation may take this node id: only if the known incarnation has been unreachable for long enough.
-    fn check_id_is_free(&self, core: &Core, id: NodeId) -> Result<(), AdminError> {
+    fn check_id_is_free(&self, core: &RaftCore, id: NodeId) -> Result<(), AdminError> {
         let heard = match self.peers.get(&id) {
             _ if id == core.id() => Some(core.now),
             None => return Ok(()),
@@ -214,7 +226,7 @@ impl Leader {
     /// is unknown they get [`LOST_DISK`], which no data directory has.
     pub(in crate::raft) fn with_disk_ids(
         &self,
-        core: &Core,
+        core: &RaftCore,
         lost: &[NodeId],
     ) -> Result<Configuration, AdminError> {
         let voters = core.configuration().members.keys().copied();
@@ -243,18 +255,19 @@ impl Leader {
     }
 
     /// The disk id of a voter of the bootstrap configuration: from its responses, or else from its hello.
-    fn initial_voter_disk_id(&self, core: &Core, id: NodeId) -> Option<DiskId> {
+    fn initial_voter_disk_id(&self, core: &RaftCore, id: NodeId) -> Option<DiskId> {
         if id == core.id() {
             return Some(core.config.disk);
         }
-        let answers = self.peers.get(&id).filter(|_| !self.is_silent(core, id)).and_then(Progress::disk);
+        let answers =
+            self.peers.get(&id).filter(|_| !self.is_silent(core, id)).and_then(FollowerProgress::disk);
         let disk = answers.or_else(|| core.hellos.get(&id).map(|known| known.disk));
         disk.filter(|disk| *disk != ANY_DISK)
     }
 
     /// Whether a member has been unreachable for so long that a new incarnation may replace it.
-    fn is_silent(&self, core: &Core, id: NodeId) -> bool {
-        let since = self.peers.get(&id).map_or(self.began, Progress::silent_since);
+    fn is_silent(&self, core: &RaftCore, id: NodeId) -> bool {
+        let since = self.peers.get(&id).map_or(self.began, FollowerProgress::silent_since);
         core.now.saturating_sub(since) >= core.config.replacement_wait()
     }
 
@@ -262,7 +275,7 @@ impl Leader {
     /// change of voters without a quorum could be neither completed nor rolled back.
     pub(in crate::raft) fn confirm_quorums_respond(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         next: &Configuration,
     ) -> Result<(), AdminError> {
         let overdue =
@@ -275,7 +288,7 @@ impl Leader {
                 *self.asked.insert(asked)
             }
         };
-        let answers = |peer: &Progress| peer.round >= round && peer.is_recently_active();
+        let answers = |peer: &FollowerProgress| peer.round >= round && peer.is_recently_active();
         if next.is_quorum(self.value_per_voter(core, true, answers)) {
             self.asked = None;
             return Ok(());
@@ -287,26 +300,26 @@ impl Leader {
         Err(self.no_majority_error(core, answers))
     }
 
-    fn no_majority_error(&self, core: &Core, answers: impl Fn(&Progress) -> bool) -> AdminError {
+    fn no_majority_error(&self, core: &RaftCore, answers: impl Fn(&FollowerProgress) -> bool) -> AdminError {
         let answers = self.value_per_voter(core, true, answers);
         let heard = core.configuration().voters().filter(|incarnation| answers(*incarnation));
         AdminError::NoMajority { heard: heard.map(|incarnation| incarnation.id).collect() }
     }
 
-    fn under_way_error(&self, core: &Core) -> AdminError {
+    fn under_way_error(&self, core: &RaftCore) -> AdminError {
         let waits_for = self.waits_for(core).unwrap_or_else(|| "the next heartbeat".into());
         AdminError::UnderWay { waits_for }
     }
 
     /// What the membership change in progress, if any, is waiting for.
-    pub(in crate::raft) fn waits_for(&self, core: &Core) -> Option<String> {
+    pub(in crate::raft) fn waits_for(&self, core: &RaftCore) -> Option<String> {
         let (index, configuration) = core.configurations.newest();
         if self.is_transferring_leadership() {
-            Some(TRANSFER.into())
+            Some(WAITING_FOR_TRANSFER_TEXT.into())
         } else if core.committed < index {
-            Some(format!("{COMMIT} {index}"))
+            Some(format!("{WAITING_FOR_COMMIT_TEXT} {index}"))
         } else if core.committed < self.first {
-            Some(format!("{COMMIT} {}", self.first))
+            Some(format!("{WAITING_FOR_COMMIT_TEXT} {}", self.first))
         } else if configuration.is_joint() {
             Some("joint consensus to end".into())
         } else {
@@ -317,11 +330,11 @@ impl Leader {
         }
     }
 
-    fn joiner_waits_for(&self, core: &Core, id: NodeId) -> String {
+    fn joiner_waits_for(&self, core: &RaftCore, id: NodeId) -> String {
         if self.peers.get(&id).is_some_and(|peer| matches!(peer.sending(), ReplicationMode::Snapshot(_))) {
             return format!("node {id} to install a snapshot");
         }
-        let is_silent = |id: &NodeId| !self.peers.get(id).is_some_and(Progress::is_recently_active);
+        let is_silent = |id: &NodeId| !self.peers.get(id).is_some_and(FollowerProgress::is_recently_active);
         if is_silent(&id) {
             return format!("node {id} to answer");
         }

@@ -11,23 +11,23 @@ use super::configuration::{Configuration, Incarnation, Role};
 use super::request::AdminError;
 use crate::raft::ChangeError;
 use crate::raft::Version;
-use crate::raft::core::Core;
+use crate::raft::core::RaftCore;
 use crate::raft::quorum;
 use crate::raft::role::leader::{Leader, inflight_limits};
-use crate::raft::role::progress::Progress;
+use crate::raft::role::progress::FollowerProgress;
 
 /// Configurations.
 impl Leader {
     /// Appends a configuration requested by an operator or a joiner.
     pub(in crate::raft) fn change(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         next: &Configuration,
     ) -> Result<Position, ChangeError> {
         if !self.may_change(core) || core.configuration().is_joint() {
             return Err(ChangeError::UnderWay);
         }
-        next.may_follow(core.configuration()).map_err(ChangeError::Refused)?;
+        next.check_valid_successor_of(core.configuration()).map_err(ChangeError::Refused)?;
         if next.is_joint() && !self.has_responsive_quorums(core, next) {
             return Err(ChangeError::NoMajority);
         }
@@ -36,7 +36,7 @@ impl Leader {
 
     fn append_configuration(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         next: &Configuration,
     ) -> Result<Position, ChangeError> {
         // A leader must not count replicas for a configuration that excludes it. The exception is a sole voter: it cannot
@@ -62,26 +62,28 @@ impl Leader {
     }
 
     /// Whether a configuration may be appended: the no-op and the last configuration are committed, and no transfer is running.
-    pub(in crate::raft) fn may_change(&self, core: &Core) -> bool {
+    pub(in crate::raft) fn may_change(&self, core: &RaftCore) -> bool {
         let settled = core.committed >= self.first && core.committed >= core.configurations.newest().0;
         settled && !self.is_transferring_leadership()
     }
 
     /// Tracks progress for exactly the nodes of the newest configuration, so a new incarnation of a removed node starts afresh.
-    pub(in crate::raft) fn sync_peers_with_configuration(&mut self, core: &Core) {
+    pub(in crate::raft) fn sync_peers_with_configuration(&mut self, core: &RaftCore) {
         let (others, voters) = (core.other_members(), core.other_voters());
         self.peers.retain(|id, _| others.contains(id));
         for id in others {
             let has_vote = voters.contains(&id);
             let known = if has_vote { core.log.last().index } else { core.committed };
-            let peer =
-                self.peers.entry(id).or_insert_with(|| Progress::new(known, inflight_limits(core), core.now));
+            let peer = self
+                .peers
+                .entry(id)
+                .or_insert_with(|| FollowerProgress::new(known, inflight_limits(core), core.now));
             peer.has_vote = has_vote;
         }
     }
 
     /// Takes the automatic membership steps. Called once per tick.
-    pub(in crate::raft) fn advance_membership(&mut self, core: &mut Core) {
+    pub(in crate::raft) fn advance_membership(&mut self, core: &mut RaftCore) {
         if !self.may_change(core) {
             return;
         }
@@ -101,12 +103,12 @@ impl Leader {
     }
 
     /// Whether joint consensus is to be ended, or a joiner to be promoted.
-    pub(in crate::raft) fn has_change_due(&self, core: &Core) -> bool {
+    pub(in crate::raft) fn has_change_due(&self, core: &RaftCore) -> bool {
         self.next_configuration(core).is_some()
     }
 
     /// `Ok` if the newest configuration has cluster version 2 or later; otherwise the reason why not.
-    pub(in crate::raft) fn check_version_raised(&self, core: &Core) -> Result<(), AdminError> {
+    pub(in crate::raft) fn check_version_raised(&self, core: &RaftCore) -> Result<(), AdminError> {
         if core.configuration().cluster_version.has_transactions() {
             return Ok(());
         }
@@ -120,7 +122,7 @@ impl Leader {
 
     /// Whether the upgrade is final: the cluster was bootstrapped with this version, or all voters have supported it for long
     /// enough. An unreachable voter may be in the middle of a rollback.
-    fn is_upgrade_final(&self, core: &Core) -> bool {
+    fn is_upgrade_final(&self, core: &RaftCore) -> bool {
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
         let absent = self.absent_initial_members(core);
         let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || absent.contains(&id);
@@ -128,12 +130,12 @@ impl Leader {
     }
 
     /// Whether a member is reachable and supports `version`: for long enough to call its upgrade final, unless `at_once`.
-    fn supports_version(&self, core: &Core, id: NodeId, version: Version, at_once: bool) -> bool {
+    fn supports_version(&self, core: &RaftCore, id: NodeId, version: Version, at_once: bool) -> bool {
         let is_final = |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait();
         if id == core.id() {
             return core.config.max_protocol >= version && is_final(0);
         }
-        let heard = self.peers.get(&id).and_then(Progress::heard_at);
+        let heard = self.peers.get(&id).and_then(FollowerProgress::heard_at);
         heard.is_some_and(|at| core.now.saturating_sub(at) <= u64::from(core.config.election_timeout_min()))
             && core
                 .hellos
@@ -143,7 +145,7 @@ impl Leader {
 
     /// The newest cluster version from 3 on that all members support for good, also those without a vote, if the cluster lacks it.
     /// `init` must have added its members.
-    pub(super) fn highest_common_version(&self, core: &Core) -> Option<Version> {
+    pub(super) fn highest_common_version(&self, core: &RaftCore) -> Option<Version> {
         let is_of_all = |version: &Version| {
             let at_once = core.bootstrapped_with >= *version;
             core.configuration().named().all(|(id, _)| self.supports_version(core, *id, *version, at_once))
@@ -157,14 +159,14 @@ impl Leader {
     }
 
     /// The newest configuration at a later cluster version, once the upgrade to it is final.
-    fn with_next_version(&self, core: &Core) -> Option<Configuration> {
+    fn with_next_version(&self, core: &RaftCore) -> Option<Configuration> {
         let cluster_version = self.highest_common_version(core)?;
         Some(Configuration { cluster_version, ..Configuration::clone(core.configuration()) })
     }
 
     /// The initial members that a new cluster no longer waits for. One that arrives in time votes at once, even if it runs 0.1.0;
     /// one that arrives later must install a snapshot first.
-    fn absent_initial_members(&self, core: &Core) -> Vec<NodeId> {
+    fn absent_initial_members(&self, core: &RaftCore) -> Vec<NodeId> {
         let is_over =
             self.is_first_leader() && core.now.saturating_sub(self.began) >= core.config.upgrade_wait();
         core.other_voters().into_iter().filter(|id| is_over && !core.hellos.contains_key(id)).collect()
@@ -176,7 +178,7 @@ impl Leader {
     }
 
     /// The configuration that is due: it ends joint consensus, or promotes the joiners that have caught up.
-    fn next_configuration(&self, core: &Core) -> Option<Configuration> {
+    fn next_configuration(&self, core: &RaftCore) -> Option<Configuration> {
         let configuration = core.configuration();
         if configuration.is_joint() {
             return Some(configuration.left());
@@ -195,13 +197,19 @@ impl Leader {
         next.outgoing = configuration.incoming_voters();
         // A fourth voter beside a dead third makes the next failure fatal.
         let is_safer = self.failures_tolerated(core, &next) > self.failures_tolerated(core, configuration);
-        let all_heard =
-            core.other_voters().iter().all(|id| self.peers.get(id).is_some_and(Progress::is_recently_active));
+        let all_heard = core
+            .other_voters()
+            .iter()
+            .all(|id| self.peers.get(id).is_some_and(FollowerProgress::is_recently_active));
         ((all_heard || is_safer) && self.has_responsive_quorums(core, &next)).then_some(next)
     }
 
     /// The newest configuration with the caught-up joiners promoted. `may` selects joiners by the member that they replace.
-    fn with_caught_up_promoted(&self, core: &Core, may: impl Fn(Option<NodeId>) -> bool) -> Configuration {
+    fn with_caught_up_promoted(
+        &self,
+        core: &RaftCore,
+        may: impl Fn(Option<NodeId>) -> bool,
+    ) -> Configuration {
         let configuration = core.configuration();
         let mut next = configuration.clone();
         for (id, member) in &configuration.members {
@@ -220,27 +228,29 @@ impl Leader {
 
     /// Whether a member has caught up enough to vote: it has the newest configuration, and the commit index of the last quorum
     /// check.
-    pub(in crate::raft) fn is_caught_up(&self, core: &Core, id: NodeId) -> bool {
+    pub(in crate::raft) fn is_caught_up(&self, core: &RaftCore, id: NodeId) -> bool {
         let enough = self.commit_at_quorum_check.max(core.configurations.newest().0);
-        self.peers.get(&id).is_some_and(|peer| peer.is_recently_active() && peer.counted_index() >= enough)
+        self.peers
+            .get(&id)
+            .is_some_and(|peer| peer.is_recently_active() && peer.index_counted_for_commit() >= enough)
     }
 
     /// Whether every quorum of this configuration responded recently. Otherwise it could be neither completed nor rolled back.
-    fn has_responsive_quorums(&self, core: &Core, configuration: &Configuration) -> bool {
-        configuration.is_quorum(self.value_per_voter(core, true, Progress::is_recently_active))
+    fn has_responsive_quorums(&self, core: &RaftCore, configuration: &Configuration) -> bool {
+        configuration.is_quorum(self.value_per_voter(core, true, FollowerProgress::is_recently_active))
     }
 
     /// How many more of the configuration's incoming voters may fail.
-    fn failures_tolerated(&self, core: &Core, configuration: &Configuration) -> usize {
+    fn failures_tolerated(&self, core: &RaftCore, configuration: &Configuration) -> usize {
         let voters: Vec<Incarnation> = configuration.voters().collect();
-        let heard = self.value_per_voter(core, true, Progress::is_recently_active);
+        let heard = self.value_per_voter(core, true, FollowerProgress::is_recently_active);
         let living = voters.iter().filter(|incarnation| heard(**incarnation)).count();
         living.saturating_sub(quorum::majority(voters.len()))
     }
 }
 
 /// Checks the invariants on uncommitted configurations.
-pub(in crate::raft) fn check_invariants(core: &Core, first: Index) {
+pub(in crate::raft) fn check_membership_invariants(core: &RaftCore, first: Index) {
     let mut uncommitted = core.configurations.iter().filter(|(index, _)| *index > core.committed);
     let newest = uncommitted.next_back();
     assert!(

@@ -9,14 +9,14 @@ use super::configuration::Configuration;
 
 /// The configuration at the log's beginning, and those in its entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Configurations {
+pub struct ConfigurationHistory {
     /// In effect at the start of the log. It is committed, so it is never truncated.
     first: (Index, Arc<Configuration>),
     /// The later configurations, in order.
     later: Vec<(Index, Arc<Configuration>)>,
 }
 
-impl Configurations {
+impl ConfigurationHistory {
     /// The history of a log that starts after `base`, with `configuration` in effect there.
     pub fn new(base: Index, configuration: Arc<Configuration>) -> Self {
         Self { first: (base, configuration), later: Vec::new() }
@@ -84,7 +84,11 @@ impl Configurations {
     pub(in crate::raft) fn check_invariants(&self, last: Index) {
         let mut before = &self.first.1;
         for (index, configuration) in &self.later {
-            assert_eq!(configuration.may_follow(before), Ok(()), "9: the configuration at {index}");
+            assert_eq!(
+                configuration.check_valid_successor_of(before),
+                Ok(()),
+                "9: the configuration at {index}"
+            );
             assert!(*index <= last, "9: a configuration at {index}, and the log ends at {last}");
             before = configuration;
         }

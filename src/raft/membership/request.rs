@@ -10,9 +10,9 @@ use super::configuration::{Address, Incarnation};
 use crate::raft::Version;
 
 /// What [`AdminError::UnderWay`] waits for during a leadership transfer. Clients recognize this text from every release.
-pub(super) const TRANSFER: &str = "the leadership transfer";
-/// As [`TRANSFER`], for the start of the text while an entry is not committed.
-pub(super) const COMMIT: &str = "a quorum to commit entry";
+pub(super) const WAITING_FOR_TRANSFER_TEXT: &str = "the leadership transfer";
+/// As [`WAITING_FOR_TRANSFER_TEXT`], for the start of the text while an entry is not committed.
+pub(super) const WAITING_FOR_COMMIT_TEXT: &str = "a quorum to commit entry";
 
 /// A desired state of the cluster's membership or settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ pub enum AdminError {
     #[error("not final yet: waiting for {waits_for}")]
     UnderWay {
         /// What has to happen first, as text.
-        #[serde(deserialize_with = "text")]
+        #[serde(deserialize_with = "deserialize_bounded_text")]
         waits_for: String,
     },
     /// The change could be neither completed nor rolled back: start the voters that are down, or remove or replace lost ones.
@@ -100,7 +100,7 @@ pub enum AdminError {
     )]
     Taken {
         /// The address of the other machine.
-        #[serde(deserialize_with = "text")]
+        #[serde(deserialize_with = "deserialize_bounded_text")]
         address: String,
         /// How long ago it was heard.
         heard_ms: u64,
@@ -124,13 +124,13 @@ pub enum AdminError {
     Foreign,
     /// The request can never succeed in this form.
     #[error("{0}")]
-    Refused(#[serde(deserialize_with = "text")] String),
+    Refused(#[serde(deserialize_with = "deserialize_bounded_text")] String),
 }
 
 impl AdminError {
     /// Whether the leader may have taken a step towards the request that a later refusal does not undo.
     pub fn may_have_taken_effect(&self) -> bool {
-        matches!(self, Self::UnderWay { waits_for } if waits_for == TRANSFER || waits_for.starts_with(COMMIT))
+        matches!(self, Self::UnderWay { waits_for } if waits_for == WAITING_FOR_TRANSFER_TEXT || waits_for.starts_with(WAITING_FOR_COMMIT_TEXT))
     }
 
     /// Whether a joiner should stop retrying, because an operator has to act.
@@ -149,7 +149,7 @@ impl AdminError {
 }
 
 /// Borrows the string, then copies it, so that a forged length cannot cause an allocation.
-fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn deserialize_bounded_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     <&'de str>::deserialize(deserializer).map(str::to_owned)
 }
 

@@ -39,12 +39,12 @@ impl Version {
     }
 
     /// Whether an entry may span several indexes.
-    pub fn has_spans(self) -> bool {
+    pub fn has_multi_write_entries(self) -> bool {
         self >= Self::V3
     }
 
     /// Whether a span may hold transactions.
-    pub fn has_transactions_in_spans(self) -> bool {
+    pub fn has_transactions_in_multi_write_entries(self) -> bool {
         self >= Self::V4
     }
 
@@ -55,11 +55,11 @@ impl Version {
 
     /// [`Members::level`](crate::Members::level). Released programs wait for it to equal 2, and later versions add nothing for them.
     pub fn level(self) -> u16 {
-        self.min(Self::V2).short()
+        self.min(Self::V2).to_u16()
     }
 
     /// The version as the `u16` that configurations store.
-    pub fn short(self) -> u16 {
+    pub fn to_u16(self) -> u16 {
         u16::try_from(self.0).unwrap_or(u16::MAX)
     }
 }

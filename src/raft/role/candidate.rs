@@ -7,25 +7,25 @@ use std::collections::BTreeMap;
 
 use raftmap_storage::types::NodeId;
 
-use crate::raft::Next;
-use crate::raft::core::Core;
-use crate::raft::membership::configuration::Tally;
-use crate::raft::message::{Body, TERM_MAX};
-use crate::raft::timer::Timer;
+use crate::raft::RoleTransition;
+use crate::raft::core::RaftCore;
+use crate::raft::membership::configuration::VoteTally;
+use crate::raft::message::{MessageBody, TERM_MAX};
+use crate::raft::timer::ElectionTimer;
 
 #[derive(Debug)]
-pub(in crate::raft) struct Campaign {
-    timer: Timer,
+pub(in crate::raft) struct ElectionCampaign {
+    timer: ElectionTimer,
     /// The voters that responded, including this node, and whether each granted its vote.
     votes: BTreeMap<NodeId, bool>,
 }
 
-impl Campaign {
+impl ElectionCampaign {
     /// Starts a pre-vote for the next term.
-    pub(in crate::raft) fn start_pre_vote(core: &mut Core) -> Self {
+    pub(in crate::raft) fn start_pre_vote(core: &mut RaftCore) -> Self {
         let (last, term) = (core.log.last(), core.term().next());
         for other in core.other_voters() {
-            core.send_now(other, term, Body::PreVote { last });
+            core.send_now(other, term, MessageBody::PreVote { last });
         }
         Self::begin(core)
     }
@@ -33,48 +33,48 @@ impl Campaign {
     /// Enters the next term, votes for this node and requests votes. The requests are sent after our own vote is durable, so it
     /// can be counted already. With `transfer`, the leader asked for this election, and voters grant it even if they hear that
     /// leader.
-    pub(in crate::raft) fn start_election(core: &mut Core, transfer: bool) -> Self {
+    pub(in crate::raft) fn start_election(core: &mut RaftCore, transfer: bool) -> Self {
         core.set_hard_state(core.term().next(), Some(core.id()));
         let last = core.log.last();
         for other in core.other_voters() {
-            core.send_after_sync(other, Body::Vote { last, transfer });
+            core.send_after_sync(other, MessageBody::Vote { last, transfer });
         }
         Self::begin(core)
     }
 
-    fn begin(core: &mut Core) -> Self {
+    fn begin(core: &mut RaftCore) -> Self {
         Self { timer: core.new_timer(None), votes: BTreeMap::from([(core.id(), true)]) }
     }
 
     /// On a timeout, starts again with a pre-vote.
-    pub(in crate::raft) fn tick(&mut self, core: &Core) -> Next {
+    pub(in crate::raft) fn tick(&mut self, core: &RaftCore) -> RoleTransition {
         if !self.timer.tick() {
-            return Next::Stay;
+            return RoleTransition::Stay;
         }
         if core.is_unfit_to_lead() || core.term() >= TERM_MAX {
-            return Next::Follow { term: core.term(), leader: None };
+            return RoleTransition::Follow { term: core.term(), leader: None };
         }
-        Next::PreCampaign
+        RoleTransition::PreCampaign
     }
 
     /// Counts a response. Only each voter's first response counts.
     pub(in crate::raft) fn on_vote_response(
         &mut self,
-        core: &Core,
+        core: &RaftCore,
         from: NodeId,
         granted: bool,
-        won: Next,
-    ) -> Next {
+        won: RoleTransition,
+    ) -> RoleTransition {
         self.votes.entry(from).or_insert(granted);
         self.outcome(core, won)
     }
 
     /// Returns `won` if a quorum granted its votes, and reverts to follower if a quorum is no longer possible.
-    pub(in crate::raft) fn outcome(&self, core: &Core, won: Next) -> Next {
+    pub(in crate::raft) fn outcome(&self, core: &RaftCore, won: RoleTransition) -> RoleTransition {
         match core.configuration().tally(|incarnation| self.votes.get(&incarnation.id).copied()) {
-            Tally::Won => won,
-            Tally::Lost => Next::Follow { term: core.term(), leader: None },
-            Tally::Open => Next::Stay,
+            VoteTally::Won => won,
+            VoteTally::Lost => RoleTransition::Follow { term: core.term(), leader: None },
+            VoteTally::Open => RoleTransition::Stay,
         }
     }
 }

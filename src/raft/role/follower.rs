@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
 
-use crate::raft::Next;
-use crate::raft::core::Core;
+use crate::raft::RoleTransition;
+use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::message::{Append, AppendOutcome, Body};
+use crate::raft::message::{Append, AppendOutcome, MessageBody};
 use crate::raft::ready::Contradiction;
-use crate::raft::timer::Timer;
+use crate::raft::timer::ElectionTimer;
 
 #[derive(Debug)]
 pub(in crate::raft) struct Follower {
     /// The leader of our term, once heard.
     pub(in crate::raft) leader: Option<NodeId>,
-    timer: Timer,
+    timer: ElectionTimer,
     /// The timer has run out since a leader was heard.
     pub(in crate::raft) timed_out: bool,
     /// Our log is known to equal the leader's up to here.
@@ -25,32 +25,32 @@ pub(in crate::raft) struct Follower {
 }
 
 impl Follower {
-    pub(in crate::raft) fn new(core: &Core, leader: Option<NodeId>, timer: Timer) -> Self {
+    pub(in crate::raft) fn new(core: &RaftCore, leader: Option<NodeId>, timer: ElectionTimer) -> Self {
         // A term has one leader, so a log that ends in it equals that leader's up to there (Log Matching).
         let last = core.log.last();
         let verified = if last.term == core.term() { last.index } else { core.committed };
         Self { leader, timer, timed_out: false, verified, has_skipped_entries: false }
     }
 
-    pub(in crate::raft) fn into_timer(self) -> Timer {
+    pub(in crate::raft) fn into_timer(self) -> ElectionTimer {
         self.timer
     }
 
-    pub(in crate::raft) fn restart_timer(&mut self, core: &mut Core) {
+    pub(in crate::raft) fn restart_timer(&mut self, core: &mut RaftCore) {
         self.timer = core.new_timer(self.leader);
     }
 
-    pub(in crate::raft) fn tick(&mut self, core: &mut Core) -> Next {
+    pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
         if !self.timer.tick() {
-            return Next::Stay;
+            return RoleTransition::Stay;
         }
         self.restart_timer(core);
         // A node that needs a snapshot could serve nothing, so the others go first. It may still be the only one that can win.
         let has_waited = std::mem::replace(&mut self.timed_out, true) || !core.needs_snapshot;
         if !core.may_campaign() || !has_waited {
-            return Next::Stay;
+            return RoleTransition::Stay;
         }
-        Next::PreCampaign
+        RoleTransition::PreCampaign
     }
 
     /// Ticks until the election timeout fires.
@@ -60,20 +60,26 @@ impl Follower {
 
     /// Campaigns for a leadership transfer, but only at the request of our own leader: any other would be disruptive (thesis
     /// 3.10).
-    pub(in crate::raft) fn on_timeout_now(&self, core: &Core, from: NodeId) -> Next {
+    pub(in crate::raft) fn on_timeout_now(&self, core: &RaftCore, from: NodeId) -> RoleTransition {
         let is_able = core.may_campaign() && !core.needs_snapshot;
-        if self.leader == Some(from) && is_able { Next::TakeOver } else { Next::Stay }
+        if self.leader == Some(from) && is_able { RoleTransition::TakeOver } else { RoleTransition::Stay }
     }
 
     /// Whether the leader was heard so recently that vote requests are refused (thesis 4.2.3).
-    pub(in crate::raft) fn has_recent_leader(&self, core: &Core) -> bool {
+    pub(in crate::raft) fn has_recent_leader(&self, core: &RaftCore) -> bool {
         self.leader.is_some() && !self.timed_out && self.timer.elapsed() < core.config.election_timeout_min()
     }
 
-    pub(in crate::raft) fn on_heartbeat(&mut self, core: &mut Core, from: NodeId, commit: Index, round: u64) {
+    pub(in crate::raft) fn on_heartbeat(
+        &mut self,
+        core: &mut RaftCore,
+        from: NodeId,
+        commit: Index,
+        round: u64,
+    ) {
         self.restart_timer(core);
-        if !core.has_begun() {
-            return core.send(from, Body::AppendReply(AppendOutcome::NOTHING));
+        if !core.is_bootstrapped() {
+            return core.send(from, MessageBody::AppendReply(AppendOutcome::NOTHING));
         }
         // Commit only up to `verified`: after it, a damaged disk may have left entries that differ from the leader's.
         if commit > self.verified {
@@ -81,13 +87,13 @@ impl Follower {
         }
         core.commit(commit.min(self.verified));
         let stuck = core.is_stuck();
-        core.send(from, Body::HeartbeatReply { round, stuck });
+        core.send(from, MessageBody::HeartbeatReply { round, stuck });
     }
 
-    pub(in crate::raft) fn on_append(&mut self, core: &mut Core, from: NodeId, append: Append) {
+    pub(in crate::raft) fn on_append(&mut self, core: &mut RaftCore, from: NodeId, append: Append) {
         self.restart_timer(core);
-        if !core.has_begun() {
-            return core.send(from, Body::AppendReply(AppendOutcome::NOTHING));
+        if !core.is_bootstrapped() {
+            return core.send(from, MessageBody::AppendReply(AppendOutcome::NOTHING));
         }
         let commit = append.commit;
         if core.disk.awaits_reset() {
@@ -114,11 +120,11 @@ impl Follower {
             }
             AppendOutcome::Rejected { .. } => {}
         }
-        core.send_after_sync(from, Body::AppendReply(outcome));
+        core.send_after_sync(from, MessageBody::AppendReply(outcome));
     }
 
     /// After skipping entries, tells the leader that there is room again, without waiting for its next heartbeat.
-    pub(in crate::raft) fn report_room_to_leader(&mut self, core: &mut Core) {
+    pub(in crate::raft) fn report_room_to_leader(&mut self, core: &mut RaftCore) {
         let Some(leader) = self.leader.filter(|_| self.has_skipped_entries && core.has_room()) else {
             return;
         };
@@ -126,14 +132,14 @@ impl Follower {
         self.has_skipped_entries = false;
         core.send_after_sync(
             leader,
-            Body::AppendReply(AppendOutcome::Accepted { matched: self.verified, full: false }),
+            MessageBody::AppendReply(AppendOutcome::Accepted { matched: self.verified, full: false }),
         );
     }
 
     /// The file of `snapshot` has arrived from the leader and is durable under its name (Raft paper 7).
     pub(in crate::raft) fn on_install_snapshot(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         from: NodeId,
         snapshot: SnapshotId,
         configuration: Arc<Configuration>,
@@ -156,7 +162,10 @@ impl Follower {
         }
         // Committed entries are identical on all nodes, so this also holds for a snapshot that came too late to be installed.
         let matched = core.committed;
-        core.send_after_sync(from, Body::AppendReply(AppendOutcome::Accepted { matched, full: false }));
+        core.send_after_sync(
+            from,
+            MessageBody::AppendReply(AppendOutcome::Accepted { matched, full: false }),
+        );
     }
 }
 
@@ -164,7 +173,7 @@ impl Follower {
 ///
 /// # Errors
 /// The position at which the append contradicts a committed entry. No legitimate leader of this log sends such an append.
-fn accept_append(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
+fn accept_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Position> {
     let Append { number, prev, commit, entries } = append;
     // Committed entries are in every leader's log (Leader Completeness), including those that we have compacted.
     check_against_committed(core, prev)?;
@@ -197,7 +206,7 @@ fn accept_append(core: &mut Core, append: Append) -> Result<AppendOutcome, Posit
 
 /// Fails if a different entry is committed at this index. Below the start of the log only the term can show that: terms never
 /// decrease, so no term there is above the term at the commit index.
-fn check_against_committed(core: &Core, position: Position) -> Result<(), Position> {
+fn check_against_committed(core: &RaftCore, position: Position) -> Result<(), Position> {
     let committed = core.committed_position();
     let agrees = match core.log.term_at(position.index) {
         _ if position.index > committed.index => true,
@@ -208,7 +217,7 @@ fn check_against_committed(core: &Core, position: Position) -> Result<(), Positi
 }
 
 /// Rejects the append after `prev`, with the hint that lets the leader skip a whole term (Raft paper 5.3, last paragraph).
-fn reject_append(core: &Core, number: u64, prev: Index) -> AppendOutcome {
+fn reject_append(core: &RaftCore, number: u64, prev: Index) -> AppendOutcome {
     let conflict = core.log.term_at(prev).and_then(|term| {
         let first = core.log.first_of_term(prev)?;
         Some(Position { index: first, term })

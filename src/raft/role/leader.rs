@@ -5,22 +5,22 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId};
 
-use super::progress::{Progress, Rejection};
-use super::read_index::{PendingReads, READS_MAX};
+use super::progress::{AppendRejectionEffect, FollowerProgress};
+use super::read_index::{PENDING_READS_MAX, PendingReads};
 use super::transfer::LeadershipTransfer;
-use crate::raft::core::Core;
-use crate::raft::entry::{self, Kind};
-use crate::raft::log::Limits;
+use crate::raft::core::RaftCore;
+use crate::raft::entry::{self, EntryKind};
+use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::change;
 use crate::raft::membership::configuration::{ANY_DISK, Incarnation};
-use crate::raft::message::{Append, AppendOutcome, Body};
+use crate::raft::message::{Append, AppendOutcome, MessageBody};
 use crate::raft::ready::{ReadId, Regression};
-use crate::raft::{EvictedEntries, Next, ProposeError, ReadError, ReadIndexError};
+use crate::raft::{EvictedEntries, ProposeError, ReadError, ReadIndexError, RoleTransition};
 
 #[derive(Debug)]
 pub(in crate::raft) struct Leader {
     /// The progress of every other node in the newest configuration.
-    pub(in crate::raft) peers: BTreeMap<NodeId, Progress>,
+    pub(in crate::raft) peers: BTreeMap<NodeId, FollowerProgress>,
     reads: PendingReads,
     /// The index of this term's no-op. Once it commits, the leader has "committed in its term".
     pub(in crate::raft) first: Index,
@@ -42,7 +42,7 @@ pub(in crate::raft) struct Leader {
 impl Leader {
     /// Starts the term with a no-op, which lets entries of earlier terms commit (thesis 3.6.2) and gives reads a valid commit
     /// index (thesis 6.4). The no-op is exempt from every limit: otherwise a full log could never commit and be compacted.
-    pub(in crate::raft) fn new(core: &mut Core) -> Self {
+    pub(in crate::raft) fn new(core: &mut RaftCore) -> Self {
         let last = core.log.last().index;
         let mut leader = Self {
             peers: BTreeMap::new(),
@@ -60,13 +60,15 @@ impl Leader {
         leader.sync_peers_with_configuration(core);
         // Keep all entries until the followers' first responses show what they need.
         core.log.retain_from(Some(Index(0)));
-        leader.append(core, entry::no_op());
+        leader.append(core, entry::no_op_payload());
         leader
     }
 
-    pub(in crate::raft) fn append(&mut self, core: &mut Core, payload: Bytes) -> Position {
-        let position =
-            Position { index: Index(core.log.last().index.0 + entry::span(&payload)), term: core.term() };
+    pub(in crate::raft) fn append(&mut self, core: &mut RaftCore, payload: Bytes) -> Position {
+        let position = Position {
+            index: Index(core.log.last().index.0 + entry::index_count(&payload)),
+            term: core.term(),
+        };
         self.uncommitted_bytes += payload.len() as u64;
         core.append(Entry::new(position, payload));
         position
@@ -74,14 +76,14 @@ impl Leader {
 
     pub(in crate::raft) fn propose(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         bound_reached: Option<u64>,
         payload: Bytes,
     ) -> Result<Position, ProposeError> {
-        match entry::kind(&payload)? {
-            Kind::Command => {}
-            Kind::Span if allows_spans(core) => {}
-            Kind::NoOp | Kind::Bootstrap | Kind::Configuration | Kind::Span => {
+        match entry::entry_kind(&payload)? {
+            EntryKind::Command => {}
+            EntryKind::Span if allows_spans(core) => {}
+            EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration | EntryKind::Span => {
                 return Err(ProposeError::OwnKind);
             }
         }
@@ -105,44 +107,45 @@ impl Leader {
     }
 
     /// If the followers' disks are faster, committed entries may still be waiting for our disk.
-    fn pending_bytes(&self, core: &Core) -> u64 {
+    fn pending_bytes(&self, core: &RaftCore) -> u64 {
         self.uncommitted_bytes.max(core.disk.in_flight_bytes())
     }
 
-    /// See [`Raft::room_for_span`](crate::raft::Raft::room_for_span).
-    pub(in crate::raft) fn room_for_span(&self, core: &Core) -> u64 {
+    /// See [`Raft::room_for_multi_write_entry`](crate::raft::Raft::room_for_multi_write_entry).
+    pub(in crate::raft) fn room_for_multi_write_entry(&self, core: &RaftCore) -> u64 {
         if self.is_transferring_leadership() || !allows_spans(core) {
             return 0;
         }
-        core.room_for_span().min(core.config.uncommitted_bytes_max.saturating_sub(self.pending_bytes(core)))
+        core.room_for_multi_write_entry()
+            .min(core.config.uncommitted_bytes_max.saturating_sub(self.pending_bytes(core)))
     }
 
-    pub(in crate::raft) fn read_index(&mut self, core: &mut Core) -> Result<ReadId, ReadIndexError> {
+    pub(in crate::raft) fn read_index(&mut self, core: &mut RaftCore) -> Result<ReadId, ReadIndexError> {
         // Until our no-op commits, the commit index may lag what earlier leaders have acknowledged (thesis 6.4).
         if core.committed < self.first {
             sometimes!("a read waited for its leader's first entry");
             return Err(ReadIndexError::NotReady);
         }
-        if self.reads.len() >= READS_MAX {
-            return Err(ReadIndexError::Busy { max: READS_MAX });
+        if self.reads.len() >= PENDING_READS_MAX {
+            return Err(ReadIndexError::Busy { max: PENDING_READS_MAX });
         }
         let id = core.next_read();
         self.reads.add(id);
         Ok(id)
     }
 
-    pub(in crate::raft) fn tick(&mut self, core: &mut Core) -> Next {
+    pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
         // A leader whose disk hangs cannot count its own replica, or cannot apply entries, so it steps down.
         if core.is_unfit_to_lead() {
             sometimes!("a leader with a stuck disk made way");
-            return Next::Follow { term: core.term(), leader: None };
+            return RoleTransition::Follow { term: core.term(), leader: None };
         }
         self.quorum_elapsed = self.quorum_elapsed.saturating_add(1);
         if self.quorum_elapsed >= core.config.election_timeout_min() {
             self.quorum_elapsed = 0;
             if !self.check_quorum(core) {
                 sometimes!("a leader without its majority made way");
-                return Next::Follow { term: core.term(), leader: None };
+                return RoleTransition::Follow { term: core.term(), leader: None };
             }
             self.commit_at_quorum_check = core.committed;
             self.retain_entries_for_followers(core);
@@ -162,18 +165,20 @@ impl Leader {
         self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
         if self.heartbeat_elapsed >= core.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
-            self.peers.values_mut().for_each(Progress::end_heartbeat_interval);
+            self.peers.values_mut().for_each(FollowerProgress::end_heartbeat_interval);
             self.send_heartbeats(core, |_| true);
         } else {
             self.send_heartbeats(core, |peer| peer.lacks_commit_index(before));
         }
-        Next::Stay
+        RoleTransition::Stay
     }
 
     /// Ticks until the next tick that has an effect. If all is committed and the followers know it, that is the next heartbeat.
-    pub(in crate::raft) fn ticks_until_due(&self, core: &Core) -> u32 {
+    pub(in crate::raft) fn ticks_until_due(&self, core: &RaftCore) -> u32 {
         let last = core.log.last().index;
-        let is_told = |peer: &Progress| peer.counted_index() == last && !peer.lacks_commit_index(last);
+        let is_told = |peer: &FollowerProgress| {
+            peer.index_counted_for_commit() == last && !peer.lacks_commit_index(last)
+        };
         if self.is_transferring_leadership() || core.committed != last || !self.peers.values().all(is_told) {
             return 1;
         }
@@ -183,9 +188,9 @@ impl Leader {
     /// Maps each voter to the value to count: `own` for this node, and `value_of` its progress for the others.
     pub(in crate::raft) fn value_per_voter<T: Copy + Default>(
         &self,
-        core: &Core,
+        core: &RaftCore,
         own: T,
-        value_of: impl Fn(&Progress) -> T,
+        value_of: impl Fn(&FollowerProgress) -> T,
     ) -> impl Fn(Incarnation) -> T {
         let us = core.id();
         move |incarnation| {
@@ -199,21 +204,21 @@ impl Leader {
 
     /// Whether a quorum, including this node, responded since the last check (CheckQuorum, thesis 6.2). Followers with a stuck
     /// disk do not count, because they cannot help to commit.
-    fn check_quorum(&mut self, core: &Core) -> bool {
+    fn check_quorum(&mut self, core: &RaftCore) -> bool {
         let heard =
             core.configuration().is_quorum(self.value_per_voter(core, true, |peer| peer.recent_active));
-        self.peers.values_mut().for_each(Progress::on_quorum_check);
+        self.peers.values_mut().for_each(FollowerProgress::on_quorum_check);
         heard
     }
 
     /// Keeps the entries that followers will need after the snapshot that they are being sent. Otherwise, under enough write
     /// load, a follower would need one snapshot after another. On a full disk the entries are not kept.
-    fn retain_entries_for_followers(&self, core: &mut Core) {
-        let awaited = self.peers.values().filter_map(Progress::first_needed_index).min();
+    fn retain_entries_for_followers(&self, core: &mut RaftCore) {
+        let awaited = self.peers.values().filter_map(FollowerProgress::first_needed_index).min();
         core.log.retain_from(awaited.filter(|_| !core.no_space));
     }
 
-    fn retry_snapshots(&mut self, core: &mut Core) {
+    fn retry_snapshots(&mut self, core: &mut RaftCore) {
         let (now, rest) = (core.now, core.config.election_timeout_min());
         for (id, peer) in &mut self.peers {
             if peer.should_retry_snapshot(now, rest) {
@@ -222,18 +227,18 @@ impl Leader {
         }
     }
 
-    fn send_heartbeats(&mut self, core: &mut Core, which: impl Fn(&Progress) -> bool) {
+    fn send_heartbeats(&mut self, core: &mut RaftCore, which: impl Fn(&FollowerProgress) -> bool) {
         let round = self.reads.round();
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| which(peer)) {
             let commit = peer.heartbeat_commit(core.durable_commit_index(core.committed));
             peer.heartbeat_sent(commit);
-            core.send(*id, Body::Heartbeat { commit, round });
+            core.send(*id, MessageBody::Heartbeat { commit, round });
         }
     }
 
     pub(in crate::raft) fn on_heartbeat_reply(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         incarnation: Incarnation,
         round: u64,
         stuck: bool,
@@ -263,14 +268,14 @@ impl Leader {
     }
 
     /// Sends a new round of heartbeats to all followers, and returns the round number that their responses will carry.
-    pub(in crate::raft) fn next_round(&mut self, core: &mut Core) -> u64 {
+    pub(in crate::raft) fn next_round(&mut self, core: &mut RaftCore) -> u64 {
         let round = self.reads.begin_empty_round();
         self.send_heartbeats(core, |_| true);
         round
     }
 
     /// Starts a leadership transfer `to` one voter, or to any. Returns `false` if there is no other voter.
-    pub(in crate::raft) fn transfer_leadership(&mut self, core: &mut Core, to: Option<NodeId>) -> bool {
+    pub(in crate::raft) fn transfer_leadership(&mut self, core: &mut RaftCore, to: Option<NodeId>) -> bool {
         if self.transfer_leadership.is_none() && !core.other_voters().is_empty() {
             self.transfer_leadership = Some(LeadershipTransfer::new(core.now, to));
             self.send_heartbeats(core, |_| true);
@@ -283,49 +288,50 @@ impl Leader {
     }
 
     /// During a leadership transfer, once all entries are committed, sends `TimeoutNow` to a voter that has the whole log.
-    pub(in crate::raft) fn maybe_send_timeout_now(&mut self, core: &mut Core) {
+    pub(in crate::raft) fn maybe_send_timeout_now(&mut self, core: &mut RaftCore) {
         let last = core.log.last().index;
         // A leader that needs a snapshot can send none, and the quorum may need one before it takes another entry.
         let may_ask = core.committed == last || core.needs_snapshot;
         let Some(transfer_leadership) = self.transfer_leadership.as_mut().filter(|_| may_ask) else {
             return;
         };
-        let has_no_lead = |member| core.has_no_lead(member);
+        let has_no_lead = |member| core.declines_leadership(member);
         let awaits_better = self.peers.iter().any(|(id, peer)| {
             let is_better = core.is_voter(*id) && !has_no_lead(*id) && peer.is_recently_active();
             is_better && transfer_leadership.is_still_preferred(*id, core.now, &core.config)
         });
         let is_able = |member| {
-            let holds_all = self.peers.get(&member).is_some_and(|peer| peer.counted_index() == last);
+            let holds_all =
+                self.peers.get(&member).is_some_and(|peer| peer.index_counted_for_commit() == last);
             holds_all && !(awaits_better && has_no_lead(member))
         };
         let (now, timeout) = (core.now, core.config.heartbeat_ticks);
         if let Some(next) = transfer_leadership.next(now, timeout, is_able, has_no_lead) {
             sometimes!("a leader asked a follower to take over");
-            core.send(next, Body::TimeoutNow);
+            core.send(next, MessageBody::TimeoutNow);
         }
     }
 
-    pub(in crate::raft) fn confirm_reads(&mut self, core: &mut Core) {
+    pub(in crate::raft) fn confirm_reads(&mut self, core: &mut RaftCore) {
         if !self.reads.is_running() {
             return;
         }
         let confirmed = core.configuration().quorum_value(self.value_per_voter(
             core,
             self.reads.round(),
-            Progress::counted_round,
+            FollowerProgress::round_counted_for_reads,
         ));
         core.ready.reads.extend(self.reads.confirm(confirmed));
     }
 
     pub(in crate::raft) fn on_append_reply(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         incarnation: Incarnation,
         outcome: AppendOutcome,
     ) {
         if outcome == AppendOutcome::NOTHING {
-            return self.snapshot_to_empty_member(core, incarnation);
+            return self.send_snapshot_to_empty_member(core, incarnation);
         }
         let from = incarnation.id;
         let Some(peer) = self.peers.get_mut(&from) else {
@@ -347,8 +353,8 @@ impl Leader {
             AppendOutcome::Rejected { number, prev, last, conflict } => {
                 let hint = next_index_after_rejection(core, last, conflict);
                 match peer.on_rejected(number, prev, last, conflict, hint) {
-                    Rejection::Late | Rejection::BackUp => {}
-                    Rejection::Regressed { acknowledged, shown } => {
+                    AppendRejectionEffect::Late | AppendRejectionEffect::BackUp => {}
+                    AppendRejectionEffect::Regressed { acknowledged, shown } => {
                         core.ready.regressions.push(Regression { peer: from, acknowledged, shown });
                     }
                 }
@@ -357,13 +363,13 @@ impl Leader {
     }
 
     /// Resets the progress of a member that has connected: it may have restarted, so it must show again what it holds.
-    pub(in crate::raft) fn reset_progress(&mut self, core: &Core, incarnation: Incarnation) {
+    pub(in crate::raft) fn reset_progress(&mut self, core: &RaftCore, incarnation: Incarnation) {
         if !core.configuration().names(incarnation) {
             return;
         }
         let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
         peer.reset_progress(last_sendable_index(core, peer), inflight_limits(core), core.now);
-        peer.on_call(incarnation.disk, core.now);
+        peer.on_startup_check_request(incarnation.disk, core.now);
     }
 
     /// The index that each follower has acknowledged since its `Call`, even if the follower is now suspected of data loss.
@@ -375,7 +381,7 @@ impl Leader {
 
     /// Sends a snapshot to a member with an empty log. Not while the newest configuration is uncommitted, or the node could end
     /// up with a log but no membership; and not at cluster version 1, where the log's node id could refer to another incarnation.
-    fn snapshot_to_empty_member(&mut self, core: &mut Core, incarnation: Incarnation) {
+    fn send_snapshot_to_empty_member(&mut self, core: &mut RaftCore, incarnation: Incarnation) {
         let (index, configuration) = core.configurations.newest();
         if configuration.cluster_version.has_static_membership() || core.committed < index {
             return;
@@ -393,11 +399,11 @@ impl Leader {
     }
 
     /// Commits what is durable on a quorum. This node counts only up to its own durable index.
-    pub(in crate::raft) fn advance_commit(&mut self, core: &mut Core) {
+    pub(in crate::raft) fn advance_commit(&mut self, core: &mut RaftCore) {
         let index = core.configuration().quorum_value(self.value_per_voter(
             core,
             core.disk.durable(),
-            Progress::counted_index,
+            FollowerProgress::index_counted_for_commit,
         ));
         // Counting replicas does not commit an entry of an earlier term: a later leader may still overwrite it. It commits with
         // the first entry of our own term above it (thesis 3.6.2; Raft paper, Figure 8).
@@ -417,7 +423,7 @@ impl Leader {
     /// one.
     pub(in crate::raft) fn snapshot_sent(
         &mut self,
-        core: &Core,
+        core: &RaftCore,
         incarnation: Incarnation,
         result: Result<SnapshotId, ()>,
     ) {
@@ -430,7 +436,7 @@ impl Leader {
     }
 
     /// Whether `prepare_messages` has something to send.
-    pub(in crate::raft) fn has_work(&self, core: &Core) -> bool {
+    pub(in crate::raft) fn has_work(&self, core: &RaftCore) -> bool {
         self.reads.can_begin()
             || self.peers.values().any(|peer| peer.may_send(last_sendable_index(core, peer)))
     }
@@ -438,7 +444,7 @@ impl Leader {
     /// Builds appends and heartbeats, as late as possible: entries that arrived in between share a message.
     pub(in crate::raft) fn prepare_messages(
         &mut self,
-        core: &mut Core,
+        core: &mut RaftCore,
         evicted: &mut dyn EvictedEntries,
     ) -> Result<(), ReadError> {
         if self.reads.begin(core.committed) {
@@ -465,12 +471,12 @@ impl Leader {
         self.reads.abandon()
     }
 
-    pub(in crate::raft) fn peers(&self) -> &BTreeMap<NodeId, Progress> {
+    pub(in crate::raft) fn peers(&self) -> &BTreeMap<NodeId, FollowerProgress> {
         &self.peers
     }
 
     /// Panics if a leader invariant is broken.
-    pub(in crate::raft) fn check_invariants(&self, core: &Core) {
+    pub(in crate::raft) fn check_invariants(&self, core: &RaftCore) {
         let last = core.log.last().index;
         let bytes = core.log.payload_bytes(core.committed.next(), last);
         assert_eq!(self.uncommitted_bytes, bytes, "6: uncommitted bytes");
@@ -484,26 +490,29 @@ impl Leader {
         let same = others().all(|id| self.peers.contains_key(id))
             && self.peers.keys().all(|peer| others().any(|id| id == peer));
         assert!(same, "11: {:?}", self.peers.keys());
-        change::check_invariants(core, self.first);
+        change::check_membership_invariants(core, self.first);
     }
 }
 
 /// The limits on the appends in flight to one follower.
-pub(in crate::raft) fn inflight_limits(core: &Core) -> Limits {
-    Limits { count_max: core.config.inflight_appends_max, bytes_max: core.config.inflight_bytes_max }
+pub(in crate::raft) fn inflight_limits(core: &RaftCore) -> EntryBatchLimits {
+    EntryBatchLimits {
+        count_max: core.config.inflight_appends_max,
+        bytes_max: core.config.inflight_bytes_max,
+    }
 }
 
 /// Whether every member can read spans, by a configuration that cannot be rolled back.
-fn allows_spans(core: &Core) -> bool {
-    core.configurations.settled(core.committed).cluster_version.has_spans()
+fn allows_spans(core: &RaftCore) -> bool {
+    core.configurations.settled(core.committed).cluster_version.has_multi_write_entries()
 }
 
 /// The last entry that a follower may be sent.
-fn last_sendable_index(core: &Core, peer: &Progress) -> Index {
+fn last_sendable_index(core: &RaftCore, peer: &FollowerProgress) -> Index {
     if peer.has_vote { core.log.last().index } else { core.committed }
 }
 
-fn request_snapshot(core: &mut Core, to: NodeId, peer: &mut Progress) {
+fn request_snapshot(core: &mut RaftCore, to: NodeId, peer: &mut FollowerProgress) {
     peer.on_snapshot_requested(core.log.snapshot());
     core.log.retain_also_from(peer.next());
     let disk = core.configuration().disk_of(to).unwrap_or(ANY_DISK);
@@ -512,9 +521,9 @@ fn request_snapshot(core: &mut Core, to: NodeId, peer: &mut Progress) {
 
 /// Sends the next append. Returns `false` if the peer needs a snapshot instead, or its entries are being read from disk.
 fn send_append(
-    core: &mut Core,
+    core: &mut RaftCore,
     to: NodeId,
-    peer: &mut Progress,
+    peer: &mut FollowerProgress,
     evicted: &mut dyn EvictedEntries,
 ) -> Result<bool, ReadError> {
     // The end of a log that differs from ours, or a step back by one, may lie inside one of our entries.
@@ -525,14 +534,16 @@ fn send_append(
         return Ok(false);
     };
     let last = last_sendable_index(core, peer);
-    if peer.must_be_empty() {
+    if peer.must_send_empty_append() {
         sometimes!("an append only asked, for its window was full");
     }
-    let entries = if peer.must_be_empty() || peer.next() > last {
+    let entries = if peer.must_send_empty_append() || peer.next() > last {
         Vec::new()
     } else {
-        let limits =
-            Limits { count_max: core.config.append_entries_max, bytes_max: core.config.append_bytes_max };
+        let limits = EntryBatchLimits {
+            count_max: core.config.append_entries_max,
+            bytes_max: core.config.append_bytes_max,
+        };
         let Some(entries) = core.log.read(peer.next(), last, limits, evicted)? else {
             peer.awaits_evicted = true;
             return Ok(false);
@@ -543,13 +554,13 @@ fn send_append(
     let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
     let commit = core.committed;
     let number = peer.sent(through, bytes, commit);
-    core.send(to, Body::Append(Append { number, prev, commit, entries }));
+    core.send(to, MessageBody::Append(Append { number, prev, commit, entries }));
     Ok(true)
 }
 
 /// The next index to try after a rejection: after the follower's last entry, or before the whole conflicting term (Raft paper
 /// 5.3, last paragraph).
-fn next_index_after_rejection(core: &Core, last: Index, conflict: Option<Position>) -> Index {
+fn next_index_after_rejection(core: &RaftCore, last: Index, conflict: Option<Position>) -> Index {
     let Some(conflict) = conflict else { return last.next() };
     let ours = core.log.last_index_up_to_term(conflict.term);
     if core.log.term_at(ours) == Some(conflict.term) {

@@ -8,14 +8,14 @@ use std::collections::VecDeque;
 
 use raftmap_storage::types::{DiskId, Index, Position};
 
-use crate::raft::config::Config;
-use crate::raft::log::Limits;
+use crate::raft::config::RaftConfig;
+use crate::raft::log::EntryBatchLimits;
 
 /// The backoff after a failed snapshot transfer doubles at most this many times.
 const BACKOFF_DOUBLINGS_MAX: u32 = 3;
 
 /// Quorum checks, one per election timeout, after which entries are no longer kept for an unresponsive follower.
-const SILENT_CHECKS_MAX: u32 = 4;
+const MISSED_QUORUM_CHECKS_MAX: u32 = 4;
 
 /// The replication mode for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,12 +28,12 @@ pub(in crate::raft) enum ReplicationMode {
     /// The logs match up to what was sent: pipeline appends.
     Replicate,
     /// The next entry has been compacted.
-    Snapshot(Transfer),
+    Snapshot(SnapshotTransferState),
 }
 
 /// The state of a snapshot transfer to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::raft) enum Transfer {
+pub(in crate::raft) enum SnapshotTransferState {
     /// The host was asked to send a snapshot, and will report the result.
     Asked,
     /// The snapshot was sent completely; the follower has yet to acknowledge it.
@@ -70,7 +70,7 @@ enum AckTrust {
 
 /// The leader's interpretation of a rejected append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::raft) enum Rejection {
+pub(in crate::raft) enum AppendRejectionEffect {
     /// A stale response.
     Late,
     /// Try further back.
@@ -85,7 +85,7 @@ pub(in crate::raft) enum Rejection {
 }
 
 #[derive(Debug)]
-pub(in crate::raft) struct Progress {
+pub(in crate::raft) struct FollowerProgress {
     /// The disk id that was heard last, and the tick.
     heard: Option<(DiskId, u64)>,
     /// The tick at which tracking started.
@@ -104,7 +104,7 @@ pub(in crate::raft) struct Progress {
     /// Consecutive failed snapshot transfers.
     failed_transfers: u32,
     ack_trust: AckTrust,
-    inflight: Inflight,
+    inflight: InflightAppends,
     /// Non-voters are sent only committed entries: with more, they might refuse their vote to every candidate that could win.
     pub(in crate::raft) has_vote: bool,
     /// Its next entries are being read from the disk.
@@ -130,8 +130,12 @@ pub(in crate::raft) struct Progress {
     must_probe: bool,
 }
 
-impl Progress {
-    pub(in crate::raft) fn new(last: Index, Limits { count_max, bytes_max }: Limits, now: u64) -> Self {
+impl FollowerProgress {
+    pub(in crate::raft) fn new(
+        last: Index,
+        EntryBatchLimits { count_max, bytes_max }: EntryBatchLimits,
+        now: u64,
+    ) -> Self {
         Self {
             heard: None,
             began: now,
@@ -143,7 +147,7 @@ impl Progress {
             sending: ReplicationMode::Probe { waiting: false },
             failed_transfers: 0,
             ack_trust: AckTrust::Trusted,
-            inflight: Inflight { count_max, bytes_max, bytes: 0, appends: VecDeque::new() },
+            inflight: InflightAppends { count_max, bytes_max, bytes: 0, appends: VecDeque::new() },
             has_vote: true,
             awaits_evicted: false,
             recent_active: true,
@@ -159,18 +163,18 @@ impl Progress {
     }
 
     /// Resets the progress. Append numbers continue, so that a late rejection is not mistaken for the response to a new append.
-    pub(in crate::raft) fn reset_progress(&mut self, last: Index, window: Limits, now: u64) {
+    pub(in crate::raft) fn reset_progress(&mut self, last: Index, window: EntryBatchLimits, now: u64) {
         *self = Self { appends: self.appends, has_vote: self.has_vote, ..Self::new(last, window, now) };
     }
 
     /// Records a response from the incarnation with this disk id.
     pub(in crate::raft) fn on_response(&mut self, disk: DiskId, now: u64) {
-        self.on_call(disk, now);
+        self.on_startup_check_request(disk, now);
         self.has_responded = true;
     }
 
     /// Records a `Call` from the incarnation with this disk id.
-    pub(in crate::raft) fn on_call(&mut self, disk: DiskId, now: u64) {
+    pub(in crate::raft) fn on_startup_check_request(&mut self, disk: DiskId, now: u64) {
         self.heard = Some((disk, now));
     }
 
@@ -215,7 +219,7 @@ impl Progress {
     }
 
     /// The index that counts towards a commit: 0 while data loss is suspected or confirmed.
-    pub(in crate::raft) fn counted_index(&self) -> Index {
+    pub(in crate::raft) fn index_counted_for_commit(&self) -> Index {
         match self.ack_trust {
             AckTrust::Trusted => self.matched,
             AckTrust::Doubted { .. } | AckTrust::Regressed { .. } => Index(0),
@@ -223,7 +227,7 @@ impl Progress {
     }
 
     /// The newest read round that counts.
-    pub(in crate::raft) fn counted_round(&self) -> u64 {
+    pub(in crate::raft) fn round_counted_for_reads(&self) -> u64 {
         match self.ack_trust {
             AckTrust::Trusted => self.round,
             AckTrust::Doubted { .. } | AckTrust::Regressed { .. } => 0,
@@ -232,7 +236,7 @@ impl Progress {
 
     /// Whether the follower has answered `round` with a working disk, and holds the log up to `index`.
     pub(in crate::raft) fn confirms(&self, round: u64, index: Index) -> bool {
-        self.round >= round && !self.stuck && !self.reconnected && self.counted_index() >= index
+        self.round >= round && !self.stuck && !self.reconnected && self.index_counted_for_commit() >= index
     }
 
     /// Schedules an append, even an empty one, to a follower that has reconnected: the response shows what it holds.
@@ -244,13 +248,15 @@ impl Progress {
     pub(in crate::raft) fn may_send(&self, last: Index) -> bool {
         match self.sending {
             ReplicationMode::Probe { waiting } => !waiting && !self.awaits_evicted,
-            ReplicationMode::Replicate => self.must_probe || (self.next <= last && !self.must_be_empty()),
+            ReplicationMode::Replicate => {
+                self.must_probe || (self.next <= last && !self.must_send_empty_append())
+            }
             ReplicationMode::Snapshot(_) => false,
         }
     }
 
     /// Whether the next append must be empty: the window is full, or the entries for it are being read.
-    pub(in crate::raft) fn must_be_empty(&self) -> bool {
+    pub(in crate::raft) fn must_send_empty_append(&self) -> bool {
         self.sending == ReplicationMode::Replicate && (self.inflight.is_full() || self.awaits_evicted)
     }
 
@@ -304,13 +310,17 @@ impl Progress {
         match &mut self.sending {
             ReplicationMode::Probe { waiting } => *waiting = false,
             ReplicationMode::Replicate => self.must_probe = true,
-            ReplicationMode::Snapshot(Transfer::Sent { at })
+            ReplicationMode::Snapshot(SnapshotTransferState::Sent { at })
                 if now.saturating_sub(*at) > u64::from(timeout) =>
             {
                 sometimes!("a snapshot that was handed over was asked about");
                 self.become_probe(self.sent.next());
             }
-            ReplicationMode::Snapshot(Transfer::Asked | Transfer::Sent { .. } | Transfer::Failed { .. }) => {}
+            ReplicationMode::Snapshot(
+                SnapshotTransferState::Asked
+                | SnapshotTransferState::Sent { .. }
+                | SnapshotTransferState::Failed { .. },
+            ) => {}
         }
     }
 
@@ -362,7 +372,9 @@ impl Progress {
             ReplicationMode::Probe { .. } => self.become_replicate(),
             ReplicationMode::Snapshot(_) if matched >= base => self.become_replicate(),
             // Installed, but the log has moved on meanwhile: it needs the next one.
-            ReplicationMode::Snapshot(Transfer::Sent { .. }) if advanced => self.become_probe(matched.next()),
+            ReplicationMode::Snapshot(SnapshotTransferState::Sent { .. }) if advanced => {
+                self.become_probe(matched.next())
+            }
             ReplicationMode::Replicate | ReplicationMode::Snapshot(_) => {}
         }
         if full && self.sending == ReplicationMode::Replicate {
@@ -388,7 +400,7 @@ impl Progress {
         last: Index,
         conflict: Option<Position>,
         hint: Index,
-    ) -> Rejection {
+    ) -> AppendRejectionEffect {
         self.recent_active = true;
         self.answered = true;
         // Detect stale responses. While probing, only the latest probe counts. Otherwise every append sent since `matched` was
@@ -399,7 +411,7 @@ impl Progress {
             ReplicationMode::Snapshot(_) => false,
         };
         if !probed || number > self.appends {
-            return Rejection::Late;
+            return AppendRejectionEffect::Late;
         }
         let shown = conflict.map_or(last, |conflict| conflict.index.prev()).min(last);
         // The follower acknowledged `matched` and now shows less: data loss, unless this response is stale.
@@ -408,17 +420,17 @@ impl Progress {
         }
         // Each round goes back by one at least, so that no sequence of hints can loop.
         self.become_probe(hint.min(prev));
-        Rejection::BackUp
+        AppendRejectionEffect::BackUp
     }
 
     /// Data loss is confirmed when an append sent after its first sign is rejected too: the follower had acknowledged `matched`
     /// before that append was sent.
-    fn on_shorter_log(&mut self, number: u64, shown: Index) -> Rejection {
+    fn on_shorter_log(&mut self, number: u64, shown: Index) -> AppendRejectionEffect {
         let asked = self.appends;
         let acknowledged = match self.ack_trust {
             AckTrust::Trusted => return self.suspect_data_loss(AckTrust::Doubted { asked }),
             AckTrust::Doubted { asked } | AckTrust::Regressed { asked, .. } if number <= asked => {
-                return Rejection::Late;
+                return AppendRejectionEffect::Late;
             }
             AckTrust::Doubted { .. } => self.matched,
             AckTrust::Regressed { acknowledged, doubted: false, .. } => {
@@ -429,15 +441,15 @@ impl Progress {
         self.ack_trust = AckTrust::Regressed { acknowledged, asked, doubted: false };
         (self.matched, self.sent, self.commit_sent) = (Index(0), shown, Index(0));
         self.become_probe(shown.next());
-        Rejection::Regressed { acknowledged, shown }
+        AppendRejectionEffect::Regressed { acknowledged, shown }
     }
 
     /// Handles the first sign of data loss by probing the follower again.
-    fn suspect_data_loss(&mut self, ack_trust: AckTrust) -> Rejection {
+    fn suspect_data_loss(&mut self, ack_trust: AckTrust) -> AppendRejectionEffect {
         sometimes!("a refusal raised a doubt");
         self.ack_trust = ack_trust;
         self.become_probe(self.matched.next());
-        Rejection::BackUp
+        AppendRejectionEffect::BackUp
     }
 
     /// Records a quorum check.
@@ -462,14 +474,14 @@ impl Progress {
             ReplicationMode::Snapshot(_) => self.next,
             ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.matched.next(),
         };
-        (self.silent_checks < SILENT_CHECKS_MAX).then_some(first)
+        (self.silent_checks < MISSED_QUORUM_CHECKS_MAX).then_some(first)
     }
 
     /// Records that the host is being asked to send a snapshot, which covers at least the entries up to `snapshot`.
     pub(in crate::raft) fn on_snapshot_requested(&mut self, snapshot: Index) {
         self.next = snapshot.max(self.matched).next();
         self.inflight.clear();
-        self.sending = ReplicationMode::Snapshot(Transfer::Asked);
+        self.sending = ReplicationMode::Snapshot(SnapshotTransferState::Asked);
     }
 
     /// Records a snapshot that the host sends beside the appends. The follower may acknowledge it.
@@ -487,18 +499,20 @@ impl Progress {
             Ok(index) => {
                 self.sent = self.sent.max(index);
                 self.next = self.next.max(index.next());
-                ReplicationMode::Snapshot(Transfer::Sent { at: now })
+                ReplicationMode::Snapshot(SnapshotTransferState::Sent { at: now })
             }
-            Err(()) => ReplicationMode::Snapshot(Transfer::Failed { at: now }),
+            Err(()) => ReplicationMode::Snapshot(SnapshotTransferState::Failed { at: now }),
         };
     }
 
     /// Whether a snapshot is being sent, or was sent within the last `timeout` ticks and is not yet acknowledged.
     pub(in crate::raft) fn awaits_snapshot(&self, now: u64, timeout: u32) -> bool {
         match self.sending {
-            ReplicationMode::Snapshot(Transfer::Asked) => true,
-            ReplicationMode::Snapshot(Transfer::Sent { at }) => now.saturating_sub(at) <= u64::from(timeout),
-            ReplicationMode::Snapshot(Transfer::Failed { .. })
+            ReplicationMode::Snapshot(SnapshotTransferState::Asked) => true,
+            ReplicationMode::Snapshot(SnapshotTransferState::Sent { at }) => {
+                now.saturating_sub(at) <= u64::from(timeout)
+            }
+            ReplicationMode::Snapshot(SnapshotTransferState::Failed { .. })
             | ReplicationMode::Probe { .. }
             | ReplicationMode::Replicate => false,
         }
@@ -508,10 +522,10 @@ impl Progress {
     /// is active. Each attempt may send the whole file.
     pub(in crate::raft) fn should_retry_snapshot(&self, now: u64, ticks: u32) -> bool {
         match self.sending {
-            ReplicationMode::Snapshot(Transfer::Failed { at }) => {
+            ReplicationMode::Snapshot(SnapshotTransferState::Failed { at }) => {
                 self.recent_active && self.has_backoff_passed(now.saturating_sub(at), ticks)
             }
-            ReplicationMode::Snapshot(Transfer::Asked | Transfer::Sent { .. })
+            ReplicationMode::Snapshot(SnapshotTransferState::Asked | SnapshotTransferState::Sent { .. })
             | ReplicationMode::Probe { .. }
             | ReplicationMode::Replicate => false,
         }
@@ -519,14 +533,14 @@ impl Progress {
 
     /// Whether to send a snapshot now to a member that reports an empty log: no transfer is in progress, and the member has
     /// acknowledged nothing, so its report does not predate an installed snapshot.
-    pub(in crate::raft) fn needs_initial_snapshot(&self, now: u64, config: &Config) -> bool {
+    pub(in crate::raft) fn needs_initial_snapshot(&self, now: u64, config: &RaftConfig) -> bool {
         match self.sending {
             ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.matched == Index(0),
-            ReplicationMode::Snapshot(Transfer::Asked) => false,
-            ReplicationMode::Snapshot(Transfer::Sent { at }) => {
+            ReplicationMode::Snapshot(SnapshotTransferState::Asked) => false,
+            ReplicationMode::Snapshot(SnapshotTransferState::Sent { at }) => {
                 now.saturating_sub(at) > u64::from(config.election_ticks.1)
             }
-            ReplicationMode::Snapshot(Transfer::Failed { at }) => {
+            ReplicationMode::Snapshot(SnapshotTransferState::Failed { at }) => {
                 self.has_backoff_passed(now.saturating_sub(at), config.election_timeout_min())
             }
         }
@@ -548,7 +562,7 @@ impl Progress {
 
 /// The unacknowledged appends, limited by count and by bytes.
 #[derive(Debug)]
-struct Inflight {
+struct InflightAppends {
     count_max: usize,
     bytes_max: usize,
     bytes: usize,
@@ -556,7 +570,7 @@ struct Inflight {
     appends: VecDeque<(Index, usize)>,
 }
 
-impl Inflight {
+impl InflightAppends {
     fn is_full(&self) -> bool {
         self.appends.len() >= self.count_max || self.bytes >= self.bytes_max
     }

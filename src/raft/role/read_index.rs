@@ -9,7 +9,7 @@ use raftmap_storage::types::Index;
 use crate::raft::ready::ReadId;
 
 /// Limit on pending reads. Further callers are told to retry.
-pub(in crate::raft) const READS_MAX: usize = 65_536;
+pub(in crate::raft) const PENDING_READS_MAX: usize = 65_536;
 
 #[derive(Debug, Default)]
 pub(in crate::raft) struct PendingReads {
@@ -17,11 +17,11 @@ pub(in crate::raft) struct PendingReads {
     waiting: Vec<ReadId>,
     /// The newest round, running or done; 0 before the first.
     round: u64,
-    running: Option<RunningRound>,
+    running: Option<RunningReadRound>,
 }
 
 #[derive(Debug)]
-struct RunningRound {
+struct RunningReadRound {
     /// The round that began for these reads; at most `PendingReads::round`.
     round: u64,
     /// The commit index when the round began: at or above the one when each of its reads arrived.
@@ -59,7 +59,7 @@ impl PendingReads {
             return false;
         }
         self.round += 1;
-        self.running = Some(RunningRound {
+        self.running = Some(RunningReadRound {
             round: self.round,
             index: committed,
             ids: std::mem::take(&mut self.waiting),

@@ -12,14 +12,14 @@
 use raftmap_storage::types::{Index, NodeId, Term};
 
 use super::leader::Leader;
-use super::progress::{Progress, ReplicationMode};
-use crate::raft::core::Core;
+use super::progress::{FollowerProgress, ReplicationMode};
+use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
-use crate::raft::{Raft, Role, quorum};
+use crate::raft::{Raft, RaftRole, quorum};
 
 /// The longest wait for a voter. Released clients leave a server that has been silent for 300 ms, and would then
 /// never get the leader's answer; the difference is for their round trip.
-const CHECK_TIMEOUT_MS: u64 = 200;
+const VOTER_CHECK_TIMEOUT_MS: u64 = 200;
 
 /// One count of the voters, begun by [`Raft::check_voters`]. The host keeps it; the leader stores nothing for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct VoterCheck {
 
 /// The state of a [`VoterCheck`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tolerance {
+pub enum FaultTolerance {
     /// A voter may still answer or catch up, and the timeout has not passed.
     Pending,
     /// The number of further voters that may fail while a quorum remains.
@@ -48,9 +48,9 @@ pub enum Tolerance {
 impl Raft {
     /// Sends a round of heartbeats to count the voters. `None` unless this node leads.
     pub fn check_voters(&mut self) -> Option<VoterCheck> {
-        let Role::Leader(leader) = &mut self.role else { return None };
+        let RaftRole::Leader(leader) = &mut self.role else { return None };
         let core = &mut self.core;
-        leader.peers.values_mut().for_each(Progress::verify_if_reconnected);
+        leader.peers.values_mut().for_each(FollowerProgress::verify_if_reconnected);
         // A new leader's commit index may be behind its predecessor's, which is below the no-op (thesis 6.4).
         let committed = core.committed.max(leader.first);
         Some(VoterCheck { term: core.term(), round: leader.next_round(core), committed, began: core.now })
@@ -62,25 +62,26 @@ impl Raft {
     }
 
     /// The result of `check`. Ask again after further inputs while it is pending.
-    pub fn tolerance(&self, check: &VoterCheck) -> Tolerance {
+    pub fn tolerance(&self, check: &VoterCheck) -> FaultTolerance {
         self.tolerance_without(check, &[])
     }
 
     /// As [`tolerance`](Self::tolerance), if the `damaged` members count as failed.
-    pub fn tolerance_without(&self, check: &VoterCheck, damaged: &[NodeId]) -> Tolerance {
+    pub fn tolerance_without(&self, check: &VoterCheck, damaged: &[NodeId]) -> FaultTolerance {
         match &self.role {
-            Role::Leader(leader) if check.term == self.core.term() => {
+            RaftRole::Leader(leader) if check.term == self.core.term() => {
                 leader.tolerance(&self.core, check, damaged)
             }
-            Role::Leader(_) | Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                Tolerance::NotLeader
-            }
+            RaftRole::Leader(_)
+            | RaftRole::Follower(_)
+            | RaftRole::PreCandidate(_)
+            | RaftRole::Candidate(_) => FaultTolerance::NotLeader,
         }
     }
 }
 
 impl Leader {
-    fn tolerance(&self, core: &Core, check: &VoterCheck, damaged: &[NodeId]) -> Tolerance {
+    fn tolerance(&self, core: &RaftCore, check: &VoterCheck, damaged: &[NodeId]) -> FaultTolerance {
         let (configured_at, configuration) = core.configurations.newest();
         // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
         let required = check.committed.max(configured_at);
@@ -92,20 +93,20 @@ impl Leader {
             None => voter.id == core.id() && !core.is_stuck() && core.disk.durable() >= required,
         };
         // A voter that is down or needs a snapshot would delay every answer by the whole timeout.
-        let is_expected = |peer: &Progress| {
+        let is_expected = |peer: &FollowerProgress| {
             peer.is_recently_active() && !matches!(peer.sending(), ReplicationMode::Snapshot(_))
         };
         let is_awaited =
             |voter: Incarnation| !counts(&voter) && self.peers.get(&voter.id).is_none_or(is_expected);
         let waited_ms = core.now.saturating_sub(check.began).saturating_mul(core.config.tick_ms);
-        if waited_ms < CHECK_TIMEOUT_MS
+        if waited_ms < VOTER_CHECK_TIMEOUT_MS
             && configuration.voters().chain(configuration.outgoing()).any(is_awaited)
         {
-            return Tolerance::Pending;
+            return FaultTolerance::Pending;
         }
         let counts = |voter: &Incarnation| counts(voter) && !damaged.contains(&voter.id);
         let incoming = spare_voters(configuration.voters(), counts);
-        Tolerance::Voters(if configuration.is_joint() {
+        FaultTolerance::Voters(if configuration.is_joint() {
             incoming.min(spare_voters(configuration.outgoing(), counts))
         } else {
             incoming

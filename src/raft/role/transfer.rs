@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use raftmap_storage::types::NodeId;
 
-use crate::raft::config::Config;
+use crate::raft::config::RaftConfig;
 
 #[derive(Debug)]
 pub(in crate::raft) struct LeadershipTransfer {
@@ -32,7 +32,7 @@ impl LeadershipTransfer {
     }
 
     /// Whether to give up: every responsive member was asked and had time to campaign, or an election timeout has passed.
-    pub(in crate::raft) fn should_give_up(&self, now: u64, config: &Config) -> bool {
+    pub(in crate::raft) fn should_give_up(&self, now: u64, config: &RaftConfig) -> bool {
         let heartbeat = u64::from(config.heartbeat_ticks);
         let lasted = now.saturating_sub(self.began);
         // A member whose first response was lost gets the next heartbeat to respond to.
@@ -50,7 +50,7 @@ impl LeadershipTransfer {
 
     /// Whether this member still has precedence over voters that do not keep leadership. It has two heartbeat intervals to respond
     /// and catch up.
-    pub(in crate::raft) fn is_still_preferred(&self, member: NodeId, now: u64, config: &Config) -> bool {
+    pub(in crate::raft) fn is_still_preferred(&self, member: NodeId, now: u64, config: &RaftConfig) -> bool {
         let is_early = now.saturating_sub(self.began) < 2 * u64::from(config.heartbeat_ticks);
         is_early && self.to.is_none() && !self.asked.contains(&member)
     }

@@ -7,14 +7,14 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
-use super::remembered::{DirectoryState, Known, PeerMemories, Start};
+use super::remembered::{Known, LastKnownPeerStates, ReportedDirectoryState, Start};
 use super::wait::StartupCheck;
 use crate::raft::Version;
-use crate::raft::core::Core;
+use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
-use crate::raft::message::Body;
+use crate::raft::message::MessageBody;
 use crate::raft::ready::StaleDirectoryReport;
-use crate::raft::{Next, Raft, Role};
+use crate::raft::{Raft, RaftRole, RoleTransition};
 
 /// The response to a `Call`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Greeting {
 
 /// A core's state for receiving and sending greetings.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Greetings {
+pub(in crate::raft) struct StartupGreetingState {
     /// This run's startup check, for as long as it restricts the node.
     startup_check: Option<StartupCheck>,
     /// In terms up to this one, the node may have cast a vote that its data directory has lost.
@@ -39,14 +39,14 @@ pub(in crate::raft) struct Greetings {
     /// Peers that were sent a `Call` and have not responded yet; a subset of the peers met.
     called: BTreeSet<NodeId>,
     /// What this node remembers of its peers' data directories.
-    pub(in crate::raft) others: PeerMemories,
+    pub(in crate::raft) others: LastKnownPeerStates,
 }
 
-impl Core {
+impl RaftCore {
     /// Skips the check if this node is limited to protocol 1, which has no greetings, has an empty log, or is the only voter.
     pub(in crate::raft) fn begin_startup_check(&mut self) {
         let asks = self.config.max_protocol.has_dynamic_membership()
-            && self.has_begun()
+            && self.is_bootstrapped()
             && !self.other_voters().is_empty();
         self.greetings.startup_check = asks.then(|| StartupCheck::new(self.config.startup_check_timeout()));
     }
@@ -88,15 +88,17 @@ impl Core {
     /// Remembers the commit index of a leader's heartbeat. Not at cluster version 1, where it may not be durable on the leader.
     pub(in crate::raft) fn remember_leader(&mut self, leader: Incarnation, commit: Index) {
         if self.configurations.settled(self.committed).cluster_version.has_dynamic_membership() {
-            self.memories_including(leader).on_leading(leader, commit);
+            self.peer_states_including(leader).on_leading(leader, commit);
         }
     }
 
     /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `Call`.
-    fn memories_including(&mut self, incarnation: Incarnation) -> &mut PeerMemories {
+    fn peer_states_including(&mut self, incarnation: Incarnation) -> &mut LastKnownPeerStates {
         let (others, configuration) = (&mut self.greetings.others, self.configurations.newest().1);
         if !others.has_record_of(incarnation) {
-            others.on_call(incarnation, Start::default(), |id| configuration.disk_of(id).is_some());
+            others.on_startup_check_request(incarnation, Start::default(), |id| {
+                configuration.disk_of(id).is_some()
+            });
         }
         others
     }
@@ -106,9 +108,9 @@ impl Core {
         self.greetings.called.contains(&from)
     }
 
-    fn send_call(&mut self, other: NodeId) {
+    fn send_startup_check_request(&mut self, other: NodeId) {
         self.greetings.called.insert(other);
-        self.send(other, Body::Call { start: self.config.start });
+        self.send(other, MessageBody::Call { start: self.config.start });
     }
 
     /// Whether a node's protocol version supports greetings.
@@ -121,11 +123,16 @@ impl Raft {
     /// Records a hello from `incarnation`, which is connected from `address` and supports protocol versions up to `max_protocol`.
     /// No configuration has disk ids until all voters support version 2.
     ///
-    /// No [`Body::Call`] of an earlier connection may be stepped after this. On a full disk the boot counter cannot be raised, so
-    /// a dead process's call would be mistaken for a clone's, and the running member would be rebuilt needlessly.
-    pub fn met(&mut self, incarnation: Incarnation, max_protocol: Version, address: SocketAddr) {
+    /// No [`MessageBody::Call`] of an earlier connection may be stepped after this. On a full disk the boot counter cannot be
+    /// raised, so a dead process's call would be mistaken for a clone's, and the running member would be rebuilt needlessly.
+    pub fn on_peer_connected(
+        &mut self,
+        incarnation: Incarnation,
+        max_protocol: Version,
+        address: SocketAddr,
+    ) {
         self.remember_followers();
-        if let Role::Leader(leader) = &mut self.role
+        if let RaftRole::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&incarnation.id)
         {
             peer.reconnected = true;
@@ -134,11 +141,11 @@ impl Raft {
         core.record_hello(incarnation, max_protocol, address);
         core.greetings.others.on_connected(incarnation);
         if core.config.max_protocol.has_dynamic_membership()
-            && core.has_begun()
+            && core.is_bootstrapped()
             && core.hellos.contains_key(&incarnation.id)
             && core.supports_greetings(incarnation.id)
         {
-            core.send_call(incarnation.id);
+            core.send_startup_check_request(incarnation.id);
         }
     }
 
@@ -155,22 +162,22 @@ impl Raft {
             core.configurations.settled(core.committed).cluster_version.has_dynamic_membership();
         let known = core.greetings.others.of(from, start).filter(|_| can_be_filled);
         let configuration = core.configurations.newest().1;
-        core.greetings.others.on_call(from, start, |id| configuration.disk_of(id).is_some());
+        core.greetings.others.on_startup_check_request(from, start, |id| configuration.disk_of(id).is_some());
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
         let greeting = Greeting { to: start, last: core.log.last(), voters, known };
-        core.send(from.id, Body::Greeting(Box::new(greeting)));
+        core.send(from.id, MessageBody::Greeting(Box::new(greeting)));
         // At cluster version 1 the leader keeps the progress, because nothing else would detect a follower's data loss.
-        if can_be_filled && let Role::Leader(leader) = &mut self.role {
+        if can_be_filled && let RaftRole::Leader(leader) = &mut self.role {
             leader.reset_progress(core, from);
         }
     }
 
     /// Copies the followers' progress into the memories, which outlast this leader's term.
     pub(in crate::raft) fn remember_followers(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
+        let RaftRole::Leader(leader) = &self.role else { return };
         let (term, committed) = (self.core.term(), self.core.committed);
         for (incarnation, held) in leader.acknowledged_indexes() {
-            self.core.memories_including(incarnation).on_response(incarnation, term, held.min(committed));
+            self.core.peer_states_including(incarnation).on_response(incarnation, term, held.min(committed));
         }
     }
 
@@ -181,7 +188,8 @@ impl Raft {
             return; // addressed to another run of this node
         }
         core.greetings.called.remove(&by.id);
-        let shown = DirectoryState { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
+        let shown =
+            ReportedDirectoryState { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
         if let Some(loss) = greeting.known.and_then(|known| known.find_loss(by.id, shown)) {
             sometimes!("a node was told that its disk has forgotten something");
             core.ready.forgot = Some(StaleDirectoryReport { by: by.id, loss });
@@ -197,7 +205,11 @@ impl Raft {
     pub(in crate::raft) fn tick_startup_check(&mut self) {
         let core = &mut self.core;
         if core.now.is_multiple_of(u64::from(core.config.heartbeat_ticks)) {
-            core.greetings.called.clone().into_iter().for_each(|other| core.send_call(other));
+            core.greetings
+                .called
+                .clone()
+                .into_iter()
+                .for_each(|other| core.send_startup_check_request(other));
         }
         self.end_startup_check();
         let (is_led, core) = (self.soft_state().leader.is_some(), &mut self.core);
@@ -228,7 +240,7 @@ impl Raft {
         }
         core.greetings.lost_votes_through = highest;
         if highest > core.term() {
-            self.become_next(Next::Follow { term: highest, leader: None });
+            self.apply_role_transition(RoleTransition::Follow { term: highest, leader: None });
         }
     }
 }

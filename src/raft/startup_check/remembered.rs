@@ -33,7 +33,7 @@ pub struct Known {
 
 /// What a data directory lacks although a peer remembers it. The directory is a stale copy, or has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Loss {
+pub enum DetectedDataLoss {
     /// Two processes run from a directory and its copy. The later one stays.
     #[error("another process has since taken part in the cluster from a copy of this data directory")]
     Followed,
@@ -63,7 +63,7 @@ pub enum Loss {
 
 /// The state that a data directory actually has.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::raft) struct DirectoryState {
+pub(in crate::raft) struct ReportedDirectoryState {
     pub(in crate::raft) term: Term,
     /// The vote cast in that term.
     pub(in crate::raft) vote: Option<NodeId>,
@@ -72,16 +72,20 @@ pub(in crate::raft) struct DirectoryState {
 
 impl Known {
     /// What `shown` lacks of what node `by` remembers.
-    pub(in crate::raft) fn find_loss(&self, by: NodeId, shown: DirectoryState) -> Option<Loss> {
-        let DirectoryState { term, vote, last } = shown;
+    pub(in crate::raft) fn find_loss(
+        &self,
+        by: NodeId,
+        shown: ReportedDirectoryState,
+    ) -> Option<DetectedDataLoss> {
+        let ReportedDirectoryState { term, vote, last } = shown;
         if self.followed {
-            Some(Loss::Followed)
+            Some(DetectedDataLoss::Followed)
         } else if self.held > last.index {
-            Some(Loss::Entries { held: self.held, last: last.index })
+            Some(DetectedDataLoss::Entries { held: self.held, last: last.index })
         } else if self.term > term {
-            Some(Loss::Term { had: self.term, has: term })
+            Some(DetectedDataLoss::Term { had: self.term, has: term })
         } else if self.voted == term && term > Term(0) && vote != Some(by) {
-            Some(Loss::Vote { term })
+            Some(DetectedDataLoss::Vote { term })
         } else {
             None
         }
@@ -90,10 +94,10 @@ impl Known {
 
 /// What this node remembers of each peer's data directory.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct PeerMemories(BTreeMap<NodeId, PeerMemory>);
+pub(in crate::raft) struct LastKnownPeerStates(BTreeMap<NodeId, LastKnownPeerState>);
 
 #[derive(Debug)]
-struct PeerMemory {
+struct LastKnownPeerState {
     disk: DiskId,
     /// The run that sent a `Call` on the newest connection.
     calls: Option<Start>,
@@ -104,9 +108,9 @@ struct PeerMemory {
     known: Known,
 }
 
-impl PeerMemories {
+impl LastKnownPeerStates {
     /// Records a `Call`. When the table is full, only the nodes for which `is_member` is true are kept.
-    pub(in crate::raft) fn on_call(
+    pub(in crate::raft) fn on_startup_check_request(
         &mut self,
         from: Incarnation,
         start: Start,
@@ -115,7 +119,7 @@ impl PeerMemories {
         if self.0.len() >= MEMBERS_MAX && !self.0.contains_key(&from.id) {
             self.0.retain(|id, _| is_member(*id));
         }
-        let new = || PeerMemory {
+        let new = || LastKnownPeerState {
             disk: from.disk,
             calls: None,
             took_part: None,
@@ -189,7 +193,7 @@ mod tests {
 
     const THIRD: Incarnation = Incarnation { id: NodeId(3), disk: DiskId([3; 16]) };
     const KNOWN: Known = Known { followed: false, term: Term(5), voted: Term(5), held: Index(90) };
-    const SHOWN: DirectoryState = DirectoryState {
+    const SHOWN: ReportedDirectoryState = ReportedDirectoryState {
         term: Term(5),
         vote: Some(NodeId(1)),
         last: Position { index: Index(90), term: Term(4) },
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(known: Known, shown: DirectoryState, expected: Option<Loss>) {
+    fn check(known: Known, shown: ReportedDirectoryState, expected: Option<DetectedDataLoss>) {
         assert_eq!(known.find_loss(NodeId(1), shown), expected, "{known:?} {shown:?}");
     }
 
@@ -208,8 +212,8 @@ mod tests {
     fn a_response_that_arrives_before_its_call_is_not_credited_to_a_cloned_directory() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
         let (original, copy) = (Start { count: 1, mark: 7 }, Start { count: 2, mark: 8 });
-        let mut others = PeerMemories::default();
-        others.on_call(incarnation, copy, |_| true);
+        let mut others = LastKnownPeerStates::default();
+        others.on_startup_check_request(incarnation, copy, |_| true);
         others.on_connected(incarnation);
         others.on_response(incarnation, Term(3), Index(9));
         assert_eq!(
@@ -220,37 +224,53 @@ mod tests {
 
     #[test]
     fn an_intact_data_directory_shows_no_loss() {
-        check(Known::default(), DirectoryState { term: Term(0), vote: None, last: Position::ZERO }, None);
+        check(
+            Known::default(),
+            ReportedDirectoryState { term: Term(0), vote: None, last: Position::ZERO },
+            None,
+        );
         check(KNOWN, SHOWN, None);
         // The node has since moved to a later term, and voted for another candidate.
         check(
             KNOWN,
-            DirectoryState { term: Term(6), vote: Some(NodeId(2)), last: Position::new(91, 6) },
+            ReportedDirectoryState { term: Term(6), vote: Some(NodeId(2)), last: Position::new(91, 6) },
             None,
         );
     }
 
     #[test]
     fn lost_entries_terms_and_votes_are_each_reported() {
-        check(Known { followed: true, ..KNOWN }, SHOWN, Some(Loss::Followed));
+        check(Known { followed: true, ..KNOWN }, SHOWN, Some(DetectedDataLoss::Followed));
         let last = Position::new(89, 4);
         check(
             KNOWN,
-            DirectoryState { last, ..SHOWN },
-            Some(Loss::Entries { held: Index(90), last: Index(89) }),
+            ReportedDirectoryState { last, ..SHOWN },
+            Some(DetectedDataLoss::Entries { held: Index(90), last: Index(89) }),
         );
         let term = Term(4);
-        check(KNOWN, DirectoryState { term, ..SHOWN }, Some(Loss::Term { had: Term(5), has: term }));
-        check(KNOWN, DirectoryState { vote: None, ..SHOWN }, Some(Loss::Vote { term: Term(5) }));
-        check(KNOWN, DirectoryState { vote: Some(NodeId(2)), ..SHOWN }, Some(Loss::Vote { term: Term(5) }));
+        check(
+            KNOWN,
+            ReportedDirectoryState { term, ..SHOWN },
+            Some(DetectedDataLoss::Term { had: Term(5), has: term }),
+        );
+        check(
+            KNOWN,
+            ReportedDirectoryState { vote: None, ..SHOWN },
+            Some(DetectedDataLoss::Vote { term: Term(5) }),
+        );
+        check(
+            KNOWN,
+            ReportedDirectoryState { vote: Some(NodeId(2)), ..SHOWN },
+            Some(DetectedDataLoss::Vote { term: Term(5) }),
+        );
     }
 
     #[test]
     fn remembered_peer_state_is_tied_to_the_disk_id() {
-        let (mut others, first) = (PeerMemories::default(), start(7, 0));
+        let (mut others, first) = (LastKnownPeerStates::default(), start(7, 0));
         others.on_response(THIRD, Term(5), Index(9));
         assert_eq!(others.of(THIRD, first), None, "the peer sent no call");
-        others.on_call(THIRD, first, |_| true);
+        others.on_startup_check_request(THIRD, first, |_| true);
         assert_eq!(others.of(THIRD, first), Some(Known::default()));
         others.on_response(THIRD, Term(5), Index(9));
         others.on_vote(THIRD, Term(4));
@@ -259,16 +279,16 @@ mod tests {
         let other = Incarnation { disk: DiskId([4; 16]), ..THIRD };
         others.on_vote(other, Term(9));
         assert_eq!((others.of(other, first), others.of(THIRD, first)), (None, Some(known)));
-        others.on_call(other, first, |_| true);
+        others.on_startup_check_request(other, first, |_| true);
         assert_eq!((others.of(other, first), others.of(THIRD, first)), (Some(Known::default()), None));
     }
 
     /// Replays calls from these runs, each of which takes part or not. Checks which runs then count as superseded.
     #[track_caller]
     fn check_superseded(starts: &[(Start, bool)], superseded: &[Start], current: &[Start]) {
-        let mut others = PeerMemories::default();
+        let mut others = LastKnownPeerStates::default();
         for (start, takes_part) in starts {
-            others.on_call(THIRD, *start, |_| true);
+            others.on_startup_check_request(THIRD, *start, |_| true);
             if *takes_part {
                 others.on_response(THIRD, Term(5), Index(9));
             }
@@ -292,9 +312,11 @@ mod tests {
 
     #[test]
     fn a_full_table_of_peers_evicts_non_members() {
-        let (mut others, first) = (PeerMemories::default(), start(1, 0));
+        let (mut others, first) = (LastKnownPeerStates::default(), start(1, 0));
         for id in 1..=MEMBERS_MAX as u64 + 1 {
-            others.on_call(Incarnation { id: NodeId(id), ..THIRD }, first, |id| id > NodeId(2));
+            others.on_startup_check_request(Incarnation { id: NodeId(id), ..THIRD }, first, |id| {
+                id > NodeId(2)
+            });
         }
         let of = |id| others.of(Incarnation { id: NodeId(id), ..THIRD }, first).is_some();
         assert_eq!((of(2), of(3), of(MEMBERS_MAX as u64 + 1)), (false, true, true));

@@ -1,12 +1,12 @@
 //! The restrictions on a restarted node. Its data directory may have lost data or be a stale copy, which only its peers can tell.
 //!
 //! 1. Until every voter has greeted it, the node does not vote, campaign or respond to a leader. It waits for a voter that is
-//!    down no longer than [`Config::startup_check_timeout`](crate::raft::config::Config::startup_check_timeout).
+//!    down no longer than [`Config::startup_check_timeout`](crate::raft::config::RaftConfig::startup_check_timeout).
 //! 2. The node adopts the highest term of any greeting, and casts no vote in that term: it may have voted already.
 //! 3. The node neither votes nor campaigns for a log that is less up to date than the longest log in any greeting, until it holds
 //!    all that a leader has committed in that leader's term: the entries that it lost may survive on that one voter alone. That
 //!    voter may have died since, so without a leader this restriction expires after
-//!    [`Config::vote_restriction_timeout`](crate::raft::config::Config::vote_restriction_timeout).
+//!    [`Config::vote_restriction_timeout`](crate::raft::config::RaftConfig::vote_restriction_timeout).
 
 use std::collections::BTreeSet;
 

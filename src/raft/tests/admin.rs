@@ -7,7 +7,7 @@ use super::harness::steady::{
     request_twice, run_ticks, settle, static_cluster,
 };
 use super::members::request_change;
-use crate::raft::membership::configuration::BARRED_MAX;
+use crate::raft::membership::configuration::CLOSED_IDS_OR_REVOKED_KEYS_MAX;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::{ChangeError, Version, entry};
 
@@ -76,11 +76,12 @@ fn a_sole_member_refuses_a_leadership_transfer() {
 fn the_limit_on_revoked_keys_refuses_only_new_keys() {
     let mut cluster = dynamic_cluster(3);
     let mut next = configuration(&mut cluster);
-    next.revoked = (1..BARRED_MAX).map(|byte| [u8::try_from(byte).unwrap(); 32]).collect();
+    next.revoked =
+        (1..CLOSED_IDS_OR_REVOKED_KEYS_MAX).map(|byte| [u8::try_from(byte).unwrap(); 32]).collect();
     commit(&mut cluster, next);
     assert_eq!(request_twice(&mut cluster, &AdminRequest::Revoke([0; 32])), Ok(()));
     let full = configuration(&mut cluster);
-    assert_eq!(full.revoked.len(), BARRED_MAX);
+    assert_eq!(full.revoked.len(), CLOSED_IDS_OR_REVOKED_KEYS_MAX);
     let mut new_key = [0; 32];
     new_key[0] = 1;
     assert_refused(request(&mut cluster, &AdminRequest::Revoke(new_key)), "rotate the CA");
@@ -92,7 +93,7 @@ fn the_limit_on_revoked_keys_refuses_only_new_keys() {
 fn the_limit_on_removed_nodes_refuses_only_new_removals() {
     let (mut cluster, remove) = (dynamic_cluster(3), |id| AdminRequest::Remove(NodeId(id)));
     let mut full = configuration(&mut cluster);
-    full.closed = (100..).take(BARRED_MAX).map(NodeId).collect();
+    full.closed = (100..).take(CLOSED_IDS_OR_REVOKED_KEYS_MAX).map(NodeId).collect();
     commit(&mut cluster, full.clone());
     assert_refused(request(&mut cluster, &remove(9)), "removed nodes are recorded");
     assert_eq!(request(&mut cluster, &remove(100)), Ok(()));
@@ -135,7 +136,11 @@ fn a_change_of_voters_needs_a_live_majority_of_the_new_voters() {
 fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
     for (no_lead, crashed, successor) in [(2, None, 3), (3, None, 2), (2, Some(3), 2)] {
         let mut cluster = dynamic_cluster(3);
-        node(&mut cluster, 1).met(incarnation(no_lead), Version::V2, ([127, 0, 0, 1], 7000).into());
+        node(&mut cluster, 1).on_peer_connected(
+            incarnation(no_lead),
+            Version::V2,
+            ([127, 0, 0, 1], 7000).into(),
+        );
         node(&mut cluster, 1).set_no_lead(NodeId(no_lead), true);
         crashed.into_iter().for_each(|id| cluster.crash(NodeId(id), 0));
         assert!(node(&mut cluster, 1).transfer_leadership());
@@ -152,7 +157,7 @@ fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
 fn a_leader_that_needs_a_snapshot_transfers_leadership_although_it_cannot_commit() {
     let mut cluster = dynamic_cluster(5);
     (3..=5).for_each(|id| node(&mut cluster, id).set_no_space(true));
-    node(&mut cluster, 1).propose(entry::command(b"stuck")).unwrap();
+    node(&mut cluster, 1).propose(entry::command_payload(b"stuck")).unwrap();
     settle(&mut cluster);
     let status = node(&mut cluster, 1).status();
     assert!(status.committed < status.last.index);

@@ -6,10 +6,10 @@ use super::harness::cluster::{config, disk_id};
 use super::harness::steady::incarnation;
 use super::units::{drain_messages, follower_of_two, restored};
 use crate::raft::membership::configuration::{ANY_DISK, MEMBERS_MAX};
-use crate::raft::{Body, Config, Incarnation, Raft, Version};
+use crate::raft::{Incarnation, MessageBody, Raft, RaftConfig, Version};
 
 fn hello(raft: &mut Raft, from: Incarnation) {
-    raft.met(from, Version::V2, ([127, 0, 0, 1], 7000).into());
+    raft.on_peer_connected(from, Version::V2, ([127, 0, 0, 1], 7000).into());
 }
 
 fn on_second_disk(id: u64) -> Incarnation {
@@ -18,24 +18,24 @@ fn on_second_disk(id: u64) -> Incarnation {
 
 fn called_peers(raft: &mut Raft) -> Vec<u64> {
     let calls =
-        drain_messages(raft).into_iter().filter(|sent| matches!(sent.message.body, Body::Call { .. }));
+        drain_messages(raft).into_iter().filter(|sent| matches!(sent.message.body, MessageBody::Call { .. }));
     calls.map(|sent| sent.to.0).collect()
 }
 
 #[test]
 fn a_hello_with_a_new_disk_id_marks_the_old_incarnation_as_displaced() {
     let mut raft = follower_of_two(&[1], 1000);
-    assert!(!raft.is_displaced(incarnation(2)));
+    assert!(!raft.is_superseded_incarnation(incarnation(2)));
     hello(&mut raft, on_second_disk(2));
-    assert!(raft.is_displaced(incarnation(2)));
-    assert!(!raft.is_displaced(on_second_disk(2)));
-    assert!(!raft.is_displaced(Incarnation { id: NodeId(2), disk: ANY_DISK }));
+    assert!(raft.is_superseded_incarnation(incarnation(2)));
+    assert!(!raft.is_superseded_incarnation(on_second_disk(2)));
+    assert!(!raft.is_superseded_incarnation(Incarnation { id: NodeId(2), disk: ANY_DISK }));
     assert!(called_peers(&mut raft).is_empty(), "protocol 1 has no calls");
 }
 
 #[test]
 fn a_full_table_of_peers_records_only_the_hellos_of_known_nodes() {
-    let config = Config { max_protocol: Version::V2, ..config(NodeId(1)) };
+    let config = RaftConfig { max_protocol: Version::V2, ..config(NodeId(1)) };
     let mut raft = Raft::new(config, restored(&[1], 1)).unwrap();
     let known: Vec<u64> = (2..).take(MEMBERS_MAX).collect();
     known.iter().for_each(|id| hello(&mut raft, incarnation(*id)));
@@ -43,6 +43,6 @@ fn a_full_table_of_peers_records_only_the_hellos_of_known_nodes() {
     hello(&mut raft, on_second_disk(100));
     hello(&mut raft, on_second_disk(2));
     assert_eq!(called_peers(&mut raft), [2]);
-    assert!(!raft.is_displaced(incarnation(100)));
-    assert!(raft.is_displaced(incarnation(2)));
+    assert!(!raft.is_superseded_incarnation(incarnation(100)));
+    assert!(raft.is_superseded_incarnation(incarnation(2)));
 }

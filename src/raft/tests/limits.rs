@@ -9,10 +9,10 @@ use super::units::{NoStore, drain_messages, follower_of_two, from_leader as from
 use crate::raft::entry::{self, VOTERS_MAX};
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::message::TERM_MAX;
-use crate::raft::role::read_index::READS_MAX;
+use crate::raft::role::read_index::PENDING_READS_MAX;
 use crate::raft::{
-    Append, AppendOutcome, Body, EvictedEntries, Incarnation, Raft, ReadError, ReadIndexError, Restored,
-    RoleKind,
+    Append, AppendOutcome, EvictedEntries, Incarnation, MessageBody, PersistedRaftState, Raft, ReadError,
+    ReadIndexError, RoleKind,
 };
 
 /// No term follows the maximum, so no election can start in it.
@@ -35,7 +35,7 @@ fn a_candidate_that_loses_in_the_maximum_term_stops_campaigning() {
     while raft.soft_state().role != RoleKind::PreCandidate {
         raft.tick();
     }
-    from_peer(&mut raft, TERM_MAX.0, Body::PreVoteReply { granted: true });
+    from_peer(&mut raft, TERM_MAX.0, MessageBody::PreVoteReply { granted: true });
     assert_eq!(drain_messages(&mut raft).len(), 2, "a pre-vote request and a vote request");
     assert_eq!((raft.soft_state().role, raft.soft_state().term), (RoleKind::Candidate, TERM_MAX));
     (0..1_000).for_each(|_| raft.tick());
@@ -55,7 +55,7 @@ impl EvictedEntries for HungStore {
 
 /// Runs a leader of two whose reads of committed entries hang. Returns it, and the ticks until it stepped down.
 fn lead_with_hung_reads(syncs: bool) -> (Raft, u32) {
-    let on_disk = Restored { tail: vec![], sealed_through: Index(1), ..restored(&[1], 1) };
+    let on_disk = PersistedRaftState { tail: vec![], sealed_through: Index(1), ..restored(&[1], 1) };
     let mut raft = Raft::new(config(NodeId(1)), on_disk).unwrap();
     let hear = |raft: &mut Raft, body, syncs| {
         from_peer(raft, 2, body);
@@ -66,14 +66,18 @@ fn lead_with_hung_reads(syncs: bool) -> (Raft, u32) {
     while raft.soft_state().role != RoleKind::PreCandidate {
         raft.tick();
     }
-    hear(&mut raft, Body::PreVoteReply { granted: true }, true);
-    hear(&mut raft, Body::VoteReply { granted: true }, true);
-    hear(&mut raft, Body::AppendReply(AppendOutcome::Accepted { matched: Index(2), full: false }), true);
+    hear(&mut raft, MessageBody::PreVoteReply { granted: true }, true);
+    hear(&mut raft, MessageBody::VoteReply { granted: true }, true);
+    hear(
+        &mut raft,
+        MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(2), full: false }),
+        true,
+    );
     assert_eq!((raft.status().committed, raft.soft_state().role), (Index(2), RoleKind::Leader));
     let mut ticks = 0;
     while raft.soft_state().role == RoleKind::Leader && ticks < 1_000 {
         raft.tick();
-        hear(&mut raft, Body::HeartbeatReply { round: 0, stuck: false }, syncs);
+        hear(&mut raft, MessageBody::HeartbeatReply { round: 0, stuck: false }, syncs);
         ticks += 1;
     }
     (raft, ticks)
@@ -107,15 +111,15 @@ fn a_follower_with_a_full_disk_accepts_a_no_op_but_no_commands() {
     let append = |raft: &mut Raft, index, payload| {
         let prev = Position::new(index - 1, if index == 2 { 1 } else { 2 });
         let entries = vec![Entry::new(Position::new(index, 2), payload)];
-        from_peer(raft, 2, Body::Append(Append { number: 1, prev, commit: Index(0), entries }));
+        from_peer(raft, 2, MessageBody::Append(Append { number: 1, prev, commit: Index(0), entries }));
         bodies(raft)
     };
     let accepted = |matched, full| {
-        [Body::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full })].to_vec()
+        [MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full })].to_vec()
     };
     raft.set_no_space(true);
-    assert_eq!(append(&mut raft, 2, entry::no_op()), accepted(2, false));
-    assert_eq!(append(&mut raft, 3, entry::command(b"x")), accepted(2, true));
+    assert_eq!(append(&mut raft, 2, entry::no_op_payload()), accepted(2, false));
+    assert_eq!(append(&mut raft, 3, entry::command_payload(b"x")), accepted(2, true));
     assert_eq!(raft.status().last, Position::new(2, 2));
     raft.set_no_space(true);
     assert_eq!(bodies(&mut raft), []);
@@ -123,7 +127,7 @@ fn a_follower_with_a_full_disk_accepts_a_no_op_but_no_commands() {
     assert_eq!(bodies(&mut raft), accepted(2, false));
     raft.set_no_space(false);
     assert_eq!(bodies(&mut raft), []);
-    assert_eq!(append(&mut raft, 3, entry::command(b"x")), accepted(3, false));
+    assert_eq!(append(&mut raft, 3, entry::command_payload(b"x")), accepted(3, false));
 }
 
 /// The file that is being created may find no space, and an entry that waited for it would block every later vote.
@@ -131,16 +135,16 @@ fn a_follower_with_a_full_disk_accepts_a_no_op_but_no_commands() {
 fn an_entry_beyond_the_preallocated_space_is_accepted_only_if_a_spare_segment_is_expected() {
     let mut raft = follower_of_two(&[1], 1000);
     let append = |raft: &mut Raft| {
-        let entries = vec![Entry::new(Position::new(2, 2), entry::command(&[0; 200]))];
+        let entries = vec![Entry::new(Position::new(2, 2), entry::command_payload(&[0; 200]))];
         let append = Append { number: 1, prev: Position::new(1, 1), commit: Index(0), entries };
-        from_peer(raft, 2, Body::Append(append));
+        from_peer(raft, 2, MessageBody::Append(append));
         let (number, batch) = raft.ready(&mut NoStore).unwrap().batch.expect("a sync brings the next report");
         raft.on_durable(number);
         batch.entries.len()
     };
-    raft.places(Some(100), false);
+    raft.set_preallocated_bytes(Some(100), false);
     assert_eq!([append(&mut raft), append(&mut raft)], [0, 0]);
-    raft.places(Some(100), true);
+    raft.set_preallocated_bytes(Some(100), true);
     assert_eq!(append(&mut raft), 1);
 }
 
@@ -149,15 +153,15 @@ fn a_truncated_entry_in_an_unsynced_batch_still_counts_as_used_disk_space() {
     let mut raft = follower_of_two(&[1], 1000);
     let append = |raft: &mut Raft, prev: Position, term, payload| {
         let entries = vec![Entry::new(Position::new(prev.index.0 + 1, term), payload)];
-        from_peer(raft, term, Body::Append(Append { number: 1, prev, commit: Index(0), entries }));
+        from_peer(raft, term, MessageBody::Append(Append { number: 1, prev, commit: Index(0), entries }));
         raft.ready(&mut NoStore).unwrap();
         raft.status().last
     };
-    append(&mut raft, Position::new(1, 1), 2, entry::command(&[0; 1_000]));
-    let no_op = append(&mut raft, Position::new(1, 1), 3, entry::no_op());
-    raft.places(Some(1_500), true);
-    assert_eq!(append(&mut raft, no_op, 3, entry::command(&[0; 1_000])), no_op);
-    assert_eq!(append(&mut raft, no_op, 3, entry::command(&[0; 100])), Position::new(3, 3));
+    append(&mut raft, Position::new(1, 1), 2, entry::command_payload(&[0; 1_000]));
+    let no_op = append(&mut raft, Position::new(1, 1), 3, entry::no_op_payload());
+    raft.set_preallocated_bytes(Some(1_500), true);
+    assert_eq!(append(&mut raft, no_op, 3, entry::command_payload(&[0; 1_000])), no_op);
+    assert_eq!(append(&mut raft, no_op, 3, entry::command_payload(&[0; 100])), Position::new(3, 3));
 }
 
 /// The limit is that of a bootstrap entry.
@@ -167,7 +171,7 @@ fn a_snapshot_with_too_many_voters_is_dropped() {
         let mut raft = follower_of_two(&[1], 1000);
         let snapshot = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
         let configuration = Arc::new(Configuration::first(&(1..=voters as u64).map(NodeId).collect()));
-        from_peer(&mut raft, 2, Body::InstallSnapshot { snapshot, configuration });
+        from_peer(&mut raft, 2, MessageBody::InstallSnapshot { snapshot, configuration });
         let status = raft.status();
         assert_eq!((status.committed == Index(9), status.dropped == 0), (taken, taken), "{voters} voters");
     }
@@ -192,9 +196,9 @@ fn reads_beyond_the_pending_limit_are_refused_as_busy() {
             Ok(_) => taken += 1,
             Err(refusal) => break refusal,
         }
-        assert!(taken <= READS_MAX, "pending reads are not limited");
+        assert!(taken <= PENDING_READS_MAX, "pending reads are not limited");
     };
-    assert_eq!((taken, refusal), (READS_MAX, ReadIndexError::Busy { max: READS_MAX }));
+    assert_eq!((taken, refusal), (PENDING_READS_MAX, ReadIndexError::Busy { max: PENDING_READS_MAX }));
 }
 
 /// Nothing is written to a full disk, so only a probe can reveal that it hangs.
@@ -206,7 +210,7 @@ fn a_leader_with_a_full_disk_probes_it_and_steps_down_if_the_probe_hangs() {
         raft.set_no_space(no_space);
         for _ in 0..10 {
             raft.tick();
-            from_peer(&mut raft, 2, Body::HeartbeatReply { round: 0, stuck: false });
+            from_peer(&mut raft, 2, MessageBody::HeartbeatReply { round: 0, stuck: false });
             asked.extend(raft.ready(&mut NoStore).unwrap().batch);
         }
         assert_eq!(asked.len(), ends, "{asked:?}");
@@ -216,7 +220,7 @@ fn a_leader_with_a_full_disk_probes_it_and_steps_down_if_the_probe_hangs() {
     raft.on_durable(number);
     for _ in 0..100 {
         raft.tick();
-        from_peer(&mut raft, 2, Body::HeartbeatReply { round: 0, stuck: false });
+        from_peer(&mut raft, 2, MessageBody::HeartbeatReply { round: 0, stuck: false });
         asked.extend(raft.ready(&mut NoStore).unwrap().batch);
     }
     assert_eq!(
@@ -230,13 +234,13 @@ fn a_leader_with_a_full_disk_probes_it_and_steps_down_if_the_probe_hangs() {
 #[test]
 fn a_leader_that_cannot_commit_probes_its_disk_and_steps_down_if_the_probe_hangs() {
     let mut raft = leader_of_two();
-    raft.propose(entry::command(b"x")).unwrap();
+    raft.propose(entry::command_payload(b"x")).unwrap();
     let (number, _) = raft.ready(&mut NoStore).unwrap().batch.expect("the entry");
     raft.on_durable(number);
     let mut asked = Vec::new();
     for _ in 0..100 {
         raft.tick();
-        from_peer(&mut raft, 2, Body::HeartbeatReply { round: 0, stuck: false });
+        from_peer(&mut raft, 2, MessageBody::HeartbeatReply { round: 0, stuck: false });
         asked.extend(raft.ready(&mut NoStore).unwrap().batch);
     }
     assert_eq!((asked.len(), raft.soft_state().role), (1, RoleKind::Follower), "{asked:?}");
@@ -247,10 +251,10 @@ fn a_leader_that_cannot_commit_probes_its_disk_and_steps_down_if_the_probe_hangs
 fn a_leader_gives_its_disk_more_time_for_a_large_write() {
     let ticks_until_step_down = |bytes: usize| {
         let mut raft = leader_of_two();
-        raft.propose(entry::command(&vec![0; bytes])).unwrap();
+        raft.propose(entry::command_payload(&vec![0; bytes])).unwrap();
         let ticks = (1..200).find(|_| {
             raft.tick();
-            from_peer(&mut raft, 2, Body::HeartbeatReply { round: 0, stuck: false });
+            from_peer(&mut raft, 2, MessageBody::HeartbeatReply { round: 0, stuck: false });
             raft.ready(&mut NoStore).unwrap();
             raft.soft_state().role == RoleKind::Follower
         });
@@ -266,11 +270,11 @@ fn leader_of_two() -> Raft {
         raft.tick();
         for sent in drain_messages(&mut raft) {
             let body = match &sent.message.body {
-                Body::PreVote { .. } => Body::PreVoteReply { granted: true },
-                Body::Vote { .. } => Body::VoteReply { granted: true },
-                Body::Append(Append { prev, entries, .. }) => {
+                MessageBody::PreVote { .. } => MessageBody::PreVoteReply { granted: true },
+                MessageBody::Vote { .. } => MessageBody::VoteReply { granted: true },
+                MessageBody::Append(Append { prev, entries, .. }) => {
                     let matched = entries.last().map_or(prev.index, |entry| entry.position.index);
-                    Body::AppendReply(AppendOutcome::Accepted { matched, full: false })
+                    MessageBody::AppendReply(AppendOutcome::Accepted { matched, full: false })
                 }
                 _ => continue,
             };

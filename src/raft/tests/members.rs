@@ -111,7 +111,9 @@ pub(super) fn request_join(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     let raft = cluster.raft(leader).unwrap();
     if raft.configuration().cluster_version.has_static_membership() {
         let others = incarnations.into_iter().filter(|incarnation| incarnation.id != leader);
-        others.for_each(|incarnation| raft.met(incarnation, protocol, ([127, 0, 0, 1], 7000).into()));
+        others.for_each(|incarnation| {
+            raft.on_peer_connected(incarnation, protocol, ([127, 0, 0, 1], 7000).into())
+        });
         let _under_way = raft.admin_request(&AdminRequest::Revoke([1; 32]));
         return;
     }

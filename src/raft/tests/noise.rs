@@ -9,7 +9,8 @@ use super::harness::rng::TestRng;
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
-    Append, BatchNumber, Body, EvictedEntries, Incarnation, Message, Raft, ReadError, Restored, entry,
+    Append, BatchNumber, EvictedEntries, Incarnation, Message, MessageBody, PersistedRaftState, Raft,
+    ReadError, entry,
 };
 
 const MESSAGES: usize = 30_000;
@@ -43,46 +44,46 @@ impl TestRng {
             if self.below(10) == 0 {
                 position = self.position();
             }
-            entries.push(Entry::new(position, entry::command(&[7; 9])));
+            entries.push(Entry::new(position, entry::command_payload(&[7; 9])));
         }
         entries
     }
 
-    fn body(&mut self) -> Body {
+    fn body(&mut self) -> MessageBody {
         match self.below(11) {
-            0 => Body::PreVote { last: self.position() },
-            1 => Body::PreVoteReply { granted: self.coin() },
-            2 => Body::Vote { last: self.position(), transfer: self.coin() },
-            3 => Body::VoteReply { granted: self.coin() },
+            0 => MessageBody::PreVote { last: self.position() },
+            1 => MessageBody::PreVoteReply { granted: self.coin() },
+            2 => MessageBody::Vote { last: self.position(), transfer: self.coin() },
+            3 => MessageBody::VoteReply { granted: self.coin() },
             4 | 5 => {
                 let prev = self.position();
-                Body::Append(Append {
+                MessageBody::Append(Append {
                     number: self.number(),
                     prev,
                     commit: Index(self.number()),
                     entries: self.entries(prev),
                 })
             }
-            6 => Body::AppendReply(AppendOutcome::Accepted {
+            6 => MessageBody::AppendReply(AppendOutcome::Accepted {
                 matched: Index(self.number()),
                 full: self.coin(),
             }),
-            7 => Body::AppendReply(AppendOutcome::Rejected {
+            7 => MessageBody::AppendReply(AppendOutcome::Rejected {
                 number: self.number(),
                 prev: Index(self.number()),
                 last: Index(self.number()),
                 conflict: self.coin().then(|| self.position()),
             }),
-            8 => Body::Heartbeat { commit: Index(self.number()), round: self.number() },
-            9 => Body::HeartbeatReply { round: self.number(), stuck: self.coin() },
+            8 => MessageBody::Heartbeat { commit: Index(self.number()), round: self.number() },
+            9 => MessageBody::HeartbeatReply { round: self.number(), stuck: self.coin() },
             _ => self.snapshot(),
         }
     }
 
-    fn snapshot(&mut self) -> Body {
+    fn snapshot(&mut self) -> MessageBody {
         let snapshot = SnapshotId { position: self.position(), length: self.number(), digest: [0; 32] };
         let voters = (0..self.below(4)).map(|_| NodeId(self.number())).chain([NodeId(1)]).collect();
-        Body::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&voters)) }
+        MessageBody::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&voters)) }
     }
 }
 
@@ -96,7 +97,7 @@ impl EvictedEntries for NoStore {
 
 fn core() -> Raft {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
-    Raft::new(config(NodeId(1)), Restored { membership, ..Restored::default() }).unwrap()
+    Raft::new(config(NodeId(1)), PersistedRaftState { membership, ..PersistedRaftState::default() }).unwrap()
 }
 
 /// Makes one random call and carries out the resulting work. Most batches are synced at once.
@@ -109,7 +110,7 @@ fn random_call(raft: &mut Raft, rng: &mut TestRng, term: u64) {
     raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term: Term(term), body: rng.body() });
     raft.check_invariants();
     if rng.below(4) == 0 {
-        let _follower_or_full = raft.propose(entry::command(&[1; 30]));
+        let _follower_or_full = raft.propose(entry::command_payload(&[1; 30]));
         let _follower_or_early = raft.read_index();
     }
     while raft.has_ready() {

@@ -8,7 +8,7 @@ use super::harness::cluster::{Cluster, config};
 use super::harness::steady::{LEADER, commit, configuration, dynamic_cluster, node, run_ticks, settle};
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{Append, BatchNumber, Body, Lookup, Ready, Regression, SoftState, entry};
+use crate::raft::{Append, BatchNumber, EntryLookup, MessageBody, Ready, Regression, SoftState, entry};
 
 fn snapshot() -> SnapshotId {
     SnapshotId { position: Position::new(5, 2), length: 1, digest: [0; 32] }
@@ -21,20 +21,24 @@ fn two_voters() -> Arc<Configuration> {
 #[test]
 fn a_log_lookup_distinguishes_compacted_entries_from_absent_entries() {
     let mut raft = follower_of_two(&[1], 1000);
-    from_leader(&mut raft, 3, Body::InstallSnapshot { snapshot: snapshot(), configuration: two_voters() });
+    from_leader(
+        &mut raft,
+        3,
+        MessageBody::InstallSnapshot { snapshot: snapshot(), configuration: two_voters() },
+    );
     drain_messages(&mut raft);
-    let entry = Entry::new(Position::new(6, 3), entry::command(b"x"));
+    let entry = Entry::new(Position::new(6, 3), entry::command_payload(b"x"));
     let append =
         Append { number: 1, prev: snapshot().position, commit: Index(5), entries: vec![entry.clone()] };
-    from_leader(&mut raft, 3, Body::Append(append));
+    from_leader(&mut raft, 3, MessageBody::Append(append));
     let look_up = |index, term| raft.look_up(Position::new(index, term), &mut NoStore).unwrap();
-    assert_eq!(look_up(4, 1), Lookup::Compacted);
-    assert_eq!(look_up(4, 3), Lookup::Absent, "no term below the snapshot is above the snapshot's");
-    assert_eq!(look_up(5, 2), Lookup::Compacted);
-    assert_eq!(look_up(5, 1), Lookup::Absent, "the term of the snapshot's last entry is known");
-    assert_eq!(look_up(6, 3), Lookup::Entry(entry.payload_crc));
-    assert_eq!(look_up(6, 2), Lookup::Absent);
-    assert_eq!(look_up(7, 3), Lookup::Absent);
+    assert_eq!(look_up(4, 1), EntryLookup::Compacted);
+    assert_eq!(look_up(4, 3), EntryLookup::Absent, "no term below the snapshot is above the snapshot's");
+    assert_eq!(look_up(5, 2), EntryLookup::Compacted);
+    assert_eq!(look_up(5, 1), EntryLookup::Absent, "the term of the snapshot's last entry is known");
+    assert_eq!(look_up(6, 3), EntryLookup::Entry(entry.payload_crc));
+    assert_eq!(look_up(6, 2), EntryLookup::Absent);
+    assert_eq!(look_up(7, 3), EntryLookup::Absent);
 }
 
 #[test]
@@ -53,7 +57,7 @@ fn a_wait_for_commits_is_futile_only_without_a_leader() {
 #[test]
 fn the_followers_with_the_lowest_ids_count_as_spare_to_the_quorum() {
     let spared = |cluster: &mut Cluster| -> Vec<u64> {
-        (1..=5).filter(|id| node(cluster, *id).is_spare_follower()).collect()
+        (1..=5).filter(|id| node(cluster, *id).is_follower_spare_for_quorum()).collect()
     };
     assert!(spared(&mut Cluster::new(5, config)).is_empty(), "there is no leader");
     let mut cluster = dynamic_cluster(5);
@@ -88,14 +92,14 @@ fn a_leader_with_unfinished_work_needs_every_tick() {
         cluster
     };
     let mut cluster = idle();
-    node(&mut cluster, 1).propose(entry::command(b"x")).unwrap();
+    node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
     assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "an entry is uncommitted");
     settle(&mut cluster);
     assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "the followers do not know the commit index");
 
     let mut cluster = idle();
     cluster.crash(NodeId(3), 0);
-    node(&mut cluster, 1).propose(entry::command(b"x")).unwrap();
+    node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
     run_ticks(&mut cluster, 6);
     assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "a follower lags");
 
@@ -114,7 +118,10 @@ fn a_ready_with_any_field_set_is_not_empty() {
         Ready { truncated_from: Some(Index(2)), ..Ready::default() },
         Ready { restore: Some(snapshot()), ..Ready::default() },
         Ready { configuration: Some(two_voters()), ..Ready::default() },
-        Ready { committed: vec![Entry::new(Position::new(2, 2), entry::no_op())], ..Ready::default() },
+        Ready {
+            committed: vec![Entry::new(Position::new(2, 2), entry::no_op_payload())],
+            ..Ready::default()
+        },
         Ready { regressions: vec![regression], ..Ready::default() },
     ];
     for ready in readies {

@@ -48,7 +48,7 @@ fn multi_index_entries_stay_atomic_under_random_faults() {
     let mut spans = 0;
     for_each_seed(|seed| {
         let committed_entries = run_with_faults(seed, seed % 2 == 1, Version::V3).committed_entries;
-        spans += committed_entries.iter().filter(|entry| entry::span(&entry.payload) > 1).count();
+        spans += committed_entries.iter().filter(|entry| entry::index_count(&entry.payload) > 1).count();
     });
     assert!(spans > 0, "no span was committed");
 }
@@ -197,11 +197,11 @@ fn propose(cluster: &mut Cluster, id: NodeId, step: usize, size: usize) {
     let mut body = format!("{step} ").into_bytes();
     body.resize(body.len() + size, b'.');
     if let Some(raft) = cluster.raft(id) {
-        let span = entry::span_of(2 + size % 3, &body);
-        if step.is_multiple_of(2) && span.len() as u64 <= raft.room_for_span() {
+        let span = entry::multi_write_payload(2 + size % 3, &body);
+        if step.is_multiple_of(2) && span.len() as u64 <= raft.room_for_multi_write_entry() {
             raft.propose(span).expect("there is room for it");
         } else {
-            let _busy_or_follower = raft.propose(entry::command(&body));
+            let _busy_or_follower = raft.propose(entry::command_payload(&body));
         }
     }
     cluster.process_ready(id);
@@ -288,7 +288,8 @@ fn heal_and_converge(cluster: &mut Cluster, changes: bool) {
         }
         // A change waits until the earlier proposals are committed.
         if let Some(leader) = cluster.leader().filter(|leader| !changes || is_idle(cluster, *leader)) {
-            proposed |= cluster.raft(leader).is_some_and(|raft| raft.propose(entry::command(b"end")).is_ok());
+            proposed |=
+                cluster.raft(leader).is_some_and(|raft| raft.propose(entry::command_payload(b"end")).is_ok());
             cluster.process_ready(leader);
         }
         if proposed && has_settled(cluster) && (!changes || members::are_all_voters(cluster)) {

@@ -4,21 +4,22 @@ use raftmap_storage::types::{Entry, Index, Position};
 
 use super::harness::steady::{dynamic_cluster, node};
 use super::units::{drain_messages, follower_of_two, from_leader};
-use crate::raft::{Append, AppendOutcome, Body, ProposeError, Raft, entry};
+use crate::raft::{Append, AppendOutcome, MessageBody, ProposeError, Raft, entry};
 
 /// An append of commands of these terms, from index 2 on.
-fn append(terms: &[u64]) -> Body {
-    let command = |(term, index): (&u64, u64)| Entry::new(Position::new(index, *term), entry::command(b"x"));
+fn append(terms: &[u64]) -> MessageBody {
+    let command =
+        |(term, index): (&u64, u64)| Entry::new(Position::new(index, *term), entry::command_payload(b"x"));
     let entries = terms.iter().zip(2..).map(command).collect();
-    Body::Append(Append { number: 1, prev: Position::new(1, 1), commit: Index(0), entries })
+    MessageBody::Append(Append { number: 1, prev: Position::new(1, 1), commit: Index(0), entries })
 }
 
-fn responses(raft: &mut Raft) -> Vec<Body> {
+fn responses(raft: &mut Raft) -> Vec<MessageBody> {
     drain_messages(raft).into_iter().map(|sent| sent.message.body).collect()
 }
 
-fn accepted(matched: u64, full: bool) -> Body {
-    Body::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full })
+fn accepted(matched: u64, full: bool) -> MessageBody {
+    MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full })
 }
 
 #[test]
@@ -26,10 +27,10 @@ fn a_leader_refuses_a_proposal_that_does_not_fit_on_its_disk() {
     let mut cluster = dynamic_cluster(3);
     let leader = node(&mut cluster, 1);
     let last = leader.last_index();
-    leader.places(Some(0), false);
-    assert!(matches!(leader.propose(entry::command(b"x")), Err(ProposeError::Busy { .. })));
-    leader.places(Some(4096), false);
-    assert_eq!(leader.propose(entry::command(b"x")).unwrap().index, last.next());
+    leader.set_preallocated_bytes(Some(0), false);
+    assert!(matches!(leader.propose(entry::command_payload(b"x")), Err(ProposeError::Busy { .. })));
+    leader.set_preallocated_bytes(Some(4096), false);
+    assert_eq!(leader.propose(entry::command_payload(b"x")).unwrap().index, last.next());
 }
 
 #[test]
@@ -38,9 +39,12 @@ fn a_new_log_limit_applies_to_the_next_proposal() {
     let leader = node(&mut cluster, 1);
     let bytes = leader.raft_state_bytes();
     leader.set_log_bound(Some(bytes));
-    assert_eq!(leader.propose(entry::command(b"x")), Err(ProposeError::LogFull { bytes, max: bytes }));
+    assert_eq!(
+        leader.propose(entry::command_payload(b"x")),
+        Err(ProposeError::LogFull { bytes, max: bytes })
+    );
     leader.set_log_bound(Some(bytes + 1));
-    assert!(leader.propose(entry::command(b"x")).is_ok());
+    assert!(leader.propose(entry::command_payload(b"x")).is_ok());
 }
 
 #[test]
@@ -58,7 +62,7 @@ fn a_follower_with_a_full_disk_accepts_only_older_term_entries_that_fit_its_segm
     for (places, matched) in [(Some(4096), 2), (None, 1)] {
         let mut raft = follower_of_two(&[1], 1000);
         raft.set_no_space(true);
-        raft.places(places, false);
+        raft.set_preallocated_bytes(places, false);
         from_leader(&mut raft, 3, append(&[2, 3]));
         assert_eq!(responses(&mut raft), [accepted(matched, true)]);
     }

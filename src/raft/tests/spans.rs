@@ -6,7 +6,9 @@ use super::harness::cluster::{Cluster, config};
 use super::members;
 use super::units::{NoStore, follower_of_two, from_leader};
 use crate::raft::membership::request::{AdminError, AdminRequest, WantedRole};
-use crate::raft::{Append, AppendOutcome, Body, Config, Message, ProposeError, Raft, Version, entry};
+use crate::raft::{
+    Append, AppendOutcome, Message, MessageBody, ProposeError, Raft, RaftConfig, Version, entry,
+};
 
 fn run(cluster: &mut Cluster, ticks: u64) {
     for _ in 0..ticks {
@@ -23,7 +25,7 @@ fn run(cluster: &mut Cluster, ticks: u64) {
 /// Three members that have a leader. The third supports protocols up to `third`, the others that or 3.
 fn three_members(third: Version) -> Cluster {
     let max_protocol = |id: NodeId| if id.0 == 3 { third } else { third.max(Version::V3) };
-    let mut cluster = Cluster::new(3, |id| Config { max_protocol: max_protocol(id), ..config(id) });
+    let mut cluster = Cluster::new(3, |id| RaftConfig { max_protocol: max_protocol(id), ..config(id) });
     cluster.ids().into_iter().for_each(|id| cluster.connect(id));
     run(&mut cluster, 100);
     cluster
@@ -48,8 +50,8 @@ fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait(
         run(cluster, ticks);
         let raft = leader(cluster);
         let version = raft.configuration().cluster_version;
-        assert_eq!(raft.room_for_span() > 0, version == Version::V3);
-        let refusal = raft.propose(entry::span_of(2, b"")).err();
+        assert_eq!(raft.room_for_multi_write_entry() > 0, version == Version::V3);
+        let refusal = raft.propose(entry::multi_write_payload(2, b"")).err();
         assert_eq!(refusal, (version != Version::V3).then_some(ProposeError::OwnKind));
         version
     };
@@ -100,11 +102,11 @@ fn an_acknowledgement_inside_a_span_does_not_advance_the_match_index() {
     let mut cluster = three_members(Version::V3);
     let id = cluster.leader().unwrap();
     let from = cluster.incarnation(NodeId(id.0 % 3 + 1));
-    let last = leader(&mut cluster).propose(entry::span_of(3, b"")).unwrap();
+    let last = leader(&mut cluster).propose(entry::multi_write_payload(3, b"")).unwrap();
     cluster.process_ready(id);
     let raft = leader(&mut cluster);
     let mut matched_after = |matched| {
-        let body = Body::AppendReply(AppendOutcome::Accepted { matched, full: false });
+        let body = MessageBody::AppendReply(AppendOutcome::Accepted { matched, full: false });
         raft.step(from, Message { term: last.term, body });
         raft.status().peers.iter().find(|peer| peer.id == from.id).unwrap().matched
     };
@@ -116,12 +118,12 @@ fn an_acknowledgement_inside_a_span_does_not_advance_the_match_index() {
 fn a_deposed_leader_whose_log_ends_inside_a_span_of_its_successor_catches_up() {
     let mut cluster = three_members(Version::V3);
     let deposed = cluster.leader().unwrap();
-    let lost = [(); 3].map(|()| leader(&mut cluster).propose(entry::command(b"lost")).unwrap())[2];
+    let lost = [(); 3].map(|()| leader(&mut cluster).propose(entry::command_payload(b"lost")).unwrap())[2];
     cluster.process_ready(deposed);
     cluster.network.clear();
     cluster.crash(deposed, usize::MAX);
     run(&mut cluster, 100);
-    let last = leader(&mut cluster).propose(entry::span_of(8, b"")).unwrap();
+    let last = leader(&mut cluster).propose(entry::multi_write_payload(8, b"")).unwrap();
     run(&mut cluster, 10);
     cluster.start(deposed);
     assert_eq!(cluster.raft(deposed).unwrap().status().last, lost);
@@ -136,8 +138,10 @@ fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
     let mut cluster = three_members(Version::V3);
     let raft = leader(&mut cluster);
     raft.core.config.log_bytes_max = Some(4_000);
-    while let Some(body_len) = (raft.room_for_span() as usize).checked_sub(entry::SPAN_HEAD) {
-        raft.propose(entry::span_of(2, &vec![1; body_len])).unwrap();
+    while let Some(body_len) =
+        (raft.room_for_multi_write_entry() as usize).checked_sub(entry::MULTI_WRITE_HEADER_BYTES)
+    {
+        raft.propose(entry::multi_write_payload(2, &vec![1; body_len])).unwrap();
     }
     assert!((3_500..=4_000).contains(&raft.raft_state_bytes()), "{}", raft.raft_state_bytes());
 }
@@ -146,12 +150,16 @@ fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
 fn a_follower_commits_and_matches_only_whole_spans() {
     let mut raft = follower_of_two(&[1], 1000);
     let mut append = |prev, commit, entries| {
-        from_leader(&mut raft, 2, Body::Append(Append { number: 1, prev, commit: Index(commit), entries }));
+        from_leader(
+            &mut raft,
+            2,
+            MessageBody::Append(Append { number: 1, prev, commit: Index(commit), entries }),
+        );
         raft.ready(&mut NoStore).unwrap();
         raft.check_invariants();
         (raft.status().last.index.0, raft.status().committed.0)
     };
-    let span = |last, count| vec![Entry::new(Position::new(last, 2), entry::span_of(count, b""))];
+    let span = |last, count| vec![Entry::new(Position::new(last, 2), entry::multi_write_payload(count, b""))];
     assert_eq!(append(Position::new(1, 1), 1, span(3, 3)), (1, 0), "its index and its span disagree");
     assert_eq!(append(Position::new(1, 1), 3, span(4, 3)), (4, 1));
     assert_eq!(append(Position::new(3, 2), 3, span(5, 2)), (4, 1), "no entry ends at index 3");
@@ -164,9 +172,10 @@ fn a_follower_with_small_limits_takes_a_span_of_the_largest_size() {
     for (body_len, expected) in [(60_000, 3), (70_000, 1)] {
         let mut raft = follower_of_two(&[1], 1000);
         raft.core.config.payload_max = 33_000;
-        let entries = vec![Entry::new(Position::new(3, 2), entry::span_of(2, &vec![1; body_len]))];
+        let entries =
+            vec![Entry::new(Position::new(3, 2), entry::multi_write_payload(2, &vec![1; body_len]))];
         let append = Append { number: 1, prev: Position::new(1, 1), commit: Index(1), entries };
-        from_leader(&mut raft, 2, Body::Append(append));
+        from_leader(&mut raft, 2, MessageBody::Append(append));
         assert_eq!(raft.status().last.index, Index(expected));
     }
 }

@@ -5,13 +5,13 @@ use raftmap_storage::types::{ClusterId, Index, NodeId, Term};
 
 use super::harness::cluster::config;
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader, restored};
-use crate::raft::entry::Bootstrap;
+use crate::raft::entry::BootstrapEntry;
 use crate::raft::message::TERM_MAX;
-use crate::raft::{Body, Raft, Restored, RoleKind};
+use crate::raft::{MessageBody, PersistedRaftState, Raft, RoleKind};
 
 /// More ticks than the longest election timeout, with all its doublings.
 const TIMEOUTS: u32 = 200;
-const HEARTBEAT: Body = Body::Heartbeat { commit: Index(0), round: 0 };
+const HEARTBEAT: MessageBody = MessageBody::Heartbeat { commit: Index(0), round: 0 };
 
 fn role_and_term(raft: &Raft) -> (RoleKind, Term) {
     (raft.soft_state().role, raft.soft_state().term)
@@ -21,7 +21,7 @@ fn role_and_term(raft: &Raft) -> (RoleKind, Term) {
 fn candidate(term: Term) -> Raft {
     let mut raft = Raft::new(config(NodeId(1)), restored(&[1], term.0 - 1)).unwrap();
     (0..TIMEOUTS).for_each(|_| raft.tick());
-    from_leader(&mut raft, term.0, Body::PreVoteReply { granted: true });
+    from_leader(&mut raft, term.0, MessageBody::PreVoteReply { granted: true });
     assert_eq!(role_and_term(&raft), (RoleKind::Candidate, term));
     raft
 }
@@ -44,27 +44,27 @@ fn no_election_follows_the_highest_term() {
     (0..TIMEOUTS).for_each(|_| raft.tick());
     assert_eq!(role_and_term(&raft), (RoleKind::Follower, TERM_MAX));
     from_leader(&mut raft, TERM_MAX.0, HEARTBEAT);
-    from_leader(&mut raft, TERM_MAX.0, Body::TimeoutNow);
+    from_leader(&mut raft, TERM_MAX.0, MessageBody::TimeoutNow);
     assert_eq!(role_and_term(&raft), (RoleKind::Follower, TERM_MAX));
 }
 
 #[test]
 fn a_follower_obeys_timeout_now_only_from_its_known_leader() {
     let mut raft = follower_of_two(&[1], 1000);
-    from_leader(&mut raft, 1, Body::TimeoutNow);
+    from_leader(&mut raft, 1, MessageBody::TimeoutNow);
     assert_eq!(role_and_term(&raft), (RoleKind::Follower, Term(1)));
     from_leader(&mut raft, 1, HEARTBEAT);
-    from_leader(&mut raft, 1, Body::TimeoutNow);
+    from_leader(&mut raft, 1, MessageBody::TimeoutNow);
     assert_eq!(role_and_term(&raft), (RoleKind::Candidate, Term(2)));
 }
 
 #[test]
 fn bootstrapping_after_a_heartbeat_keeps_the_known_term_and_leader() {
-    let mut raft = Raft::new(config(NodeId(1)), Restored::default()).unwrap();
+    let mut raft = Raft::new(config(NodeId(1)), PersistedRaftState::default()).unwrap();
     from_leader(&mut raft, 5, HEARTBEAT);
     drain_messages(&mut raft);
     let voters = [NodeId(1), NodeId(2)].into();
-    raft.bootstrap(&Bootstrap { cluster: ClusterId::default(), voters, limits: Bytes::new() }).unwrap();
+    raft.bootstrap(&BootstrapEntry { cluster: ClusterId::default(), voters, limits: Bytes::new() }).unwrap();
     let status = raft.status();
     assert_eq!((status.term, status.leader, status.last.index), (Term(5), Some(NodeId(2)), Index(1)));
 }

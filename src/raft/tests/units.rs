@@ -13,22 +13,22 @@ use raftmap_storage::types::{
 };
 
 use super::harness::cluster::{config, disk_id};
-use crate::raft::config::{ConfigError, Restored};
-use crate::raft::disk::Disk;
+use crate::raft::config::{ConfigError, PersistedRaftState};
+use crate::raft::disk::DurabilityTracker;
 use crate::raft::entry::VOTERS_MAX;
-use crate::raft::log::{Limits, Log};
+use crate::raft::log::{EntryBatchLimits, RaftLog};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::role::progress::{Progress, Rejection, ReplicationMode};
+use crate::raft::role::progress::{AppendRejectionEffect, FollowerProgress, ReplicationMode};
 use crate::raft::role::read_index::PendingReads;
 use crate::raft::{
-    Append, AppendOutcome, BatchNumber, Body, Config, EvictedEntries, Incarnation, Message, Outbound, Raft,
-    ReadError, ReadId, entry,
+    Append, AppendOutcome, BatchNumber, EvictedEntries, Incarnation, Message, MessageBody, Outbound, Raft,
+    RaftConfig, ReadError, ReadId, entry,
 };
 
 const IN_TERM_1: HardState = HardState { term: Term(1), vote: None };
 
-fn limits(count_max: usize, bytes_max: usize) -> Limits {
-    Limits { count_max, bytes_max }
+fn limits(count_max: usize, bytes_max: usize) -> EntryBatchLimits {
+    EntryBatchLimits { count_max, bytes_max }
 }
 
 fn entry_of_size(index: u64, term: u64, size: usize) -> Entry {
@@ -36,8 +36,8 @@ fn entry_of_size(index: u64, term: u64, size: usize) -> Entry {
 }
 
 /// A log of these terms from index 1 on, ten bytes each, with a heap of `tail` bytes.
-fn log(terms: &[u64], tail: usize) -> Log {
-    let mut log = Log::new(Position::ZERO, Vec::new(), Vec::new(), Index(0), tail);
+fn log(terms: &[u64], tail: usize) -> RaftLog {
+    let mut log = RaftLog::new(Position::ZERO, Vec::new(), Vec::new(), Index(0), tail);
     terms.iter().zip(1..).for_each(|(term, index)| log.append(entry_of_size(index, *term, 10)));
     log
 }
@@ -84,7 +84,7 @@ fn reads_share_rounds_and_are_confirmed_once() {
 fn an_invalid_raft_config_is_refused_with_its_reason() {
     let good = config(NodeId(1));
     assert_eq!(good.validate(), Ok(()));
-    let check = |change: &dyn Fn(&mut crate::raft::Config), expected: ConfigError| {
+    let check = |change: &dyn Fn(&mut crate::raft::RaftConfig), expected: ConfigError| {
         let mut config = good.clone();
         change(&mut config);
         assert_eq!(config.validate(), Err(expected));
@@ -99,15 +99,15 @@ fn an_invalid_raft_config_is_refused_with_its_reason() {
     );
 }
 
-pub(super) fn restored(terms: &[u64], term: u64) -> Restored {
+pub(super) fn restored(terms: &[u64], term: u64) -> PersistedRaftState {
     let log = terms.iter().map(|term| EntryMeta { term: Term(*term), payload_len: 10 }).collect();
     let tail = terms.iter().zip(1..).map(|(term, index)| entry_of_size(index, *term, 10)).collect();
-    Restored {
+    PersistedRaftState {
         hard_state: HardState { term: Term(term), vote: None },
         membership: Membership { voters: [NodeId(1), NodeId(2)].into() },
         log,
         tail,
-        ..Restored::default()
+        ..PersistedRaftState::default()
     }
 }
 
@@ -163,7 +163,7 @@ fn committed_entries_are_delivered_after_a_failed_log_read_is_retried() {
 
 pub(super) fn follower_of_two(terms: &[u64], tail_bytes: usize) -> Raft {
     let restored = restored(terms, *terms.last().unwrap());
-    Raft::new(Config { tail_bytes, ..config(NodeId(1)) }, restored).unwrap()
+    Raft::new(RaftConfig { tail_bytes, ..config(NodeId(1)) }, restored).unwrap()
 }
 
 /// Syncs every batch, and returns all messages that the core sends.
@@ -179,7 +179,7 @@ pub(super) fn drain_messages(raft: &mut Raft) -> Vec<Outbound> {
     output
 }
 
-pub(super) fn from_leader(raft: &mut Raft, term: u64, body: Body) {
+pub(super) fn from_leader(raft: &mut Raft, term: u64, body: MessageBody) {
     let from = Incarnation { id: NodeId(2), disk: disk_id(NodeId(2), 1) };
     raft.step(from, Message { term: Term(term), body });
     raft.check_invariants();
@@ -188,12 +188,12 @@ pub(super) fn from_leader(raft: &mut Raft, term: u64, body: Body) {
 #[test]
 fn a_late_seal_report_does_not_evict_entries_that_replaced_the_sealed_entries() {
     let mut raft = follower_of_two(&[1, 1, 1], 0);
-    let entries = vec![Entry::new(Position::new(2, 2), entry::command(b"new"))];
+    let entries = vec![Entry::new(Position::new(2, 2), entry::command_payload(b"new"))];
     let prev = Position::new(1, 1);
     from_leader(
         &mut raft,
         2,
-        Body::Append(Append { number: 1, prev, commit: Index(0), entries: entries.clone() }),
+        MessageBody::Append(Append { number: 1, prev, commit: Index(0), entries: entries.clone() }),
     );
     raft.sealed(Index(3));
     let (number, batch) = raft.ready(&mut NoStore).unwrap().batch.unwrap();
@@ -207,9 +207,10 @@ fn a_late_seal_report_does_not_evict_entries_that_replaced_the_sealed_entries() 
 #[test]
 fn entries_truncated_before_their_write_are_not_acknowledged() {
     let mut raft = follower_of_two(&[1], 1000);
-    let entry = |term, index| Entry::new(Position::new(index, term), entry::command(b"x"));
-    let append =
-        |entries| Body::Append(Append { number: 1, prev: Position::new(1, 1), commit: Index(0), entries });
+    let entry = |term, index| Entry::new(Position::new(index, term), entry::command_payload(b"x"));
+    let append = |entries| {
+        MessageBody::Append(Append { number: 1, prev: Position::new(1, 1), commit: Index(0), entries })
+    };
     from_leader(&mut raft, 2, append(Vec::new()));
     from_leader(&mut raft, 2, append(vec![entry(2, 2), entry(2, 3)]));
     from_leader(&mut raft, 3, append(vec![entry(3, 2)]));
@@ -219,7 +220,7 @@ fn entries_truncated_before_their_write_are_not_acknowledged() {
     let output = drain_messages(&mut raft);
     let output: Vec<_> = output.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
     let accepted =
-        |matched| Body::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full: false });
+        |matched| MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full: false });
     assert_eq!(
         output,
         [(2, &accepted(1)), (3, &accepted(2))],
@@ -233,13 +234,13 @@ fn entries_dropped_by_a_snapshot_before_their_write_are_not_acknowledged() {
     let mut raft = follower_of_two(&[1], 1000);
     let entries = (2..=4).map(|index| entry_of_size(index, 2, 10)).collect();
     let prev = Position::new(1, 1);
-    from_leader(&mut raft, 2, Body::Append(Append { number: 1, prev, commit: Index(0), entries }));
+    from_leader(&mut raft, 2, MessageBody::Append(Append { number: 1, prev, commit: Index(0), entries }));
     let snapshot = SnapshotId { position: Position::new(3, 3), length: 1, digest: [0; 32] };
     let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
-    from_leader(&mut raft, 3, Body::InstallSnapshot { snapshot, configuration });
+    from_leader(&mut raft, 3, MessageBody::InstallSnapshot { snapshot, configuration });
     let output = drain_messages(&mut raft);
     let output: Vec<_> = output.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
-    let accepted = Body::AppendReply(AppendOutcome::Accepted { matched: Index(3), full: false });
+    let accepted = MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(3), full: false });
     assert_eq!(output, [(3, &accepted)], "entry 4 was never on this disk");
 }
 
@@ -248,12 +249,12 @@ fn an_append_is_ignored_while_a_snapshot_resets_the_log() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let snapshot = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
     let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
-    from_leader(&mut raft, 2, Body::InstallSnapshot { snapshot, configuration });
-    let append = Body::Append(Append {
+    from_leader(&mut raft, 2, MessageBody::InstallSnapshot { snapshot, configuration });
+    let append = MessageBody::Append(Append {
         number: 1,
         prev: snapshot.position,
         commit: Index(9),
-        entries: vec![Entry::new(Position::new(10, 2), entry::command(b"next"))],
+        entries: vec![Entry::new(Position::new(10, 2), entry::command_payload(b"next"))],
     });
     from_leader(&mut raft, 2, append.clone());
     let (number, batch) = raft.ready(&mut NoStore).unwrap().batch.unwrap();
@@ -273,7 +274,12 @@ fn an_older_local_snapshot_is_ignored_after_a_newer_snapshot() {
     from_leader(
         &mut raft,
         1,
-        Body::Append(Append { number: 1, prev: Position::new(3, 1), commit: Index(3), entries: Vec::new() }),
+        MessageBody::Append(Append {
+            number: 1,
+            prev: Position::new(3, 1),
+            commit: Index(3),
+            entries: Vec::new(),
+        }),
     );
     assert_eq!(raft.ready(&mut NoStore).unwrap().committed.len(), 3);
     raft.applied(Index(3));
@@ -294,7 +300,7 @@ fn a_local_snapshot_is_ignored_after_a_leader_snapshot_has_reset_the_log() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let newer = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
     let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
-    from_leader(&mut raft, 2, Body::InstallSnapshot { snapshot: newer, configuration });
+    from_leader(&mut raft, 2, MessageBody::InstallSnapshot { snapshot: newer, configuration });
     // This snapshot was being written when the leader's arrived, and belongs to the dropped log.
     raft.snapshot_published(SnapshotId { position: Position::new(3, 1), length: 1, digest: [0; 32] });
     let (_, batch) = raft.ready(&mut NoStore).unwrap().batch.unwrap();
@@ -313,7 +319,7 @@ fn an_append_with_an_oversized_entry_is_dropped() {
     let mut raft = follower_of_two(&[1], usize::MAX);
     let max = raft.core.config.payload_max;
     let append = |size| {
-        Body::Append(Append {
+        MessageBody::Append(Append {
             number: 1,
             prev: Position::new(1, 1),
             commit: Index(0),
@@ -328,7 +334,7 @@ fn an_append_with_an_oversized_entry_is_dropped() {
 
 #[test]
 fn the_acknowledgement_of_a_sent_snapshot_is_awaited_until_a_timeout() {
-    let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
+    let mut peer = FollowerProgress::new(Index(9), limits(8, 1_000), 0);
     assert!(!peer.awaits_snapshot(0, 50));
     peer.on_snapshot_requested(Index(0));
     assert!(peer.awaits_snapshot(1_000, 50), "the host will report the result");
@@ -343,9 +349,9 @@ fn the_acknowledgement_of_a_sent_snapshot_is_awaited_until_a_timeout() {
 /// Each try reads the whole file, and may fill the follower's disk.
 #[test]
 fn repeated_snapshot_failures_double_the_backoff_up_to_a_cap() {
-    let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
+    let mut peer = FollowerProgress::new(Index(9), limits(8, 1_000), 0);
     peer.recent_active = true;
-    let fail = |peer: &mut Progress| {
+    let fail = |peer: &mut FollowerProgress| {
         peer.on_snapshot_requested(Index(0));
         peer.on_snapshot_result(Err(()), 0);
         (1..).find(|ticks| peer.should_retry_snapshot(*ticks, 10))
@@ -360,7 +366,7 @@ fn repeated_snapshot_failures_double_the_backoff_up_to_a_cap() {
 /// Otherwise, under enough write load, each snapshot would be outdated on arrival.
 #[test]
 fn entries_after_a_snapshot_are_retained_while_an_empty_member_receives_it() {
-    let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
+    let mut peer = FollowerProgress::new(Index(9), limits(8, 1_000), 0);
     peer.on_snapshot_requested(Index(5));
     (0..2).for_each(|_| peer.on_quorum_check()); // a new follower counts as heard
     for _ in 0..10 {
@@ -377,8 +383,9 @@ fn a_full_follower_that_needs_a_snapshot_takes_the_entries_that_its_leader_must_
     for (needs_snapshot, expected) in [(false, 2), (true, 3)] {
         let mut raft = follower_of_two(&[1], 1000);
         let append = |prev, commit| {
-            let entries = vec![Entry::new(Position::new(prev + 1, 1), crate::raft::entry::command(b"old"))];
-            Body::Append(Append {
+            let entries =
+                vec![Entry::new(Position::new(prev + 1, 1), crate::raft::entry::command_payload(b"old"))];
+            MessageBody::Append(Append {
                 number: prev,
                 prev: Position::new(prev, 1),
                 commit: Index(commit),

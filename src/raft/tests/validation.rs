@@ -9,7 +9,7 @@ use super::members::member;
 use super::units::{follower_of_two, from_leader, restored};
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX, Role};
 use crate::raft::message::INDEX_MAX;
-use crate::raft::{Append, Body, ConfigError, Greeting, Known, Raft, Start, Version};
+use crate::raft::{Append, ConfigError, Greeting, Known, MessageBody, Raft, Start, Version};
 
 /// An encoded configuration of cluster version 2.
 fn encoded(voters: &[u64]) -> Bytes {
@@ -24,7 +24,7 @@ fn an_append_with_an_invalid_configuration_is_dropped() {
         let mut raft = follower_of_two(&[1], 1000);
         let entries = vec![Entry::new(Position::new(2, 2), payload)];
         let append = Append { number: 1, prev: Position::new(1, 1), commit: Index(0), entries };
-        from_leader(&mut raft, 2, Body::Append(append));
+        from_leader(&mut raft, 2, MessageBody::Append(append));
         (raft.last_index(), raft.status().dropped)
     };
     assert_eq!(last_and_dropped(encoded(&[1, 2])), (Index(2), 0));
@@ -36,7 +36,7 @@ fn an_append_with_an_invalid_configuration_is_dropped() {
 fn a_greeting_with_an_impossible_value_is_dropped() {
     let is_dropped = |greeting| {
         let mut raft = follower_of_two(&[1], 1000);
-        from_leader(&mut raft, 2, Body::Greeting(Box::new(greeting)));
+        from_leader(&mut raft, 2, MessageBody::Greeting(Box::new(greeting)));
         raft.status().dropped == 1
     };
     let voters = |count| (1..).take(count).map(incarnation).collect();

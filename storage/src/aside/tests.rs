@@ -49,7 +49,7 @@ fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
     let first = damage(&fs);
     set_aside(&fs, dir).unwrap();
     assert_eq!(files(&fs, aside), first);
-    assert!(files(&fs, dir).is_empty() && files(&fs, &dir.join(STAGING_DIR)).is_empty());
+    assert!(files(&fs, dir).is_empty() && files(&fs, &dir.join(QUARANTINE_STAGING_DIR)).is_empty());
     let second = damage(&fs);
     fs.put(&dir.join("notes"), b"foreign".to_vec());
     fs.record_states();
@@ -74,7 +74,7 @@ fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
                 Err(error) => panic!("after call {call}: {error}"),
             }
             assert_eq!(after.peek(&dir.join("notes")).unwrap(), b"foreign");
-            assert!(files(&after, &dir.join(STAGING_DIR)).is_empty());
+            assert!(files(&after, &dir.join(QUARANTINE_STAGING_DIR)).is_empty());
         }
     }
     assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
@@ -89,7 +89,7 @@ fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
 #[test]
 fn real_files_are_quarantined_and_then_deleted() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, fs) = (temp.path(), crate::quota::Quota::new(OsFs, 300_000));
+    let (dir, fs) = (temp.path(), crate::quota::QuotaFs::new(OsFs, 300_000));
     let disk = open(&fs, dir).unwrap();
     let left = fs.available_space(dir).unwrap();
     set_aside(&fs, dir).unwrap();
@@ -98,5 +98,5 @@ fn real_files_are_quarantined_and_then_deleted() {
     let there = crate::verify(OsFs, &dir.join(DAMAGED), |_| {}).unwrap();
     assert_eq!(there.hard_state.term, Term(1));
     clear_aside(&fs, dir).unwrap();
-    assert!(!dir.join(DAMAGED).exists() && !dir.join(STAGING_DIR).exists());
+    assert!(!dir.join(DAMAGED).exists() && !dir.join(QUARANTINE_STAGING_DIR).exists());
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use super::disk::{Disk, InodeId, SECTOR};
+use super::disk::{InodeId, ModelDisk, SECTOR_BYTES};
 use super::random::Random;
 
 /// What a power cut does with what was not synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum PowerCutEffect {
     /// All of it is gone.
     LoseAll,
     /// All of it is there.
@@ -33,7 +33,7 @@ pub(super) struct UnsyncedItems(Vec<(UnsyncedItem, u64)>);
 impl UnsyncedItems {
     /// The unsynced items of `disk`. The content of a file that can only have a `tmp-` name is left out: it is never read after a
     /// crash.
-    pub(super) fn of(disk: &Disk) -> Self {
+    pub(super) fn of(disk: &ModelDisk) -> Self {
         let mut items = Vec::new();
         for (path, name) in &disk.names {
             if !name.dirty.is_empty() {
@@ -60,27 +60,27 @@ impl UnsyncedItems {
     }
 
     /// Outcome `number` of [`UnsyncedItems::outcomes`]: 0 loses everything, the last keeps everything.
-    pub(super) fn outcome(&self, disk: &Disk, mut number: u64) -> Disk {
+    pub(super) fn outcome(&self, disk: &ModelDisk, mut number: u64) -> ModelDisk {
         self.apply_choices(disk, |choices| {
             let choice = number % choices;
             number /= choices;
-            (choice, SECTOR)
+            (choice, SECTOR_BYTES)
         })
     }
 
-    pub(super) fn cut(&self, disk: &Disk, cut: Cut) -> Disk {
+    pub(super) fn cut(&self, disk: &ModelDisk, cut: PowerCutEffect) -> ModelDisk {
         match cut {
-            Cut::LoseAll => self.apply_choices(disk, |_| (0, SECTOR)),
-            Cut::KeepAll => self.apply_choices(disk, |choices| (choices - 1, SECTOR)),
-            Cut::Some(seed) => {
+            PowerCutEffect::LoseAll => self.apply_choices(disk, |_| (0, SECTOR_BYTES)),
+            PowerCutEffect::KeepAll => self.apply_choices(disk, |choices| (choices - 1, SECTOR_BYTES)),
+            PowerCutEffect::Some(seed) => {
                 let mut random = Random::new(seed);
-                self.apply_choices(disk, |choices| (random.below(choices), SECTOR))
+                self.apply_choices(disk, |choices| (random.below(choices), SECTOR_BYTES))
             }
-            Cut::Torn(seed) => {
+            PowerCutEffect::Torn(seed) => {
                 let mut random = Random::new(seed);
                 self.apply_choices(disk, |choices| {
                     let whole = random.one_in(2);
-                    let bytes = if whole { SECTOR } else { random.below(SECTOR as u64) as usize };
+                    let bytes = if whole { SECTOR_BYTES } else { random.below(SECTOR_BYTES as u64) as usize };
                     (random.below(choices), bytes)
                 })
             }
@@ -88,7 +88,7 @@ impl UnsyncedItems {
     }
 
     /// `choose` gets the number of choices and gives one, and how many bytes of a sector got through.
-    fn apply_choices(&self, disk: &Disk, mut choose: impl FnMut(u64) -> (u64, usize)) -> Disk {
+    fn apply_choices(&self, disk: &ModelDisk, mut choose: impl FnMut(u64) -> (u64, usize)) -> ModelDisk {
         let mut after = disk.clone();
         for (item, choices) in &self.0 {
             let (choice, bytes) = choose(*choices);
@@ -121,7 +121,7 @@ impl UnsyncedItems {
 }
 
 /// Inodes that a name other than `tmp-…` may lead to after a cut.
-fn inodes_reachable_after_cut(disk: &Disk) -> BTreeSet<InodeId> {
+fn inodes_reachable_after_cut(disk: &ModelDisk) -> BTreeSet<InodeId> {
     let temporary = |path: &PathBuf| {
         path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with("tmp-"))
     };

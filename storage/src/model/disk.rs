@@ -10,24 +10,24 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::image::FileImage;
+use super::image::ModelFileContent;
 use super::random::Random;
 
 /// Bytes that a disk writes whole or not at all.
-pub const SECTOR: usize = 512;
+pub const SECTOR_BYTES: usize = 512;
 /// Sectors that the page cache writes back together.
-const PAGE_SECTORS: u64 = 8;
+const SECTORS_PER_PAGE: u64 = 8;
 
 pub(super) type InodeId = u64;
-pub(super) type Sector = [u8; SECTOR];
+pub(super) type Sector = [u8; SECTOR_BYTES];
 
 /// One file, whatever its names.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Inode {
+pub(super) struct ModelInode {
     /// What readers see.
-    pub(super) cached: FileImage,
+    pub(super) cached: ModelFileContent,
     /// What survives a power cut if nothing else does.
-    pub(super) durable: FileImage,
+    pub(super) durable: ModelFileContent,
     /// Written and not synced: every version since then, oldest first, never empty.
     pub(super) dirty: BTreeMap<u64, Vec<Sector>>,
     /// The length in the cache is not on the disk yet.
@@ -42,7 +42,7 @@ pub(super) struct Inode {
 
 /// A directory entry: the inode it refers to, in the cache and on the disk.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DirEntry {
+pub(super) struct ModelDirEntry {
     pub(super) current: Option<InodeId>,
     pub(super) durable: Option<InodeId>,
     /// Not synced: every change since then, oldest first.
@@ -51,17 +51,17 @@ pub(super) struct DirEntry {
 
 /// All files and names.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Disk {
-    pub(super) inodes: BTreeMap<InodeId, Inode>,
-    pub(super) names: BTreeMap<PathBuf, DirEntry>,
+pub(super) struct ModelDisk {
+    pub(super) inodes: BTreeMap<InodeId, ModelInode>,
+    pub(super) names: BTreeMap<PathBuf, ModelDirEntry>,
     pub(super) directories: BTreeSet<PathBuf>,
     next_inode: InodeId,
 }
 
-impl Inode {
+impl ModelInode {
     /// A file that is on the disk already.
     pub(super) fn durable_with(bytes: Vec<u8>) -> Self {
-        let bytes = FileImage::from(bytes);
+        let bytes = ModelFileContent::from(bytes);
         Self { cached: bytes.clone(), durable: bytes, ..Self::default() }
     }
 
@@ -78,10 +78,10 @@ impl Inode {
         let end = offset + bytes.len();
         self.cached.grow(end);
         self.dirty_length |= end > self.durable.len();
-        let (first, last) = ((offset / SECTOR) as u64, ((end - 1) / SECTOR) as u64);
+        let (first, last) = ((offset / SECTOR_BYTES) as u64, ((end - 1) / SECTOR_BYTES) as u64);
         for sector in first..=last {
-            let start = offset.max(sector as usize * SECTOR);
-            let part = &bytes[start - offset..end.min((sector as usize + 1) * SECTOR) - offset];
+            let start = offset.max(sector as usize * SECTOR_BYTES);
+            let part = &bytes[start - offset..end.min((sector as usize + 1) * SECTOR_BYTES) - offset];
             if self.cached.put(start, part) {
                 let version = self.cached.sector(sector);
                 self.dirty.entry(sector).or_insert_with(|| Vec::with_capacity(1)).push(version);
@@ -89,8 +89,8 @@ impl Inode {
             }
         }
         self.rewrite_lost_in_page(
-            first / PAGE_SECTORS * PAGE_SECTORS,
-            (last / PAGE_SECTORS + 1) * PAGE_SECTORS,
+            first / SECTORS_PER_PAGE * SECTORS_PER_PAGE,
+            (last / SECTORS_PER_PAGE + 1) * SECTORS_PER_PAGE,
         );
     }
 
@@ -127,7 +127,7 @@ impl Inode {
     }
 
     /// A sync that reports success but persists only the sectors for which `reaches` returns true.
-    pub(super) fn sync_lying(&mut self, mut reaches: impl FnMut() -> bool) {
+    pub(super) fn sync_only_some_sectors(&mut self, mut reaches: impl FnMut() -> bool) {
         let dropped: Vec<u64> = self.dirty.keys().copied().filter(|_| !reaches()).collect();
         let before: Vec<Sector> = dropped.iter().map(|sector| self.durable.sector(*sector)).collect();
         self.sync();
@@ -145,13 +145,13 @@ impl Inode {
     }
 
     /// Flips a bit on the disk. Readers do not see it until the page is evicted.
-    pub(super) fn rot(&mut self, byte: usize, bit: u8) -> bool {
-        let sector = (byte / SECTOR) as u64;
+    pub(super) fn flip_bit_behind_cache(&mut self, byte: usize, bit: u8) -> bool {
+        let sector = (byte / SECTOR_BYTES) as u64;
         let mut bytes = self.durable.sector(sector);
         if byte >= self.durable.len() {
             return false;
         }
-        bytes[byte % SECTOR] ^= 1 << (bit % 8);
+        bytes[byte % SECTOR_BYTES] ^= 1 << (bit % 8);
         self.write_behind_cache(sector, &bytes);
         true
     }
@@ -196,13 +196,13 @@ impl Inode {
     }
 
     pub(super) fn touches_unreadable(&self, offset: u64, length: usize) -> bool {
-        let sector = SECTOR as u64;
+        let sector = SECTOR_BYTES as u64;
         length > 0
             && self.unreadable.range(offset / sector..=(offset + length as u64 - 1) / sector).next().is_some()
     }
 }
 
-impl DirEntry {
+impl ModelDirEntry {
     fn set(&mut self, to: Option<InodeId>) {
         self.current = to;
         self.dirty.push(to);
@@ -222,10 +222,10 @@ impl DirEntry {
     }
 }
 
-impl Disk {
+impl ModelDisk {
     pub(super) fn create(&mut self, path: &Path) -> InodeId {
         self.next_inode += 1;
-        self.inodes.insert(self.next_inode, Inode::default());
+        self.inodes.insert(self.next_inode, ModelInode::default());
         self.names.entry(path.to_path_buf()).or_default().set(Some(self.next_inode));
         self.next_inode
     }
@@ -233,9 +233,10 @@ impl Disk {
     /// Puts a file there as if it had always been there.
     pub(super) fn put(&mut self, path: &Path, bytes: Vec<u8>) {
         self.next_inode += 1;
-        self.inodes.insert(self.next_inode, Inode::durable_with(bytes));
+        self.inodes.insert(self.next_inode, ModelInode::durable_with(bytes));
         let inode = Some(self.next_inode);
-        self.names.insert(path.to_path_buf(), DirEntry { current: inode, durable: inode, dirty: Vec::new() });
+        self.names
+            .insert(path.to_path_buf(), ModelDirEntry { current: inode, durable: inode, dirty: Vec::new() });
     }
 
     pub(super) fn find(&self, path: &Path) -> Option<InodeId> {
@@ -267,7 +268,7 @@ impl Disk {
     }
 
     pub(super) fn sync_directory(&mut self, directory: &Path) {
-        self.names_in(directory).for_each(DirEntry::sync);
+        self.names_in(directory).for_each(ModelDirEntry::sync);
         self.drop_dead_names();
         self.drop_dead_files();
     }
@@ -275,15 +276,15 @@ impl Disk {
     /// A sync with one misdirected write: one sector lands at another offset or in another file.
     pub(super) fn sync_misdirected(&mut self, id: InodeId, random: &mut Random) {
         let whole: Vec<InodeId> = self.inodes.keys().copied().collect();
-        let target = if random.one_in(2) { id } else { pick(&whole, random).unwrap_or(id) };
+        let target = if random.one_in(2) { id } else { pick_at_random(&whole, random).unwrap_or(id) };
         let Some(inode) = self.inodes.get_mut(&id) else { return };
         let dirty: Vec<u64> = inode.dirty.keys().copied().collect();
-        let Some(stray) = pick(&dirty, random) else { return inode.sync() };
+        let Some(stray) = pick_at_random(&dirty, random) else { return inode.sync() };
         let (before, bytes) = (inode.durable.sector(stray), inode.cached.sector(stray));
         inode.sync();
         inode.write_behind_cache(stray, &before);
         if let Some(other) = self.inodes.get_mut(&target) {
-            let sectors = (other.durable.len() / SECTOR) as u64;
+            let sectors = (other.durable.len() / SECTOR_BYTES) as u64;
             let there = random.below(sectors.max(1));
             if sectors > 0 && (target, there) != (id, stray) {
                 other.write_behind_cache(there, &bytes);
@@ -300,7 +301,7 @@ impl Disk {
         }
     }
 
-    fn names_in<'a>(&'a mut self, directory: &'a Path) -> impl Iterator<Item = &'a mut DirEntry> {
+    fn names_in<'a>(&'a mut self, directory: &'a Path) -> impl Iterator<Item = &'a mut ModelDirEntry> {
         let inside = move |(path, name)| (Path::parent(path) == Some(directory)).then_some(name);
         self.names.iter_mut().map(|(path, name)| (path.as_path(), name)).filter_map(inside)
     }
@@ -358,12 +359,12 @@ impl Disk {
         self.names.retain(|_, name| name.current.is_some());
         let linked: BTreeSet<InodeId> = self.names.values().filter_map(|name| name.current).collect();
         self.inodes.retain(|inode, _| linked.contains(inode));
-        self.inodes.values_mut().for_each(Inode::drop_cache);
+        self.inodes.values_mut().for_each(ModelInode::drop_cache);
     }
 
     /// Evicts each file's clean pages with probability 1/2.
     pub(super) fn evict_some(&mut self, random: &mut Random) {
-        self.inodes.values_mut().filter(|_| random.one_in(2)).for_each(Inode::evict);
+        self.inodes.values_mut().filter(|_| random.one_in(2)).for_each(ModelInode::evict);
     }
 }
 
@@ -386,6 +387,6 @@ fn differing_range(one: &[u8], other: &[u8]) -> Range<usize> {
     start..end
 }
 
-fn pick<T: Copy>(from: &[T], random: &mut Random) -> Option<T> {
+fn pick_at_random<T: Copy>(from: &[T], random: &mut Random) -> Option<T> {
     from.get(random.below(from.len() as u64) as usize).copied()
 }

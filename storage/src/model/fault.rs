@@ -5,7 +5,7 @@ use std::io;
 /// The kinds of calls that reach the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "each is the method of the same name")]
-pub enum Op {
+pub enum FsOperation {
     Len,
     ReadAt,
     WriteAt,
@@ -25,7 +25,7 @@ pub enum Op {
     Entropy,
 }
 
-impl Op {
+impl FsOperation {
     /// Whether the call changes what a power cut would leave.
     pub fn changes(self) -> bool {
         match self {
@@ -41,9 +41,9 @@ impl Op {
 
 /// How a call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// An I/O error. A write may have partly succeeded; a sync has dropped everything, as with [`Effect::SyncDropped`]; a rename
-    /// may have happened.
+pub enum FaultEffect {
+    /// An I/O error. A write may have partly succeeded; a sync has dropped everything, as with [`FaultEffect::SyncDropped`]; a
+    /// rename may have happened.
     Eio,
     /// No space left. As `Eio`, except that a rename has not happened.
     Enospc,
@@ -57,7 +57,7 @@ pub enum Effect {
     /// A sync fails although everything reached the disk. Other calls are unaffected.
     SyncKept,
     /// A sync reports success, but some sectors, chosen by this seed, never reach the disk: they are silently lost as after
-    /// [`Effect::SyncDropped`]. Other calls are unaffected.
+    /// [`FaultEffect::SyncDropped`]. Other calls are unaffected.
     SyncLied(u64),
     /// A sync reports success, but one sector, chosen by this seed, is misdirected within this file or into another, and its own
     /// offset keeps the old bytes. The cache still shows what was written. Other calls are unaffected.
@@ -66,7 +66,7 @@ pub enum Effect {
     Misread(u64),
 }
 
-impl Effect {
+impl FaultEffect {
     pub(super) fn error(self) -> io::Error {
         match self {
             Self::Enospc => io::Error::new(io::ErrorKind::StorageFull, "no space left on the model disk"),
@@ -84,11 +84,11 @@ impl Effect {
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     /// Only calls of this kind count; `None` counts all.
-    pub on: Option<Op>,
+    pub on: Option<FsOperation>,
     /// The number of calls that succeed before the fault fires.
     pub after: u64,
     /// What happens then.
-    pub effect: Effect,
+    pub effect: FaultEffect,
     /// Whether the fault keeps firing on every later call.
     pub lasting: bool,
 }
@@ -111,7 +111,7 @@ impl FaultPlan {
     }
 
     /// Counts one call, and returns the fault to inject into it, if any.
-    pub(super) fn next_effect(&mut self, op: Op) -> Option<Effect> {
+    pub(super) fn next_effect(&mut self, op: FsOperation) -> Option<FaultEffect> {
         let mut injected = None;
         self.0.retain_mut(|fault| {
             if fault.on.is_some_and(|on| on != op) {

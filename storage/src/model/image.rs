@@ -2,25 +2,25 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::disk::{SECTOR, Sector};
+use super::disk::{SECTOR_BYTES, Sector};
 
-const PAGE: usize = 4_096;
+const PAGE_BYTES: usize = 4_096;
 
 /// Bytes of the last page beyond `length` are 0.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FileImage {
-    pages: Vec<Arc<Page>>,
+pub(super) struct ModelFileContent {
+    pages: Vec<Arc<ModelFilePage>>,
     length: usize,
 }
 
 #[derive(Clone, Debug)]
-struct Page {
-    bytes: [u8; PAGE],
+struct ModelFilePage {
+    bytes: [u8; PAGE_BYTES],
     /// The hash of `bytes`, computed lazily and shared by all copies of the page.
     hash: OnceLock<blake3::Hash>,
 }
 
-impl FileImage {
+impl ModelFileContent {
     pub(super) fn len(&self) -> usize {
         self.length
     }
@@ -31,9 +31,10 @@ impl FileImage {
 
     /// Extends the file with zeros to `length`, if it is shorter.
     pub(super) fn grow(&mut self, length: usize) {
-        let pages = length.div_ceil(PAGE);
+        let pages = length.div_ceil(PAGE_BYTES);
         if pages > self.pages.len() {
-            self.pages.resize(pages, Arc::new(Page { bytes: [0; PAGE], hash: OnceLock::new() }));
+            self.pages
+                .resize(pages, Arc::new(ModelFilePage { bytes: [0; PAGE_BYTES], hash: OnceLock::new() }));
         }
         self.length = self.length.max(length);
     }
@@ -43,9 +44,9 @@ impl FileImage {
         let mut changed = false;
         let (mut at, mut left) = (offset, bytes);
         while !left.is_empty() {
-            let (part, rest) = left.split_at(left.len().min(PAGE - at % PAGE));
-            let range = at % PAGE..at % PAGE + part.len();
-            let page = &mut self.pages[at / PAGE];
+            let (part, rest) = left.split_at(left.len().min(PAGE_BYTES - at % PAGE_BYTES));
+            let range = at % PAGE_BYTES..at % PAGE_BYTES + part.len();
+            let page = &mut self.pages[at / PAGE_BYTES];
             if page.bytes[range.clone()] != *part {
                 let page = Arc::make_mut(page);
                 page.bytes[range].copy_from_slice(part);
@@ -63,15 +64,16 @@ impl FileImage {
         let mut done = 0;
         while done < length {
             let at = offset + done;
-            let part = (length - done).min(PAGE - at % PAGE);
-            buf[done..done + part].copy_from_slice(&self.pages[at / PAGE].bytes[at % PAGE..at % PAGE + part]);
+            let part = (length - done).min(PAGE_BYTES - at % PAGE_BYTES);
+            buf[done..done + part]
+                .copy_from_slice(&self.pages[at / PAGE_BYTES].bytes[at % PAGE_BYTES..at % PAGE_BYTES + part]);
             done += part;
         }
         length
     }
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.pages.len() * PAGE);
+        let mut bytes = Vec::with_capacity(self.pages.len() * PAGE_BYTES);
         self.pages.iter().for_each(|page| bytes.extend_from_slice(&page.bytes));
         bytes.truncate(self.length);
         bytes
@@ -88,20 +90,20 @@ impl FileImage {
 
     /// A sector, zeros where the file has ended.
     pub(super) fn sector(&self, number: u64) -> Sector {
-        let mut sector = [0; SECTOR];
-        self.read(number as usize * SECTOR, &mut sector);
+        let mut sector = [0; SECTOR_BYTES];
+        self.read(number as usize * SECTOR_BYTES, &mut sector);
         sector
     }
 
     /// Writes the part of the sector that lies within the file's length.
     pub(super) fn put_sector(&mut self, number: u64, sector: &Sector) {
-        let start = number as usize * SECTOR;
-        let there = self.length.saturating_sub(start).min(SECTOR);
+        let start = number as usize * SECTOR_BYTES;
+        let there = self.length.saturating_sub(start).min(SECTOR_BYTES);
         self.put(start, &sector[..there]);
     }
 }
 
-impl From<Vec<u8>> for FileImage {
+impl From<Vec<u8>> for ModelFileContent {
     fn from(bytes: Vec<u8>) -> Self {
         let mut image = Self::default();
         image.grow(bytes.len());

@@ -22,21 +22,21 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub use crash::Cut;
+pub use crash::PowerCutEffect;
 use crash::UnsyncedItems;
-pub use disk::SECTOR;
-use disk::{Disk, Inode, InodeId};
+pub use disk::SECTOR_BYTES;
+use disk::{InodeId, ModelDisk, ModelInode};
 use fault::FaultPlan;
-pub use fault::{Effect, Fault, Op};
+pub use fault::{Fault, FaultEffect, FsOperation};
 pub use random::Random;
 
 /// Limit on the recorded faulted calls, since a lasting fault fires indefinitely.
-const INJECTED_MAX: usize = 64;
+const RECORDED_FAULTS_MAX: usize = 64;
 
 /// A handle on a model disk.
 #[derive(Clone, Debug)]
 pub struct ModelFs {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ModelFsState>>,
 }
 
 /// An open file.
@@ -52,7 +52,7 @@ pub struct ModelFile {
 
 /// A file without its final name; unlinked when dropped.
 #[derive(Debug)]
-pub struct ModelTemp {
+pub struct ModelTempFile {
     file: ModelFile,
     persisted: bool,
 }
@@ -66,22 +66,22 @@ pub struct ModelLock {
 
 /// One traced call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct TracedFsCall {
     /// The call's number, from 1.
     pub number: u64,
     /// Its kind.
-    pub op: Op,
+    pub op: FsOperation,
     /// The file or directory.
     pub path: PathBuf,
     /// For reads and writes: where and how much.
     pub range: Option<(u64, usize)>,
     /// The fault injected into the call, if any.
-    pub effect: Option<Effect>,
+    pub effect: Option<FaultEffect>,
 }
 
 #[derive(Debug)]
-struct State {
-    disk: Disk,
+struct ModelFsState {
+    disk: ModelDisk,
     plan: FaultPlan,
     random: Random,
     quota: Option<u64>,
@@ -89,18 +89,18 @@ struct State {
     quota_hit: bool,
     locked: BTreeSet<PathBuf>,
     calls: u64,
-    counts: BTreeMap<Op, u64>,
+    counts: BTreeMap<FsOperation, u64>,
     temps: u64,
-    injected: Vec<(Op, Effect)>,
-    trace: Option<Vec<Step>>,
-    states: Option<Vec<(u64, Disk)>>,
-    hook: Option<Hook>,
+    injected: Vec<(FsOperation, FaultEffect)>,
+    trace: Option<Vec<TracedFsCall>>,
+    states: Option<Vec<(u64, ModelDisk)>>,
+    hook: Option<AfterCallHook>,
 }
 
 /// See [`ModelFs::after_each_call`].
-struct Hook(Box<dyn FnMut(Op) + Send>);
+struct AfterCallHook(Box<dyn FnMut(FsOperation) + Send>);
 
-impl std::fmt::Debug for Hook {
+impl std::fmt::Debug for AfterCallHook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Hook")
     }
@@ -109,11 +109,11 @@ impl std::fmt::Debug for Hook {
 impl ModelFs {
     /// An empty disk. The seed decides entropy, and how far failing writes get.
     pub fn new(seed: u64) -> Self {
-        Self::with(Disk::default(), Random::new(seed), None)
+        Self::with(ModelDisk::default(), Random::new(seed), None)
     }
 
-    fn with(disk: Disk, random: Random, quota: Option<u64>) -> Self {
-        let state = State {
+    fn with(disk: ModelDisk, random: Random, quota: Option<u64>) -> Self {
+        let state = ModelFsState {
             disk,
             plan: FaultPlan::default(),
             random,
@@ -131,12 +131,12 @@ impl ModelFs {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ModelFsState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A new disk whose content is `change` applied to this disk's.
-    fn fork(&self, change: impl FnOnce(&Disk, &mut Random) -> Disk) -> Self {
+    fn fork(&self, change: impl FnOnce(&ModelDisk, &mut Random) -> ModelDisk) -> Self {
         let mut state = self.state();
         let mut random = Random::new(state.random.next_u64());
         let disk = change(&state.disk, &mut random);
@@ -160,7 +160,7 @@ impl ModelFs {
     }
 
     /// The power is cut.
-    pub fn cut(&self, cut: Cut) -> Self {
+    pub fn cut(&self, cut: PowerCutEffect) -> Self {
         self.fork(|disk, _| UnsyncedItems::of(disk).cut(disk, cut))
     }
 
@@ -175,9 +175,9 @@ impl ModelFs {
         (0..outcomes.min(bound)).map(move |number| {
             let after = match number {
                 number if outcomes <= bound => items.outcome(&disk, number),
-                0 => items.cut(&disk, Cut::LoseAll),
-                1 => items.cut(&disk, Cut::KeepAll),
-                _ => items.cut(&disk, Cut::Some(random.next_u64())),
+                0 => items.cut(&disk, PowerCutEffect::LoseAll),
+                1 => items.cut(&disk, PowerCutEffect::KeepAll),
+                _ => items.cut(&disk, PowerCutEffect::Some(random.next_u64())),
             };
             this.fork(|_, _| after)
         })
@@ -209,8 +209,8 @@ impl ModelFs {
 
     /// From now on, runs `hook` before each call returns. It may use the disk, as another thread would between two calls of this
     /// one; its own calls do not run it.
-    pub fn after_each_call(&self, hook: impl FnMut(Op) + Send + 'static) {
-        let _earlier = self.state().hook.replace(Hook(Box::new(hook)));
+    pub fn after_each_call(&self, hook: impl FnMut(FsOperation) + Send + 'static) {
+        let _earlier = self.state().hook.replace(AfterCallHook(Box::new(hook)));
     }
 
     /// Schedules a fault.
@@ -219,7 +219,7 @@ impl ModelFs {
     }
 
     /// Schedules one fault for the call that follows `after` more calls of any kind.
-    pub fn fail_nth(&self, after: u64, effect: Effect) {
+    pub fn fail_nth(&self, after: u64, effect: FaultEffect) {
         self.fail(Fault { on: None, after, effect, lasting: false });
     }
 
@@ -238,7 +238,7 @@ impl ModelFs {
     }
 
     /// The calls that were faulted since this was last called; only the first 64.
-    pub fn take_injected_faults(&self) -> Vec<(Op, Effect)> {
+    pub fn take_injected_faults(&self) -> Vec<(FsOperation, FaultEffect)> {
         std::mem::take(&mut self.state().injected)
     }
 
@@ -264,7 +264,7 @@ impl ModelFs {
     }
 
     /// Calls of one kind made so far.
-    pub fn count(&self, op: Op) -> u64 {
+    pub fn count(&self, op: FsOperation) -> u64 {
         self.state().counts.get(&op).copied().unwrap_or(0)
     }
 
@@ -292,7 +292,7 @@ impl ModelFs {
     }
 
     /// The calls since [`ModelFs::keep_trace`].
-    pub fn trace(&self) -> Vec<Step> {
+    pub fn trace(&self) -> Vec<TracedFsCall> {
         self.state().trace.clone().unwrap_or_default()
     }
 
@@ -337,11 +337,11 @@ impl ModelFs {
     }
 
     /// Flips one bit on the disk only: readers see it once the page is evicted. Returns whether the bit exists.
-    pub fn rot(&self, path: &Path, byte: usize, bit: u8) -> bool {
+    pub fn flip_bit_behind_cache(&self, path: &Path, byte: usize, bit: u8) -> bool {
         let mut state = self.state();
         let inode = state.disk.find(path);
         let inode = inode.and_then(|inode| state.disk.inodes.get_mut(&inode));
-        inode.is_some_and(|inode| inode.rot(byte, bit))
+        inode.is_some_and(|inode| inode.flip_bit_behind_cache(byte, bit))
     }
 
     /// Changes a file's bytes directly, in the cache and on the disk. Returns `false` if the file does not exist.
@@ -367,24 +367,24 @@ impl ModelFs {
     /// Counts a call, picks the fault that is due for it, if any, and runs it.
     fn call<T>(
         &self,
-        op: Op,
+        op: FsOperation,
         path: &Path,
         range: Option<(u64, usize)>,
-        act: impl FnOnce(&mut State, Option<Effect>) -> io::Result<T>,
+        act: impl FnOnce(&mut ModelFsState, Option<FaultEffect>) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state();
         state.calls += 1;
         *state.counts.entry(op).or_default() += 1;
         let effect = state.plan.next_effect(op);
-        if state.injected.len() < INJECTED_MAX {
+        if state.injected.len() < RECORDED_FAULTS_MAX {
             state.injected.extend(effect.map(|effect| (op, effect)));
         }
         let number = state.calls;
         if let Some(trace) = &mut state.trace {
-            trace.push(Step { number, op, path: path.to_path_buf(), range, effect });
+            trace.push(TracedFsCall { number, op, path: path.to_path_buf(), range, effect });
         }
         let result = act(&mut state, effect);
-        let State { disk, states, .. } = &mut *state;
+        let ModelFsState { disk, states, .. } = &mut *state;
         if let Some(states) = states.as_mut().filter(|_| op.changes()) {
             states.push((number, disk.clone()));
         }
@@ -397,13 +397,13 @@ impl ModelFs {
     }
 }
 
-impl State {
+impl ModelFsState {
     fn file(&mut self, fs: &ModelFs, inode: InodeId, path: &Path, writable: bool) -> io::Result<ModelFile> {
         let open = self.inode(inode)?.open.clone();
         Ok(ModelFile { fs: fs.clone(), inode, path: path.to_path_buf(), writable, _open: open })
     }
 
-    fn inode(&mut self, inode: InodeId) -> io::Result<&mut Inode> {
+    fn inode(&mut self, inode: InodeId) -> io::Result<&mut ModelInode> {
         self.disk.inodes.get_mut(&inode).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
@@ -419,24 +419,24 @@ impl State {
         inode: InodeId,
         bytes: &[u8],
         offset: u64,
-        effect: Option<Effect>,
+        effect: Option<FaultEffect>,
     ) -> io::Result<usize> {
         let part = |length: usize, random: &mut Random| random.below(length as u64) as usize;
         let room = self.room_under_quota(inode, offset).min(bytes.len() as u64) as usize;
         self.quota_hit |= room < bytes.len();
         let (length, error) = match effect {
-            Some(effect @ (Effect::Eio | Effect::Enospc)) => {
+            Some(effect @ (FaultEffect::Eio | FaultEffect::Enospc)) => {
                 (part(bytes.len(), &mut self.random), Some(effect.error()))
             }
-            Some(Effect::Short) => (part(bytes.len(), &mut self.random).max(1).min(room), None),
-            Some(Effect::SyncDropped | Effect::SyncDroppedSome(_) | Effect::SyncKept)
-            | Some(Effect::SyncLied(_) | Effect::SyncStrayed(_) | Effect::Misread(_))
+            Some(FaultEffect::Short) => (part(bytes.len(), &mut self.random).max(1).min(room), None),
+            Some(FaultEffect::SyncDropped | FaultEffect::SyncDroppedSome(_) | FaultEffect::SyncKept)
+            | Some(FaultEffect::SyncLied(_) | FaultEffect::SyncStrayed(_) | FaultEffect::Misread(_))
             | None => (room, None),
         };
         self.inode(inode)?.write(bytes.get(..length).unwrap_or(bytes), offset as usize);
         match error {
             Some(error) => Err(error),
-            None if length == 0 && !bytes.is_empty() => Err(Effect::Enospc.error()),
+            None if length == 0 && !bytes.is_empty() => Err(FaultEffect::Enospc.error()),
             None => Ok(length),
         }
     }

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::*;
-use crate::fs::{Claim, File, Fs, LockError, read_exact_at, write_all_at};
+use crate::fs::{DirectoryLockMode, File, Fs, LockError, read_exact_at, write_all_at};
 
 const DIR: &str = "/data";
 
@@ -27,26 +27,26 @@ fn write(fs: &ModelFs, bytes: &[u8], offset: u64) -> ModelFile {
 }
 
 fn first_bytes(fs: &ModelFs) -> Vec<u8> {
-    fs.peek(&path_of("a")).unwrap().chunks(SECTOR).map(|sector| sector[0]).collect()
+    fs.peek(&path_of("a")).unwrap().chunks(SECTOR_BYTES).map(|sector| sector[0]).collect()
 }
 
 #[test]
 fn each_unsynced_sector_survives_a_power_cut_independently() {
-    let fs = disk(3 * SECTOR);
-    write(&fs, &[2; 3 * SECTOR], 0);
+    let fs = disk(3 * SECTOR_BYTES);
+    write(&fs, &[2; 3 * SECTOR_BYTES], 0);
     assert_eq!(fs.outcomes(), 8);
     let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
     assert_eq!(found.len(), 8);
     assert_eq!(first_bytes(&fs), [2, 2, 2]);
     assert_eq!(first_bytes(&fs.kill()), [2, 2, 2]);
-    assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [1, 1, 1]);
-    assert_eq!(first_bytes(&fs.cut(Cut::KeepAll)), [2, 2, 2]);
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [1, 1, 1]);
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::KeepAll)), [2, 2, 2]);
 }
 
 #[test]
 fn the_reported_unsynced_bytes_span_the_first_to_the_last_changed_byte() {
-    for (offset, length) in [(0, 1), (31, 2), (33, 5), (SECTOR - 1, 2), (7, SECTOR + 40)] {
-        let fs = disk(3 * SECTOR);
+    for (offset, length) in [(0, 1), (31, 2), (33, 5), (SECTOR_BYTES - 1, 2), (7, SECTOR_BYTES + 40)] {
+        let fs = disk(3 * SECTOR_BYTES);
         write(&fs, &vec![2; length], offset as u64);
         assert_eq!(fs.unsynced(|_| true), [vec![2; length]], "at {offset}");
         write(&fs, &vec![1; length], offset as u64);
@@ -56,7 +56,7 @@ fn the_reported_unsynced_bytes_span_the_first_to_the_last_changed_byte() {
 
 #[test]
 fn the_disk_fingerprint_changes_when_a_hashed_page_is_rewritten() {
-    let fs = disk(SECTOR);
+    let fs = disk(SECTOR_BYTES);
     let before = fs.fingerprint();
     write(&fs, &[2], 7).sync_data().unwrap();
     assert_ne!(fs.fingerprint(), before);
@@ -66,19 +66,19 @@ fn the_disk_fingerprint_changes_when_a_hashed_page_is_rewritten() {
 
 #[test]
 fn synced_bytes_survive_a_power_cut() {
-    let fs = disk(SECTOR);
-    let file = write(&fs, &[2; SECTOR], 0);
-    assert_eq!(fs.unsynced(|path| path == path_of("a")), [[2; SECTOR]]);
+    let fs = disk(SECTOR_BYTES);
+    let file = write(&fs, &[2; SECTOR_BYTES], 0);
+    assert_eq!(fs.unsynced(|path| path == path_of("a")), [[2; SECTOR_BYTES]]);
     file.sync_data().unwrap();
     assert_eq!((fs.unsynced(|_| true).len(), fs.outcomes()), (0, 1));
-    assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [2]);
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [2]);
 }
 
 #[test]
 fn any_unsynced_version_of_a_sector_may_survive_a_power_cut() {
-    let fs = disk(SECTOR);
+    let fs = disk(SECTOR_BYTES);
     for version in 2..=4 {
-        write(&fs, &[version; SECTOR], 0);
+        write(&fs, &[version; SECTOR_BYTES], 0);
     }
     let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
     assert_eq!(found, [vec![1], vec![2], vec![3], vec![4]].into());
@@ -86,22 +86,22 @@ fn any_unsynced_version_of_a_sector_may_survive_a_power_cut() {
 
 #[test]
 fn an_unsynced_file_length_survives_a_power_cut_independently_of_the_bytes() {
-    let fs = disk(SECTOR);
-    write(&fs, &[2; SECTOR], SECTOR as u64);
+    let fs = disk(SECTOR_BYTES);
+    write(&fs, &[2; SECTOR_BYTES], SECTOR_BYTES as u64);
     let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
     assert_eq!(found, [vec![1], vec![1, 0], vec![1, 2]].into());
 }
 
 #[test]
 fn a_sector_is_torn_only_by_a_tearing_power_cut() {
-    let fs = disk(SECTOR);
-    write(&fs, &[2; SECTOR], 0);
+    let fs = disk(SECTOR_BYTES);
+    write(&fs, &[2; SECTOR_BYTES], 0);
     let torn = |cut| {
         let bytes = fs.cut(cut).peek(&path_of("a")).unwrap();
         bytes.contains(&1) && bytes.contains(&2)
     };
-    assert!((0..50).any(|seed| torn(Cut::Torn(seed))));
-    assert!(!(0..50).any(|seed| torn(Cut::Some(seed))));
+    assert!((0..50).any(|seed| torn(PowerCutEffect::Torn(seed))));
+    assert!(!(0..50).any(|seed| torn(PowerCutEffect::Some(seed))));
 }
 
 #[test]
@@ -117,11 +117,11 @@ fn renames_and_unlinks_are_durable_only_after_a_directory_sync() {
     let found: BTreeSet<Vec<PathBuf>> = fs.cuts(100, 0).map(|after| after.files()).collect();
     assert!(found.contains(&vec![]) && found.contains(&vec![path_of("b")]), "{found:?}");
     fs.sync_dir(dir).unwrap();
-    assert_eq!(fs.cut(Cut::LoseAll).files(), [path_of("b")]);
+    assert_eq!(fs.cut(PowerCutEffect::LoseAll).files(), [path_of("b")]);
     fs.remove(&path_of("b")).unwrap();
-    assert_eq!(fs.cut(Cut::LoseAll).files(), [path_of("b")]);
+    assert_eq!(fs.cut(PowerCutEffect::LoseAll).files(), [path_of("b")]);
     fs.sync_dir(dir).unwrap();
-    assert!(fs.cut(Cut::LoseAll).files().is_empty());
+    assert!(fs.cut(PowerCutEffect::LoseAll).files().is_empty());
 }
 
 #[test]
@@ -147,86 +147,91 @@ fn a_power_cut_after_a_rename_leaves_the_old_or_the_new_file() {
 
 #[test]
 fn a_failed_sync_can_leave_the_page_cache_newer_than_the_disk() {
-    let fs = disk(SECTOR);
-    let file = write(&fs, &[2; SECTOR], 0);
-    fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncDropped, lasting: false });
+    let fs = disk(SECTOR_BYTES);
+    let file = write(&fs, &[2; SECTOR_BYTES], 0);
+    fs.fail(Fault {
+        on: Some(FsOperation::SyncData),
+        after: 0,
+        effect: FaultEffect::SyncDropped,
+        lasting: false,
+    });
     assert!(file.sync_data().is_err());
     file.sync_data().unwrap();
     assert_eq!(first_bytes(&fs), [2]);
     assert_eq!(first_bytes(&fs.kill()), [2]);
-    assert_eq!(first_bytes(&fs.cut(Cut::KeepAll)), [1]);
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::KeepAll)), [1]);
     assert!((0..20).any(|_| first_bytes(&fs.kill_and_evict()) == [1]));
 }
 
 #[test]
 fn a_later_write_to_a_page_also_persists_the_sectors_that_a_failed_sync_dropped() {
-    let fs = disk(16 * SECTOR);
-    let file = write(&fs, &[2; 16 * SECTOR], 0);
-    fs.fail_nth(0, Effect::SyncDropped);
+    let fs = disk(16 * SECTOR_BYTES);
+    let file = write(&fs, &[2; 16 * SECTOR_BYTES], 0);
+    fs.fail_nth(0, FaultEffect::SyncDropped);
     assert!(file.sync_data().is_err());
     write(&fs, &[3], 0).sync_data().unwrap();
     let mut expected = vec![2; 8];
     expected[0] = 3;
     expected.extend([1; 8]);
-    assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), expected);
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), expected);
 }
 
 #[test]
 fn rewriting_the_bytes_of_a_failed_sync_makes_them_durable() {
-    let fs = disk(SECTOR);
-    let file = write(&fs, &[2; SECTOR], 0);
-    fs.fail_nth(0, Effect::SyncDropped);
+    let fs = disk(SECTOR_BYTES);
+    let file = write(&fs, &[2; SECTOR_BYTES], 0);
+    fs.fail_nth(0, FaultEffect::SyncDropped);
     assert!(file.sync_data().is_err());
-    write(&fs, &[2; SECTOR], 0).sync_data().unwrap();
-    assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [2]);
+    write(&fs, &[2; SECTOR_BYTES], 0).sync_data().unwrap();
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [2]);
 }
 
 #[test]
 fn an_injected_sync_error_may_still_have_persisted_all_bytes() {
-    let fs = disk(SECTOR);
-    let file = write(&fs, &[2; SECTOR], 0);
-    fs.fail_nth(0, Effect::SyncKept);
+    let fs = disk(SECTOR_BYTES);
+    let file = write(&fs, &[2; SECTOR_BYTES], 0);
+    fs.fail_nth(0, FaultEffect::SyncKept);
     assert!(file.sync_data().is_err());
-    assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [2]);
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [2]);
 }
 
 #[test]
 fn a_later_directory_sync_does_not_repair_a_failed_directory_sync() {
     let fs = disk(1);
     fs.remove(&path_of("a")).unwrap();
-    fs.fail_nth(0, Effect::SyncDropped);
+    fs.fail_nth(0, FaultEffect::SyncDropped);
     assert!(fs.sync_dir(Path::new(DIR)).is_err());
     fs.sync_dir(Path::new(DIR)).unwrap();
     assert!(fs.files().is_empty());
-    assert_eq!(fs.cut(Cut::KeepAll).files(), [path_of("a")]);
+    assert_eq!(fs.cut(PowerCutEffect::KeepAll).files(), [path_of("a")]);
 }
 
 #[test]
 fn an_injected_fault_fails_only_the_chosen_call_unless_it_is_lasting() {
     let fs = disk(8);
     let file = fs.open(&path_of("a"), true).unwrap();
-    fs.fail_nth(1, Effect::Eio);
+    fs.fail_nth(1, FaultEffect::Eio);
     let mut buf = [0; 1];
     assert!(file.read_at(&mut buf, 0).is_ok());
     assert!(file.read_at(&mut buf, 0).is_err());
     assert!(file.read_at(&mut buf, 0).is_ok());
-    fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::Eio, lasting: true });
+    fs.fail(Fault { on: Some(FsOperation::SyncData), after: 0, effect: FaultEffect::Eio, lasting: true });
     assert!(file.read_at(&mut buf, 0).is_ok());
     assert!(file.sync_data().is_err() && file.sync_data().is_err());
     fs.heal();
     assert!(file.sync_data().is_ok());
-    assert_eq!(fs.count(Op::SyncData), 3);
+    assert_eq!(fs.count(FsOperation::SyncData), 3);
 }
 
 #[test]
 fn write_all_at_and_read_exact_at_complete_short_calls() {
     let fs = disk(0);
     let file = fs.open(&path_of("a"), true).unwrap();
-    fs.fail_nth(0, Effect::Short);
+    fs.fail_nth(0, FaultEffect::Short);
     assert!(file.write_at(&[7; 100], 0).unwrap() < 100);
-    fs.fail_nth(0, Effect::Short);
+    fs.fail_nth(0, FaultEffect::Short);
     write_all_at(&file, &[8; 100], 0).unwrap();
-    fs.fail_nth(0, Effect::Short);
+    fs.fail_nth(0, FaultEffect::Short);
     let mut back = [0; 100];
     read_exact_at(&file, &mut back, 0).unwrap();
     assert_eq!(back, [8; 100]);
@@ -247,7 +252,7 @@ fn a_write_beyond_the_quota_is_short_and_the_next_write_fails() {
 #[test]
 fn a_lock_is_held_until_dropped_or_killed() {
     let fs = disk(0);
-    let lock = |fs: &ModelFs| fs.claim(Path::new(DIR), Claim::Write);
+    let lock = |fs: &ModelFs| fs.claim(Path::new(DIR), DirectoryLockMode::Write);
     let held = lock(&fs).unwrap();
     // The lock holds even if its file is deleted.
     fs.remove(&path_of("LOCK")).unwrap();
@@ -272,9 +277,9 @@ fn a_killed_process_leaves_its_temporary_files() {
 
 #[test]
 fn recorded_states_show_the_disk_after_each_changing_call() {
-    let fs = disk(SECTOR);
+    let fs = disk(SECTOR_BYTES);
     fs.record_states();
-    write(&fs, &[2; SECTOR], 0).sync_data().unwrap();
+    write(&fs, &[2; SECTOR_BYTES], 0).sync_data().unwrap();
     let states = fs.take_recorded_states();
     let seen: Vec<_> = states.iter().map(|(call, disk_state)| (*call, disk_state.outcomes())).collect();
     assert_eq!(seen, [(0, 1), (2, 2), (3, 1)]);
@@ -283,10 +288,10 @@ fn recorded_states_show_the_disk_after_each_changing_call() {
 
 #[test]
 fn bad_sectors_and_flipped_bits_persist_through_a_power_cut() {
-    let fs = disk(2 * SECTOR);
+    let fs = disk(2 * SECTOR_BYTES);
     assert!(fs.flip(&path_of("a"), 600, 1) && !fs.flip(&path_of("a"), 5000, 1));
     fs.make_unreadable(&path_of("a"), 0);
-    let after = fs.cut(Cut::LoseAll);
+    let after = fs.cut(PowerCutEffect::LoseAll);
     let file = after.open(&path_of("a"), false).unwrap();
     assert!(file.read_at(&mut [0; 1], 511).is_err());
     let mut byte = [0];
@@ -297,8 +302,8 @@ fn bad_sectors_and_flipped_bits_persist_through_a_power_cut() {
 
 #[test]
 fn sampled_power_cuts_include_losing_all_and_keeping_all() {
-    let fs = disk(40 * SECTOR);
-    write(&fs, &[2; 40 * SECTOR], 0);
+    let fs = disk(40 * SECTOR_BYTES);
+    write(&fs, &[2; 40 * SECTOR_BYTES], 0);
     let found: Vec<Vec<u8>> = fs.cuts(50, 9).map(|after| first_bytes(&after)).collect();
     assert_eq!(found.len(), 50);
     assert!(found.contains(&vec![1; 40]) && found.contains(&vec![2; 40]));
@@ -318,37 +323,50 @@ fn the_same_seed_gives_the_model_disk_the_same_entropy() {
 #[test]
 fn sectors_lost_by_a_lying_sync_stay_readable_until_the_cache_is_dropped() {
     let lied = |seed| {
-        let fs = disk(8 * SECTOR);
-        fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncLied(seed), lasting: false });
-        write(&fs, &[2; 8 * SECTOR], 0).sync_data().unwrap();
-        assert_eq!(fs.take_injected_faults(), [(Op::SyncData, Effect::SyncLied(seed))]);
+        let fs = disk(8 * SECTOR_BYTES);
+        fs.fail(Fault {
+            on: Some(FsOperation::SyncData),
+            after: 0,
+            effect: FaultEffect::SyncLied(seed),
+            lasting: false,
+        });
+        write(&fs, &[2; 8 * SECTOR_BYTES], 0).sync_data().unwrap();
+        assert_eq!(fs.take_injected_faults(), [(FsOperation::SyncData, FaultEffect::SyncLied(seed))]);
         assert_eq!(first_bytes(&fs.kill()), [2; 8], "the cache still has the sectors");
-        first_bytes(&fs.cut(Cut::LoseAll))
+        first_bytes(&fs.cut(PowerCutEffect::LoseAll))
     };
     let found: BTreeSet<Vec<u8>> = (0..20).map(lied).collect();
     assert!(found.len() > 10 && found.iter().flatten().all(|byte| [1, 2].contains(byte)), "{found:?}");
-    let fs = disk(SECTOR);
-    fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncLied(0), lasting: false });
-    write(&fs, &[2; SECTOR], 0).sync_data().unwrap();
+    let fs = disk(SECTOR_BYTES);
+    fs.fail(Fault {
+        on: Some(FsOperation::SyncData),
+        after: 0,
+        effect: FaultEffect::SyncLied(0),
+        lasting: false,
+    });
+    write(&fs, &[2; SECTOR_BYTES], 0).sync_data().unwrap();
     // A later write to the page persists the lost sectors too, if its sync is honest.
-    write(&fs, &[3; SECTOR], 0).sync_data().unwrap();
-    assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [3]);
+    write(&fs, &[3; SECTOR_BYTES], 0).sync_data().unwrap();
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [3]);
 }
 
 #[test]
 fn a_misdirected_write_lands_elsewhere_and_leaves_its_target_unchanged() {
     let strayed = |seed| {
-        let fs = disk(8 * SECTOR);
-        fs.put(&path_of("b"), vec![9; 4 * SECTOR]);
+        let fs = disk(8 * SECTOR_BYTES);
+        fs.put(&path_of("b"), vec![9; 4 * SECTOR_BYTES]);
         fs.fail(Fault {
-            on: Some(Op::SyncData),
+            on: Some(FsOperation::SyncData),
             after: 0,
-            effect: Effect::SyncStrayed(seed),
+            effect: FaultEffect::SyncStrayed(seed),
             lasting: false,
         });
-        write(&fs, &[2; SECTOR], 3 * SECTOR as u64).sync_data().unwrap();
-        let after = fs.cut(Cut::LoseAll);
-        (first_bytes(&after), after.peek(&path_of("b")).unwrap().chunks(SECTOR).any(|sector| sector[0] == 2))
+        write(&fs, &[2; SECTOR_BYTES], 3 * SECTOR_BYTES as u64).sync_data().unwrap();
+        let after = fs.cut(PowerCutEffect::LoseAll);
+        (
+            first_bytes(&after),
+            after.peek(&path_of("b")).unwrap().chunks(SECTOR_BYTES).any(|sector| sector[0] == 2),
+        )
     };
     for seed in 0..40 {
         let (a, in_b) = strayed(seed);
@@ -361,42 +379,42 @@ fn a_misdirected_write_lands_elsewhere_and_leaves_its_target_unchanged() {
 
 #[test]
 fn bit_rot_is_visible_only_after_the_page_cache_is_dropped() {
-    let fs = disk(2 * SECTOR);
-    assert!(fs.rot(&path_of("a"), SECTOR, 1));
-    assert!(!fs.rot(&path_of("a"), 2 * SECTOR, 1));
+    let fs = disk(2 * SECTOR_BYTES);
+    assert!(fs.flip_bit_behind_cache(&path_of("a"), SECTOR_BYTES, 1));
+    assert!(!fs.flip_bit_behind_cache(&path_of("a"), 2 * SECTOR_BYTES, 1));
     assert_eq!(first_bytes(&fs), [1, 1]);
     assert_eq!(first_bytes(&fs.kill()), [1, 1]);
-    assert_eq!(first_bytes(&fs.cut(Cut::KeepAll)), [1, 3]);
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::KeepAll)), [1, 3]);
     let evicted = (0..20).map(|_| first_bytes(&fs.kill_and_evict()));
     assert!(evicted.into_iter().any(|bytes| bytes == [1, 3]));
     // Overwriting the sector repairs it.
-    write(&fs, &[5; SECTOR], SECTOR as u64).sync_data().unwrap();
-    assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [1, 5]);
+    write(&fs, &[5; SECTOR_BYTES], SECTOR_BYTES as u64).sync_data().unwrap();
+    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [1, 5]);
 }
 
 #[test]
 fn an_injected_misread_corrupts_only_one_memory_map() {
-    let fs = disk(SECTOR);
-    fs.fail(Fault { on: Some(Op::Map), after: 0, effect: Effect::Misread(7), lasting: false });
+    let fs = disk(SECTOR_BYTES);
+    fs.fail(Fault { on: Some(FsOperation::Map), after: 0, effect: FaultEffect::Misread(7), lasting: false });
     let file = fs.open(&path_of("a"), false).unwrap();
     let map = || file.map().unwrap();
     let (first, second) = (map(), map());
     assert_eq!(first.iter().zip(&second).filter(|(a, b)| a != b).count(), 1);
-    assert_eq!(second, [1; SECTOR].as_slice());
+    assert_eq!(second, [1; SECTOR_BYTES].as_slice());
 }
 
 #[test]
 fn an_unlinked_file_stays_readable_until_its_last_handle_is_closed() {
-    let fs = disk(SECTOR);
+    let fs = disk(SECTOR_BYTES);
     let files = || fs.state().disk.inodes.len();
-    let file = write(&fs, &[2; SECTOR], 0);
+    let file = write(&fs, &[2; SECTOR_BYTES], 0);
     fs.remove(&path_of("a")).unwrap();
     assert_eq!((fs.used(), files()), (0, 1), "a crash may still find it");
     fs.sync_dir(Path::new(DIR)).unwrap();
     assert_eq!(files(), 1);
-    let mut found = [0; SECTOR];
+    let mut found = [0; SECTOR_BYTES];
     read_exact_at(&file, &mut found, 0).unwrap();
-    assert_eq!(found, [2; SECTOR]);
+    assert_eq!(found, [2; SECTOR_BYTES]);
     drop(file);
     fs.sync_dir(Path::new(DIR)).unwrap();
     assert_eq!(files(), 0);

@@ -58,7 +58,7 @@ impl BaseDir {
     pub(super) fn open_with(&self, path: &Path, flags: OFlags, mode: Mode) -> io::Result<fs::File> {
         let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
         let opened = retry_on_intr(|| openat(self.fd(), path, flags, mode));
-        Ok(opened.map_err(|error| owner::explain(self.fd(), path, error.into()))?.into())
+        Ok(opened.map_err(|error| owner::explain_permission_error(self.fd(), path, error.into()))?.into())
     }
 
     pub(super) fn open(&self, path: &Path, writable: bool) -> io::Result<OsFile> {
@@ -74,12 +74,12 @@ impl BaseDir {
             .is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Directory);
         if !is_dir {
             // The current directory may have been deleted.
-            if parent(dir) != dir {
-                self.create_dir_all(parent(dir))?;
+            if parent_directory(dir) != dir {
+                self.create_dir_all(parent_directory(dir))?;
             }
             match mkdirat(self.fd(), dir, Mode::from_raw_mode(0o777)) {
                 Ok(()) | Err(Errno::EXIST) => {}
-                Err(error) => return Err(owner::explain(self.fd(), dir, error.into())),
+                Err(error) => return Err(owner::explain_permission_error(self.fd(), dir, error.into())),
             }
         }
         // Sync even if the directory existed: the process that created it may have been killed before this sync.
@@ -88,12 +88,12 @@ impl BaseDir {
 
     /// Makes the name of `dir` durable.
     pub(super) fn sync_parent(&self, dir: &Path) -> io::Result<()> {
-        let parent = match self.open_dir(parent(dir)) {
+        let parent = match self.open_dir(parent_directory(dir)) {
             // An unreadable parent was not created by this program.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
             parent => parent?,
         };
-        match sync::all(&parent) {
+        match sync::sync_data_and_metadata(&parent) {
             // Nor was a read-only one.
             Err(error) if sync::is_sync_needless(&parent, &error) => Ok(()),
             synced => synced,
@@ -123,7 +123,7 @@ impl BaseDir {
     }
 
     pub(super) fn temp(&self, dir: &Path) -> io::Result<OsTemp> {
-        let path = unused_name(dir)?;
+        let path = unused_temp_path(dir)?;
         let file =
             self.open_with(&path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, Mode::RUSR | Mode::WUSR)?;
         Ok(OsTemp { file: OsFile(file), name: TempName { base: self.clone(), path, is_renamed: false } })
@@ -142,7 +142,7 @@ impl BaseDir {
         if file.0.metadata()?.nlink() > 1 {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        let path = unused_name(parent(from))?;
+        let path = unused_temp_path(parent_directory(from))?;
         renameat(self.fd(), from, self.fd(), &path)?;
         Ok(OsTemp { file, name: TempName { base: self.clone(), path, is_renamed: false } })
     }
@@ -165,7 +165,7 @@ impl BaseDir {
 
     /// Opens the directory anew: a failure is reported once to each open file, and threads must not take it from each other.
     pub(super) fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        sync::all(&self.open_dir(dir)?)
+        sync::sync_data_and_metadata(&self.open_dir(dir)?)
     }
 
     /// Needs no free descriptor. An open directory answers for all that is below it.
@@ -179,11 +179,11 @@ impl BaseDir {
     }
 }
 
-pub(super) fn parent(path: &Path) -> &Path {
+pub(super) fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-fn unused_name(dir: &Path) -> io::Result<PathBuf> {
+fn unused_temp_path(dir: &Path) -> io::Result<PathBuf> {
     let [a, b, c, d, e, f, g, h, ..] = OsFs.entropy()?;
-    Ok(dir.join(temp_names::name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))
+    Ok(dir.join(temp_names::temp_file_name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))
 }

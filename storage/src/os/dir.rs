@@ -10,10 +10,10 @@ use bytes::Bytes;
 use super::base::BaseDir;
 use super::holders::Stays;
 use super::lock::{self, LockRequest};
-use super::overlay::{Overlay, ShadowFile};
+use super::overlay::{InMemoryWriteOverlay, OverlayFile};
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
-use crate::fs::{Claim, File, Fs, LockError, Mapped};
-use crate::kind::Kind;
+use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
+use crate::kind::PathKind;
 
 /// As [`OsFs`], but one directory is opened by the first call that finds it. From then on, every path that begins with its path
 /// leads into that directory, whatever is renamed, and wherever a symbolic link or the current directory points.
@@ -23,7 +23,7 @@ pub struct OsDir {
     opened: Arc<OnceLock<BaseDir>>,
     lock_timeout: Option<Duration>,
     /// Only for a read-only directory.
-    overlay: Option<Arc<Overlay>>,
+    overlay: Option<Arc<InMemoryWriteOverlay>>,
     stays: Arc<Mutex<Option<Stays>>>,
 }
 
@@ -31,7 +31,7 @@ pub struct OsDir {
 struct ResolvedPath<'a> {
     base: &'a BaseDir,
     path: &'a Path,
-    overlay: Option<&'a Overlay>,
+    overlay: Option<&'a InMemoryWriteOverlay>,
 }
 
 impl OsDir {
@@ -41,7 +41,7 @@ impl OsDir {
         Self { path, opened: Arc::default(), lock_timeout: None, overlay: None, stays: Arc::default() }
     }
 
-    /// How long [`Claim::Write`] waits for another holder, instead of ten seconds.
+    /// How long [`DirectoryLockMode::Write`] waits for another holder, instead of ten seconds.
     #[must_use]
     pub fn lock_timeout(self, timeout: Duration) -> Self {
         Self { lock_timeout: Some(timeout), ..self }
@@ -56,7 +56,7 @@ impl OsDir {
     /// While `stays` returns true, another claim of the directory in this process fails without waiting for the lock. Once it
     /// returns false, a claim through this value stops waiting.
     #[doc(hidden)]
-    pub fn stays_while(&self, stays: impl Fn() -> bool + Send + Sync + 'static) {
+    pub fn refuse_local_lockers_while(&self, stays: impl Fn() -> bool + Send + Sync + 'static) {
         *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
     }
 
@@ -125,7 +125,7 @@ impl Fs for OsDir {
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         Ok(DirFile(match overlay {
-            Some(_) => FileStorage::InMemory(ShadowFile::default()),
+            Some(_) => FileStorage::InMemory(OverlayFile::default()),
             None => FileStorage::OnDisk(base.temp(path)?),
         }))
     }
@@ -183,23 +183,23 @@ impl Fs for OsDir {
         }
     }
 
-    fn claim(&self, dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
+    fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<OsLock, LockError> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir).map_err(LockError::Io)?;
         let (mut request, stays) = (LockRequest::new(claim, self.lock_timeout), self.stays.clone());
         let current = move || stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if claim == Claim::Write && current().is_some() {
+        if claim == DirectoryLockMode::Write && current().is_some() {
             request.stays = Some(Arc::new(move || current().is_some_and(|stays| stays())));
         }
-        lock::directory(base, dir, path, if overlay.is_some() { request.shared() } else { request })
+        lock::lock_directory(base, dir, path, if overlay.is_some() { request.shared() } else { request })
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
         let ResolvedPath { base, path, .. } =
             self.resolve(dir).ok().filter(|resolved| resolved.overlay.is_none())?;
-        mounts::fleeting(&base.open_dir(path).ok()?)
+        mounts::volatile_storage_reason(&base.open_dir(path).ok()?)
     }
 
-    fn identify(&self, path: &Path) -> io::Result<Option<Kind>> {
+    fn identify(&self, path: &Path) -> io::Result<Option<PathKind>> {
         OsFs.identify(path)
     }
 
@@ -220,7 +220,7 @@ pub struct DirFile<T>(FileStorage<T>);
 #[derive(Debug)]
 enum FileStorage<T> {
     OnDisk(T),
-    InMemory(ShadowFile),
+    InMemory(OverlayFile),
 }
 
 impl<T: File> DirFile<T> {
@@ -257,7 +257,7 @@ impl<T: File> File for DirFile<T> {
         self.file().map()
     }
 
-    fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
+    fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
         match self.0 {
             FileStorage::OnDisk(file) => file.mapped(),
             FileStorage::InMemory(file) => file.mapped(),

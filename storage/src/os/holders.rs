@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// Answers whether a holder means to keep its lock. If not, the lock is worth waiting for.
 pub(super) type Stays = Arc<dyn Fn() -> bool + Send + Sync>;
 
-struct Holder {
+struct LocalLockHolder {
     number: u64,
     /// Device and inode of what is locked.
     file: (u64, u64),
@@ -18,53 +18,56 @@ struct Holder {
     stays: Option<Stays>,
 }
 
-fn holders() -> MutexGuard<'static, Vec<Holder>> {
-    static HOLDERS: Mutex<Vec<Holder>> = Mutex::new(Vec::new());
+fn local_lock_holders() -> MutexGuard<'static, Vec<LocalLockHolder>> {
+    static HOLDERS: Mutex<Vec<LocalLockHolder>> = Mutex::new(Vec::new());
     HOLDERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// An entry in the list, until this is dropped.
 #[derive(Debug)]
-pub(super) struct HolderRegistration {
+pub(super) struct LockHolderRegistration {
     number: u64,
     pid: u32,
 }
 
-impl HolderRegistration {
+impl LockHolderRegistration {
     pub(super) fn new(file: &Metadata, stays: Option<Stays>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let (number, pid) = (NEXT.fetch_add(1, Ordering::Relaxed), std::process::id());
-        holders().push(Holder { number, file: (file.dev(), file.ino()), pid, stays });
+        local_lock_holders().push(LocalLockHolder { number, file: (file.dev(), file.ino()), pid, stays });
         Self { number, pid }
     }
 }
 
-impl Drop for HolderRegistration {
+impl Drop for LockHolderRegistration {
     fn drop(&mut self) {
         // In a forked child the list may be locked by a thread that does not exist there.
         if self.pid == std::process::id() {
-            holders().retain(|holder| holder.number != self.number);
+            local_lock_holders().retain(|holder| holder.number != self.number);
         }
     }
 }
 
 /// How this process holds a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LocalHold {
+pub(super) enum LocalLockState {
     No,
     /// Every holder is stopping, or does not say.
     MayRelease,
     Stays,
 }
 
-pub(super) fn local_hold(file: &Metadata) -> LocalHold {
+pub(super) fn local_lock_state(file: &Metadata) -> LocalLockState {
     let wanted = ((file.dev(), file.ino()), std::process::id());
     // Asked outside the list's mutex: an answer may drop a lock.
-    let found: Vec<Option<Stays>> =
-        holders().iter().filter(|it| (it.file, it.pid) == wanted).map(|it| it.stays.clone()).collect();
+    let found: Vec<Option<Stays>> = local_lock_holders()
+        .iter()
+        .filter(|it| (it.file, it.pid) == wanted)
+        .map(|it| it.stays.clone())
+        .collect();
     match found.iter().flatten().any(|stays| stays()) {
-        true => LocalHold::Stays,
-        false if found.is_empty() => LocalHold::No,
-        false => LocalHold::MayRelease,
+        true => LocalLockState::Stays,
+        false if found.is_empty() => LocalLockState::No,
+        false => LocalLockState::MayRelease,
     }
 }

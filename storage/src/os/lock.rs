@@ -14,19 +14,19 @@ use rustix::io::Errno;
 
 use super::OsFile;
 use super::base::{self, BaseDir};
-use super::holders::{self, HolderRegistration, LocalHold, Stays};
-use crate::fs::{Claim, LOCK, LockError, write_all_at};
-use crate::lock_file::{self, Content};
+use super::holders::{self, LocalLockState, LockHolderRegistration, Stays};
+use crate::fs::{DirectoryLockMode, LOCK, LockError, write_all_at};
+use crate::lock_file::{self, LockFileContent};
 use crate::node_file;
 
 /// How long a start waits for the lock. A killed process releases its locks after its memory, which takes a second at 4 GiB. This
 /// crate's tests hold the lock on purpose, so they use a shorter timeout.
 const LOCK_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(2) } else { Duration::from_secs(10) };
 /// How long a read-only command waits for the lock. It is short because the user can repeat the command.
-const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
+const INSPECTION_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a holder in this process has to begin its stop, which another thread or task may just have been told to do.
-const STOP_GRACE: Duration = Duration::from_millis(100);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const STOPPING_HOLDER_GRACE: Duration = Duration::from_millis(100);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The lock on a directory. The OS releases it when the process exits, however it exits.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub struct OsLock {
     /// Released before the directory, so that the next holder of that finds this one free.
     _file: Option<LockedFile>,
     _directory: Option<LockedFile>,
-    _listed: HolderRegistration,
+    _listed: LockHolderRegistration,
 }
 
 #[derive(Debug)]
@@ -67,10 +67,10 @@ pub(super) struct LockRequest {
 
 impl LockRequest {
     /// `timeout` replaces the usual wait of a writer.
-    pub(super) fn new(claim: Claim, timeout: Option<Duration>) -> Self {
+    pub(super) fn new(claim: DirectoryLockMode, timeout: Option<Duration>) -> Self {
         let (writes, timeout) = match claim {
-            Claim::Write => (true, timeout.unwrap_or(LOCK_TIMEOUT)),
-            Claim::Look => (false, INSPECT_TIMEOUT),
+            DirectoryLockMode::Write => (true, timeout.unwrap_or(LOCK_TIMEOUT)),
+            DirectoryLockMode::Look => (false, INSPECTION_LOCK_TIMEOUT),
         };
         let operation = FlockOperation::NonBlockingLockExclusive;
         Self { writes, operation, began: Instant::now(), timeout, stays: None }
@@ -83,7 +83,7 @@ impl LockRequest {
 }
 
 /// Locks the directory, then the `LOCK` file in it. The directory is `dir` below `base`, and `named` in messages.
-pub(super) fn directory(
+pub(super) fn lock_directory(
     base: &BaseDir,
     named: &Path,
     dir: &Path,
@@ -102,17 +102,23 @@ pub(super) fn directory(
     };
     let opened = LockFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
     let file = opened.map(|opened| wait.lock_and_write_pid(opened)).transpose()?;
-    Ok(OsLock { _file: file, _directory: directory, _listed: HolderRegistration::new(&inode, request.stays) })
+    Ok(OsLock {
+        _file: file,
+        _directory: directory,
+        _listed: LockHolderRegistration::new(&inode, request.stays),
+    })
 }
 
 /// Locks only a lock file.
-pub(super) fn file(path: &Path) -> Result<OsLock, LockError> {
-    let (base, request) = (&BaseDir::CURRENT, &LockRequest::new(Claim::Write, Some(INSPECT_TIMEOUT)));
+pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
+    let (base, request) =
+        (&BaseDir::CURRENT, &LockRequest::new(DirectoryLockMode::Write, Some(INSPECTION_LOCK_TIMEOUT)));
     let opened = LockFile::open_or_create(base, path).map_err(LockError::Io)?;
     let inode = opened.file.metadata().map_err(LockError::Io)?;
-    let file = LockWait { base, named: base::parent(path), lock_file: path, inode: &inode, request }
-        .lock_and_write_pid(opened)?;
-    Ok(OsLock { _file: Some(file), _directory: None, _listed: HolderRegistration::new(&inode, None) })
+    let file =
+        LockWait { base, named: base::parent_directory(path), lock_file: path, inode: &inode, request }
+            .lock_and_write_pid(opened)?;
+    Ok(OsLock { _file: Some(file), _directory: None, _listed: LockHolderRegistration::new(&inode, None) })
 }
 
 struct LockFile {
@@ -147,9 +153,11 @@ impl LockFile {
             file => file?,
         };
         let takes_pid = match read_lock_content(&file) {
-            Content::Padded(_) => true,
-            Content::Plain(_) => base.open(&base::parent(path).join(node_file::NAME), false).is_ok(),
-            Content::Blank | Content::Other => false,
+            LockFileContent::Padded(_) => true,
+            LockFileContent::Plain(_) => {
+                base.open(&base::parent_directory(path).join(node_file::NODE_FILE_NAME), false).is_ok()
+            }
+            LockFileContent::Blank | LockFileContent::Other => false,
         };
         Ok(Self { file, takes_pid })
     }
@@ -173,19 +181,23 @@ impl LockWait<'_> {
             if error != Errno::WOULDBLOCK && error != Errno::INTR {
                 return Err(LockError::Io(error.into()));
             }
-            let hold = holders::local_hold(self.inode);
-            let timeout = if hold == LocalHold::Stays { timeout.min(STOP_GRACE) } else { timeout };
+            let hold = holders::local_lock_state(self.inode);
+            let timeout =
+                if hold == LocalLockState::Stays { timeout.min(STOPPING_HOLDER_GRACE) } else { timeout };
             let left = timeout.saturating_sub(began.elapsed());
             if left.is_zero() || self.request.stays.as_ref().is_some_and(|stays| !stays()) {
-                let pid =
-                    if hold == LocalHold::No { self.other_process(file) } else { Some(std::process::id()) };
+                let pid = if hold == LocalLockState::No {
+                    self.other_process(file)
+                } else {
+                    Some(std::process::id())
+                };
                 return Err(LockError::Held { pid });
             }
-            if hold == LocalHold::No && !std::mem::replace(&mut has_logged, true) {
+            if hold == LocalLockState::No && !std::mem::replace(&mut has_logged, true) {
                 let pid = read_holder_pid(self.base, self.lock_file);
                 tracing::info!(dir = %self.named.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
             }
-            std::thread::sleep(POLL_INTERVAL.min(left));
+            std::thread::sleep(LOCK_POLL_INTERVAL.min(left));
         }
         Ok(LockedFile { file, pid: std::process::id() })
     }
@@ -203,7 +215,8 @@ impl LockWait<'_> {
     /// Also writes the process id, for information only: on a full disk the lock holds without it.
     fn lock_and_write_pid(&self, opened: LockFile) -> Result<LockedFile, LockError> {
         let locked = self.lock(opened.file)?;
-        let name = |file| write_all_at(&OsFile(file), lock_file::encode(locked.pid).as_bytes(), 0);
+        let name =
+            |file| write_all_at(&OsFile(file), lock_file::encode_lock_holder(locked.pid).as_bytes(), 0);
         if opened.takes_pid
             && let Err(error) = locked.file.try_clone().and_then(name)
         {
@@ -222,19 +235,19 @@ pub fn lock_holder(dir: &Path) -> Option<u32> {
 /// Whether a node of this process has `dir` open, and is not stopping.
 #[doc(hidden)]
 pub fn stays_open_here(dir: &Path) -> bool {
-    dir.metadata().is_ok_and(|inode| holders::local_hold(&inode) == LocalHold::Stays)
+    dir.metadata().is_ok_and(|inode| holders::local_lock_state(&inode) == LocalLockState::Stays)
 }
 
 fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
     match read_lock_content(&base.open(path, false).ok()?.0) {
-        Content::Padded(pid) | Content::Plain(pid) => Some(pid),
-        Content::Blank | Content::Other => None,
+        LockFileContent::Padded(pid) | LockFileContent::Plain(pid) => Some(pid),
+        LockFileContent::Blank | LockFileContent::Other => None,
     }
 }
 
-fn read_lock_content(file: &fs::File) -> Content {
-    let mut bytes = [0; lock_file::LEN + 1];
-    file.read_at(&mut bytes, 0).map_or(Content::Other, |read| Content::of(&bytes[..read]))
+fn read_lock_content(file: &fs::File) -> LockFileContent {
+    let mut bytes = [0; lock_file::LOCK_FILE_LEN + 1];
+    file.read_at(&mut bytes, 0).map_or(LockFileContent::Other, |read| LockFileContent::of(&bytes[..read]))
 }
 
 #[cfg(test)]
@@ -244,7 +257,12 @@ mod tests {
     use crate::os::{OsDir, OsFs};
 
     fn lock_without_waiting(dir: &Path) -> Result<OsLock, LockError> {
-        directory(&BaseDir::CURRENT, dir, dir, LockRequest::new(Claim::Write, Some(Duration::ZERO)))
+        lock_directory(
+            &BaseDir::CURRENT,
+            dir,
+            dir,
+            LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO)),
+        )
     }
 
     /// Older versions lock only the lock file, and still run during a rolling upgrade.
@@ -257,7 +275,7 @@ mod tests {
         assert_eq!(theirs(), Err(Errno::WOULDBLOCK));
         drop(held);
         theirs().unwrap();
-        assert!(matches!(OsFs.claim(temp.path(), Claim::Look), Err(LockError::Held { .. })));
+        assert!(matches!(OsFs.claim(temp.path(), DirectoryLockMode::Look), Err(LockError::Held { .. })));
     }
 
     /// A killed process releases its locks after its memory.
@@ -268,10 +286,13 @@ mod tests {
         assert!(matches!(lock_without_waiting(temp.path()), Err(LockError::Held { .. })));
         std::thread::scope(|scope| {
             scope.spawn(move || {
-                std::thread::sleep(STOP_GRACE + 10 * POLL_INTERVAL);
+                std::thread::sleep(STOPPING_HOLDER_GRACE + 10 * LOCK_POLL_INTERVAL);
                 drop(held);
             });
-            OsDir::new(temp.path()).lock_timeout(Duration::MAX).claim(temp.path(), Claim::Write).unwrap();
+            OsDir::new(temp.path())
+                .lock_timeout(Duration::MAX)
+                .claim(temp.path(), DirectoryLockMode::Write)
+                .unwrap();
         });
     }
 
@@ -281,8 +302,8 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let _held = lock_without_waiting(temp.path()).unwrap();
         let dir = OsDir::new(temp.path()).lock_timeout(Duration::MAX);
-        dir.stays_while(|| false);
-        assert!(matches!(dir.claim(temp.path(), Claim::Write), Err(LockError::Held { .. })));
+        dir.refuse_local_lockers_while(|| false);
+        assert!(matches!(dir.claim(temp.path(), DirectoryLockMode::Write), Err(LockError::Held { .. })));
     }
 
     /// Simulates a fork: other descriptors of the same open files.
@@ -322,12 +343,12 @@ mod tests {
             let temp = tempfile::tempdir().unwrap();
             fs::write(temp.path().join(LOCK), content).unwrap();
             if has_log {
-                fs::write(temp.path().join(node_file::NAME), "").unwrap();
+                fs::write(temp.path().join(node_file::NODE_FILE_NAME), "").unwrap();
             }
             drop(lock_without_waiting(temp.path()).unwrap());
             fs::read_to_string(temp.path().join(LOCK)).unwrap() != content
         };
-        assert!(is_written(&lock_file::encode(0), false) && is_written("17\n", true));
+        assert!(is_written(&lock_file::encode_lock_holder(0), false) && is_written("17\n", true));
         assert!(!is_written("17\n", false) && !is_written("", true) && !is_written("held by cron\n", true));
     }
 }

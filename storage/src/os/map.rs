@@ -16,20 +16,20 @@ use bytes::Bytes;
 #[cfg(target_os = "linux")]
 use memmap2::{Advice, Mmap};
 
-use crate::fs::Mapped;
+use crate::fs::MappedFile;
 
 /// The pages of a map count as resident memory once they were read, so a longer file is not mapped.
 #[cfg(target_os = "linux")]
 const MAPPED_BYTES_MAX: u64 = 32 << 20;
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
+pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
     Ok(Arc::new(PositionedReader::new(file)?))
 }
 
 /// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
 #[cfg(target_os = "linux")]
-pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
+pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
     // Under a limit on address space, a map would take what the quota has promised to keys.
     let is_limited = rustix::process::getrlimit(rustix::process::Resource::As).current.is_some();
     if is_limited || file.metadata()?.len() > MAPPED_BYTES_MAX {
@@ -42,7 +42,7 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
     match unsafe { Mmap::map(&file) } {
         // Populating an empty range probes for kernel support (Linux 5.14 and later).
         Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => {
-            Ok(Arc::new(PopulatedMap(map, MappedFileName::of(&file))))
+            Ok(Arc::new(PrefaultedMmap(map, MappedFileName::of(&file))))
         }
         // No kernel support, or no room for another map: fall back to positioned reads.
         Ok(_) | Err(_) => Ok(Arc::new(PositionedReader::new(file)?)),
@@ -51,10 +51,10 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
 
 /// A map of which only a range that was just populated may be touched.
 #[cfg(target_os = "linux")]
-struct PopulatedMap(Mmap, Option<MappedFileName>);
+struct PrefaultedMmap(Mmap, Option<MappedFileName>);
 
 #[cfg(target_os = "linux")]
-impl Mapped for PopulatedMap {
+impl MappedFile for PrefaultedMmap {
     fn len(&self) -> usize {
         self.0.len()
     }
@@ -112,7 +112,7 @@ impl PositionedReader {
     }
 }
 
-impl Mapped for PositionedReader {
+impl MappedFile for PositionedReader {
     fn len(&self) -> usize {
         self.length
     }
@@ -131,12 +131,12 @@ mod tests {
     use super::*;
 
     /// Both ways of reading a file of `length` bytes that count up.
-    fn both(length: usize) -> (File, Vec<Arc<dyn Mapped>>) {
+    fn both(length: usize) -> (File, Vec<Arc<dyn MappedFile>>) {
         let file = tempfile::tempfile().unwrap();
         let bytes: Vec<u8> = (0..length).map(|at| at as u8).collect();
         file.write_all_at(&bytes, 0).unwrap();
         let again = || file.try_clone().unwrap();
-        let maps = vec![map(again()).unwrap(), Arc::new(PositionedReader::new(again()).unwrap())];
+        let maps = vec![map_file(again()).unwrap(), Arc::new(PositionedReader::new(again()).unwrap())];
         (file, maps)
     }
 

@@ -6,15 +6,15 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 
 /// Why synced files in `dir` may be gone after a power cut; `None` where no reason is known.
-pub(super) fn fleeting(dir: &File) -> Option<String> {
+pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-    let mount = mount_of(dir).ok()?;
+    let mount = mount_id_of(dir).ok()?;
     let mounts: Vec<Mount<'_>> = mounts.lines().filter_map(Mount::parse).collect();
     non_durability_reason(&mounts, mount)
 }
 
 /// The id of the mount that `dir` is on. The path alone is ambiguous when one mount covers another.
-fn mount_of(dir: &File) -> io::Result<u32> {
+fn mount_id_of(dir: &File) -> io::Result<u32> {
     let reported = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd()))?;
     let id = reported.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
     id.ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -122,7 +122,7 @@ garbage
     fn the_mount_of_a_directory_is_found() {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let of = |dir: &str| {
-            let id = mount_of(&File::open(dir).unwrap()).unwrap();
+            let id = mount_id_of(&File::open(dir).unwrap()).unwrap();
             mounts.lines().filter_map(Mount::parse).find(|mount| mount.id == id).map(|mount| mount.kind)
         };
         assert_eq!(of("/proc"), Some("proc"));

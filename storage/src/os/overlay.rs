@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::base::{BaseDir, parent};
+use super::base::{BaseDir, parent_directory};
 use super::{OsFile, map, sync};
-use crate::fs::{File, Mapped, read_exact_at};
+use crate::fs::{File, MappedFile, read_exact_at};
 
-const PAGE: usize = 4096;
+const OVERLAY_PAGE_BYTES: usize = 4096;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -20,12 +20,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The files that differ from the disk's, by their paths below the directory. `None`: removed.
 #[derive(Debug, Default)]
-pub(super) struct Overlay(Mutex<BTreeMap<PathBuf, Option<ShadowFile>>>);
+pub(super) struct InMemoryWriteOverlay(Mutex<BTreeMap<PathBuf, Option<OverlayFile>>>);
 
-impl Overlay {
+impl InMemoryWriteOverlay {
     pub(super) fn list(&self, base: &BaseDir, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = base.list(dir)?;
-        for (path, file) in lock(&self.0).iter().filter(|(path, _)| parent(path) == dir) {
+        for (path, file) in lock(&self.0).iter().filter(|(path, _)| parent_directory(path) == dir) {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             names.retain(|other| *other != name);
             names.extend(file.as_ref().map(|_| name.into_owned()));
@@ -34,22 +34,25 @@ impl Overlay {
         Ok(names)
     }
 
-    pub(super) fn open(&self, base: &BaseDir, path: &Path, writable: bool) -> io::Result<ShadowFile> {
+    pub(super) fn open(&self, base: &BaseDir, path: &Path, writable: bool) -> io::Result<OverlayFile> {
         let mut files = lock(&self.0);
         if let Some(changed) = files.get(path) {
             return Ok(changed.clone().ok_or(io::ErrorKind::NotFound)?);
         }
         let file = base.open(path, false)?;
         let len = file.len()?;
-        let shadow =
-            ShadowFile(Arc::new(Mutex::new(Content { below: Some((file, len)), len, ..Content::default() })));
+        let shadow = OverlayFile(Arc::new(Mutex::new(OverlayFileContent {
+            below: Some((file, len)),
+            len,
+            ..OverlayFileContent::default()
+        })));
         if writable {
             files.insert(path.into(), Some(shadow.clone()));
         }
         Ok(shadow)
     }
 
-    pub(super) fn persist(&self, temp: &ShadowFile, to: &Path) {
+    pub(super) fn persist(&self, temp: &OverlayFile, to: &Path) {
         lock(&self.0).insert(to.into(), Some(temp.clone()));
     }
 
@@ -66,25 +69,25 @@ impl Overlay {
 
 /// A file whose writes stay in memory. Clones share the content.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ShadowFile(Arc<Mutex<Content>>);
+pub(super) struct OverlayFile(Arc<Mutex<OverlayFileContent>>);
 
 #[derive(Default)]
-struct Content {
+struct OverlayFileContent {
     /// The file on the disk, and its length.
     below: Option<(OsFile, u64)>,
     /// The pages that were written, by number. `None` is a page of zeros, as most of a new segment's are.
-    pages: BTreeMap<u64, Option<Box<[u8; PAGE]>>>,
+    pages: BTreeMap<u64, Option<Box<[u8; OVERLAY_PAGE_BYTES]>>>,
     len: u64,
 }
 
 /// Omits the pages, which may be megabytes.
-impl std::fmt::Debug for Content {
+impl std::fmt::Debug for OverlayFileContent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Content").field("len", &self.len).finish_non_exhaustive()
     }
 }
 
-impl Content {
+impl OverlayFileContent {
     /// Fills `buf`, with zeros beyond the end.
     fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         buf.fill(0);
@@ -93,10 +96,12 @@ impl Content {
             read_exact_at(file, &mut buf[..there], offset)?;
         }
         let end = offset + buf.len() as u64;
-        for (number, page) in self.pages.range(offset / PAGE as u64..end.div_ceil(PAGE as u64)) {
-            let start = number * PAGE as u64;
-            let (from, to) = (start.max(offset), (start + PAGE as u64).min(end));
-            let page = page.as_deref().unwrap_or(&[0; PAGE]);
+        for (number, page) in
+            self.pages.range(offset / OVERLAY_PAGE_BYTES as u64..end.div_ceil(OVERLAY_PAGE_BYTES as u64))
+        {
+            let start = number * OVERLAY_PAGE_BYTES as u64;
+            let (from, to) = (start.max(offset), (start + OVERLAY_PAGE_BYTES as u64).min(end));
+            let page = page.as_deref().unwrap_or(&[0; OVERLAY_PAGE_BYTES]);
             buf[(from - offset) as usize..(to - offset) as usize]
                 .copy_from_slice(&page[(from - start) as usize..(to - start) as usize]);
         }
@@ -108,7 +113,7 @@ impl Content {
     }
 }
 
-impl File for ShadowFile {
+impl File for OverlayFile {
     fn len(&self) -> io::Result<u64> {
         Ok(lock(&self.0).len)
     }
@@ -121,13 +126,15 @@ impl File for ShadowFile {
 
     /// Writes up to the end of a page.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        let (number, from) = (offset / PAGE as u64, (offset % PAGE as u64) as usize);
-        let (mut content, mut page, length) = (lock(&self.0), [0; PAGE], buf.len().min(PAGE - from));
-        if length < PAGE {
-            content.read(&mut page, number * PAGE as u64)?;
+        let (number, from) =
+            (offset / OVERLAY_PAGE_BYTES as u64, (offset % OVERLAY_PAGE_BYTES as u64) as usize);
+        let (mut content, mut page, length) =
+            (lock(&self.0), [0; OVERLAY_PAGE_BYTES], buf.len().min(OVERLAY_PAGE_BYTES - from));
+        if length < OVERLAY_PAGE_BYTES {
+            content.read(&mut page, number * OVERLAY_PAGE_BYTES as u64)?;
         }
         page[from..from + length].copy_from_slice(&buf[..length]);
-        content.pages.insert(number, (page != [0; PAGE]).then(|| Box::new(page)));
+        content.pages.insert(number, (page != [0; OVERLAY_PAGE_BYTES]).then(|| Box::new(page)));
         content.len = content.len.max(offset + length as u64);
         Ok(length)
     }
@@ -136,30 +143,30 @@ impl File for ShadowFile {
     fn sync_data(&self) -> io::Result<()> {
         let content = lock(&self.0);
         let Some(OsFile(file)) = content.file_if_unchanged() else { return Ok(()) };
-        sync::data(file)
+        sync::sync_file_data(file)
             .or_else(|error| if sync::is_sync_needless(file, &error) { Ok(()) } else { Err(error) })
     }
 
     fn map(&self) -> io::Result<Bytes> {
-        Mapped::read(self, 0, usize::MAX)
+        MappedFile::read(self, 0, usize::MAX)
     }
 
-    fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
+    fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
         let unchanged = lock(&self.0).file_if_unchanged().map(|OsFile(file)| file.try_clone());
         match unchanged {
-            Some(file) => map::map(file?),
+            Some(file) => map::map_file(file?),
             None => Ok(Arc::new(self)),
         }
     }
 }
 
-impl Mapped for ShadowFile {
+impl MappedFile for OverlayFile {
     fn len(&self) -> usize {
         usize::try_from(lock(&self.0).len).unwrap_or(usize::MAX)
     }
 
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
-        let mut bytes = vec![0; length.min(Mapped::len(self).saturating_sub(offset))];
+        let mut bytes = vec![0; length.min(MappedFile::len(self).saturating_sub(offset))];
         read_exact_at(self, &mut bytes, offset as u64).map(|()| bytes.into())
     }
 }
@@ -174,7 +181,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let on_disk: Vec<u8> = (0..10_000_u32).map(|at| (at % 251 + 1) as u8).collect();
         std::fs::write(dir.path().join("file"), &on_disk).unwrap();
-        let (overlay, base, path) = (Overlay::default(), BaseDir::of(dir.path()).unwrap(), Path::new("file"));
+        let (overlay, base, path) =
+            (InMemoryWriteOverlay::default(), BaseDir::of(dir.path()).unwrap(), Path::new("file"));
         let (file, mut expected) = (overlay.open(&base, path, true).unwrap(), on_disk.clone());
         for (offset, length, byte) in
             [(5, 1, 9), (4_000, 5_000, 0), (4_095, 2, 7), (9_990, 20, 8), (20_000, 3, 6)]
@@ -186,7 +194,7 @@ mod tests {
             assert_eq!(file.map().unwrap(), expected);
             assert_eq!(mapped.read(4_090, 5_000).unwrap(), expected[4_090..9_090]);
         }
-        overlay.persist(&ShadowFile::default(), Path::new("new"));
+        overlay.persist(&OverlayFile::default(), Path::new("new"));
         overlay.remove(&base, path).unwrap();
         assert_eq!(overlay.list(&base, Path::new(".")).unwrap(), ["new"]);
         assert_eq!(overlay.remove(&base, path).unwrap_err().kind(), io::ErrorKind::NotFound);

@@ -13,12 +13,12 @@ use super::base::BaseDir;
 use crate::error::ExplainedError;
 use crate::fs::LOCK;
 
-const ROOT: u32 = 0;
+const ROOT_UID: u32 = 0;
 /// The mode bit of a directory that all users share.
-const STICKY: u32 = 0o1000;
+const STICKY_BIT: u32 = 0o1000;
 
 /// Adds the owner and mode to a refused access to `path` below `base`: those of the file, or of the last directory that is reached.
-pub(super) fn explain(base: BorrowedFd<'_>, path: &Path, error: io::Error) -> io::Error {
+pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error: io::Error) -> io::Error {
     if error.raw_os_error() != Some(rustix::io::Errno::ACCESS.raw_os_error()) {
         return error;
     }
@@ -56,7 +56,7 @@ fn nearest_existing(dir: &Path) -> io::Result<(&Path, fs::Metadata)> {
     for path in ancestors(dir) {
         match path.metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            found => return Ok((path, found.map_err(|error| explain(CWD, path, error))?)),
+            found => return Ok((path, found.map_err(|error| explain_permission_error(CWD, path, error))?)),
         }
     }
     Err(io::ErrorKind::NotFound.into())
@@ -66,12 +66,12 @@ fn nearest_existing(dir: &Path) -> io::Result<(&Path, fs::Metadata)> {
 pub fn check_writable(dir: &Path) -> io::Result<()> {
     let (path, _) = nearest_existing(dir)?;
     accessat(CWD, path, Access::WRITE_OK | Access::EXEC_OK, AtFlags::empty())
-        .map_err(|error| explain(CWD, path, error.into()))
+        .map_err(|error| explain_permission_error(CWD, path, error.into()))
 }
 
 /// The user in whose directory root is about to create a data directory, and who could not open root's files.
 #[derive(Debug)]
-pub struct Owner {
+pub struct DirectoryOwner {
     uid: u32,
     gid: u32,
     /// The user's directory.
@@ -80,7 +80,7 @@ pub struct Owner {
     below: PathBuf,
 }
 
-impl Owner {
+impl DirectoryOwner {
     /// The owner of `dir`, or of its nearest ancestor that exists. `None` unless that is another user and this process is root's.
     pub fn of(dir: &Path) -> Option<Self> {
         let (home, found) = nearest_existing(dir).ok()?;
@@ -89,7 +89,7 @@ impl Owner {
         if !below.components().all(|part| matches!(part, Component::Normal(_))) {
             return None;
         }
-        (geteuid().is_root() && found.uid() != ROOT && found.mode() & STICKY == 0).then(|| Self {
+        (geteuid().is_root() && found.uid() != ROOT_UID && found.mode() & STICKY_BIT == 0).then(|| Self {
             uid: found.uid(),
             gid: found.gid(),
             home: home.into(),
@@ -99,7 +99,7 @@ impl Owner {
 
     /// Gives the user the directories that were created since, and the files of the log. The user may rename things meanwhile, so
     /// no link is followed.
-    pub fn hand_over(&self) -> io::Result<()> {
+    pub fn chown_created_files(&self) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let mut base = BaseDir::of(&self.home)?;
         for name in &self.below {
@@ -120,11 +120,11 @@ impl Owner {
     }
 
     fn chown(&self, file: &fs::File) -> io::Result<()> {
-        fchown(file, Some(self.uid), Some(self.gid)).and_then(|()| super::sync::all(file))
+        fchown(file, Some(self.uid), Some(self.gid)).and_then(|()| super::sync::sync_data_and_metadata(file))
     }
 }
 
-impl std::fmt::Display for Owner {
+impl std::fmt::Display for DirectoryOwner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&user_name(self.uid))
     }

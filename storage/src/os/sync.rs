@@ -9,20 +9,20 @@ use std::io::{self, ErrorKind};
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 
 #[cfg(not(target_vendor = "apple"))]
-pub(super) fn data(file: &File) -> io::Result<()> {
+pub(super) fn sync_file_data(file: &File) -> io::Result<()> {
     file.sync_data()
 }
 
 #[cfg(not(target_vendor = "apple"))]
-pub(super) fn all(file: &File) -> io::Result<()> {
+pub(super) fn sync_data_and_metadata(file: &File) -> io::Result<()> {
     file.sync_all()
 }
 
 #[cfg(target_vendor = "apple")]
-pub(super) use self::all as data;
+pub(super) use self::sync_data_and_metadata as data;
 
 #[cfg(target_vendor = "apple")]
-pub(super) fn all(file: &File) -> io::Result<()> {
+pub(super) fn sync_data_and_metadata(file: &File) -> io::Result<()> {
     use rustix::io::{Errno, retry_on_intr};
 
     retry_on_intr(|| rustix::fs::fcntl_fullfsync(file)).map_err(|error| match error {

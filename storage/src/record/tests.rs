@@ -3,41 +3,41 @@
 use super::*;
 use crate::types::DiskId;
 
-fn header() -> Header {
-    Header { disk: DiskId([0xAB; 16]), id: SegmentId(3), salt: 0x1122_3344_5566_7788, capacity: 65536 }
+fn header() -> SegmentHeader {
+    SegmentHeader { disk: DiskId([0xAB; 16]), id: SegmentId(3), salt: 0x1122_3344_5566_7788, capacity: 65536 }
 }
 
 fn snapshot() -> SnapshotId {
     SnapshotId { position: Position::new(40, 2), length: 999, digest: [0x5D; 32] }
 }
 
-fn records() -> [Record<'static>; 7] {
+fn records() -> [WalRecord<'static>; 7] {
     let hard_state = HardState { term: Term(7), vote: Some(NodeId(2)) };
     let entry = Position::new(41, 7);
     [
-        Record::Open(Open {
+        WalRecord::Open(SegmentOpenRecord {
             previous: SegmentId(2).at(65000),
             last: Position::new(40, 6),
             hard_state,
             snapshot: Some(snapshot()),
         }),
-        Record::HardState(hard_state),
-        Record::Truncate(Position::new(40, 6)),
-        Record::Entry {
+        WalRecord::HardState(hard_state),
+        WalRecord::Truncate(Position::new(40, 6)),
+        WalRecord::Entry {
             position: entry,
             earlier: 0,
             payload: b"payload",
             payload_crc: payload_crc(entry, b"payload"),
         },
-        Record::Snapshot(SnapshotMark { snapshot: snapshot(), reset: true }),
-        Record::Synced,
-        Record::Seal { next: SegmentId(4) },
+        WalRecord::Snapshot(SnapshotMark { snapshot: snapshot(), reset: true }),
+        WalRecord::Synced,
+        WalRecord::Seal { next: SegmentId(4) },
     ]
 }
 
-fn encoded(record: &Record<'_>, offset: u64) -> Vec<u8> {
+fn encoded(record: &WalRecord<'_>, offset: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode(record, SegmentId(2).at(65008), &ChecksumSeed::new(&header()), offset, &mut bytes);
+    encode_wal_frame(record, SegmentId(2).at(65008), &ChecksumSeed::new(&header()), offset, &mut bytes);
     bytes
 }
 
@@ -82,29 +82,31 @@ fn every_kind_of_log_frame_round_trips() {
         let frame = encoded(&record, 4096);
         assert_eq!(frame.len() % 8, 0);
         let file = file_with(&frame, 4096);
-        let Found::Valid(found) = read(&ChecksumSeed::new(&header()), &file, 4096) else {
+        let FrameReadResult::Valid(found) = read_frame_at(&ChecksumSeed::new(&header()), &file, 4096) else {
             panic!("{record:?}")
         };
         assert_eq!(found.record(), Ok(record));
         assert_eq!(found.len(), frame.len() as u64);
         assert_eq!(found.durable, SegmentId(2).at(65008));
     }
-    let without = Record::Open(Open {
+    let without = WalRecord::Open(SegmentOpenRecord {
         previous: Lsn(0),
         last: Position::ZERO,
         hard_state: HardState::default(),
         snapshot: None,
     });
     let file = file_with(&encoded(&without, 4096), 4096);
-    let Found::Valid(found) = read(&ChecksumSeed::new(&header()), &file, 4096) else { panic!() };
+    let FrameReadResult::Valid(found) = read_frame_at(&ChecksumSeed::new(&header()), &file, 4096) else {
+        panic!()
+    };
     assert_eq!(found.record(), Ok(without));
 }
 
 #[test]
 fn encoded_frame_lengths_match_their_constants() {
     let len = |at: usize| encoded(&records()[at], 4096).len() as u64;
-    assert_eq!([len(0), len(1), len(2)], [OPEN_LEN, HARD_STATE_LEN, TRUNCATE_LEN]);
-    assert_eq!([len(4), len(5), len(6)], [SNAPSHOT_LEN, SYNCED_LEN, SEAL_LEN]);
+    assert_eq!([len(0), len(1), len(2)], [OPEN_FRAME_LEN, HARD_STATE_FRAME_LEN, TRUNCATE_FRAME_LEN]);
+    assert_eq!([len(4), len(5), len(6)], [SNAPSHOT_MARK_FRAME_LEN, SYNCED_FRAME_LEN, SEAL_FRAME_LEN]);
 }
 
 #[test]
@@ -114,8 +116,8 @@ fn every_flipped_bit_in_a_log_frame_is_detected() {
         for bit in 0..frame.len() * 8 {
             let mut file = file_with(&frame, 4096);
             file[4096 + bit / 8] ^= 1 << (bit % 8);
-            let found = read(&ChecksumSeed::new(&header()), &file, 4096);
-            assert!(matches!(found, Found::Bad { .. }), "bit {bit} of {record:?}");
+            let found = read_frame_at(&ChecksumSeed::new(&header()), &file, 4096);
+            assert!(matches!(found, FrameReadResult::Bad { .. }), "bit {bit} of {record:?}");
         }
     }
 }
@@ -125,10 +127,16 @@ fn a_log_frame_verifies_only_at_its_own_offset_and_in_its_own_segment() {
     for record in records() {
         let frame = encoded(&record, 4096);
         let moved = file_with(&frame, 4104);
-        assert!(matches!(read(&ChecksumSeed::new(&header()), &moved, 4104), Found::Bad { .. }));
+        assert!(matches!(
+            read_frame_at(&ChecksumSeed::new(&header()), &moved, 4104),
+            FrameReadResult::Bad { .. }
+        ));
         let file = file_with(&frame, 4096);
-        for other in [Header { id: SegmentId(4), ..header() }, Header { salt: 1, ..header() }] {
-            assert!(matches!(read(&ChecksumSeed::new(&other), &file, 4096), Found::Bad { .. }));
+        for other in [SegmentHeader { id: SegmentId(4), ..header() }, SegmentHeader { salt: 1, ..header() }] {
+            assert!(matches!(
+                read_frame_at(&ChecksumSeed::new(&other), &file, 4096),
+                FrameReadResult::Bad { .. }
+            ));
         }
     }
 }
@@ -141,7 +149,10 @@ fn a_truncated_log_frame_is_never_valid() {
             let mut file = file_with(&frame, 4096);
             file.truncate(4096 + cut);
             assert!(
-                !matches!(read(&ChecksumSeed::new(&header()), &file, 4096), Found::Valid(_)),
+                !matches!(
+                    read_frame_at(&ChecksumSeed::new(&header()), &file, 4096),
+                    FrameReadResult::Valid(_)
+                ),
                 "{cut} of {record:?}"
             );
         }
@@ -155,15 +166,15 @@ fn a_frame_longer_than_its_file_is_bad_and_still_names_its_entry() {
     let crc = ChecksumSeed::new(&header()).header_crc(4096, &frame[..36]);
     frame[36..40].copy_from_slice(&crc.to_le_bytes());
     let file = file_with(&frame, 4096);
-    let found = read(&ChecksumSeed::new(&header()), &file, 4096);
+    let found = read_frame_at(&ChecksumSeed::new(&header()), &file, 4096);
     let what = "the frame reaches beyond the end of the file";
-    assert_eq!(found, Found::Bad { kind: Some(4), position: Some(Position::new(41, 7)), what });
-    assert!(matches!(read(&ChecksumSeed::new(&header()), &file, u64::MAX), Found::Zero));
+    assert_eq!(found, FrameReadResult::Bad { kind: Some(4), position: Some(Position::new(41, 7)), what });
+    assert!(matches!(read_frame_at(&ChecksumSeed::new(&header()), &file, u64::MAX), FrameReadResult::Zero));
 }
 
 #[test]
 fn a_frame_with_valid_checksums_and_invalid_fields_is_an_error() {
-    let frame = |kind, payload: &'static [u8]| Frame {
+    let frame = |kind, payload: &'static [u8]| WalFrame {
         kind,
         earlier: 0,
         position: Position::ZERO,
@@ -189,7 +200,7 @@ fn a_frame_with_valid_checksums_and_invalid_fields_is_an_error() {
     }
     for (kind, payload) in [(2, &[0; 16][..]), (6, &[]), (7, &[0; 8])] {
         assert!(frame(kind, payload).record().is_ok(), "kind {kind}");
-        let elsewhere = Frame { position: Position::new(1, 1), ..frame(kind, payload) };
+        let elsewhere = WalFrame { position: Position::new(1, 1), ..frame(kind, payload) };
         assert!(elsewhere.record().is_err(), "kind {kind} with an entry's position");
     }
 }
@@ -201,7 +212,7 @@ fn the_scan_finds_the_highest_durable_lsn_at_any_offset() {
     assert_eq!(highest_durable_lsn(&seed, &file, 4096), None);
     for (offset, durable) in [(4800, Lsn(5)), (5000, Lsn(9)), (6000, Lsn(7))] {
         let mut frame = Vec::new();
-        encode(&Record::Synced, durable, &seed, offset, &mut frame);
+        encode_wal_frame(&WalRecord::Synced, durable, &seed, offset, &mut frame);
         file[offset as usize..offset as usize + 40].copy_from_slice(&frame);
     }
     assert_eq!(highest_durable_lsn(&seed, &file, 4096), Some((Lsn(9), 5000)));
@@ -217,7 +228,7 @@ fn a_frame_cannot_prove_a_later_offset_durable() {
     for (durable, counts) in [(4800, true), (4801, false)] {
         let mut file = vec![0; 8192];
         let mut frame = Vec::new();
-        encode(&Record::Synced, header.id.at(durable), &seed, 4800, &mut frame);
+        encode_wal_frame(&WalRecord::Synced, header.id.at(durable), &seed, 4800, &mut frame);
         file[4800..4840].copy_from_slice(&frame);
         assert_eq!(highest_durable_lsn(&seed, &file, 4096).is_some(), counts, "{durable}");
     }

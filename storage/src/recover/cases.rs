@@ -2,14 +2,14 @@
 
 use crate::error::{Damage, OpenError};
 use crate::record::kind_name;
-use crate::segment::HEADER_LEN;
+use crate::segment::SEGMENT_HEADER_LEN;
 use crate::types::Position;
 
-use super::walk::{AtEnd, WalkedLog};
+use super::walk::{LogEndContent, WalkedLog};
 
 /// What was found after the last valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum FoundAtLogEnd {
     /// Never written.
     Zero,
     /// Written, but not a valid frame. In a recycled file it may be of an earlier use, and the end a clean one.
@@ -18,7 +18,7 @@ pub(super) enum Found {
 
 /// Where in its segment the log ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EndLocation {
+pub(super) enum LogEndLocation {
     /// Where a segment's OPEN belongs.
     Start,
     /// After other frames of the same segment.
@@ -27,7 +27,7 @@ pub(super) enum EndLocation {
 
 /// What the frames around the log's end prove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Witness {
+pub(super) enum DurabilityProof {
     /// A frame after the end proves that bytes at the end were synced.
     ProvesSync,
     /// A later segment has its OPEN, so this one was sealed durably.
@@ -39,7 +39,7 @@ pub(super) enum Witness {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum RecoveryDecision {
     /// Synced bytes are damaged.
     Refuse,
     /// The log ends here.
@@ -57,55 +57,77 @@ pub(super) enum TailRepair {
     Keep,
 }
 
-pub(super) fn decision_for(found: Found, location: EndLocation, witness: Witness) -> Step {
+pub(super) fn decision_for(
+    found: FoundAtLogEnd,
+    location: LogEndLocation,
+    witness: DurabilityProof,
+) -> RecoveryDecision {
     match (found, location, witness) {
         // Bit rot, a zeroed sector or a misdirected write: later frames were built after these bytes were synced.
-        (Found::Zero | Found::Bad, EndLocation::Start | EndLocation::Inside, Witness::ProvesSync) => {
-            Step::Refuse
-        }
+        (
+            FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
+            LogEndLocation::Start | LogEndLocation::Inside,
+            DurabilityProof::ProvesSync,
+        ) => RecoveryDecision::Refuse,
         // OPEN is written only after the previous segment's SEAL is durable, so this segment's SEAL was lost.
-        (Found::Zero | Found::Bad, EndLocation::Start | EndLocation::Inside, Witness::Begun) => Step::Refuse,
+        (
+            FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
+            LogEndLocation::Start | LogEndLocation::Inside,
+            DurabilityProof::Begun,
+        ) => RecoveryDecision::Refuse,
         // The crash came between the sync of the batch that ended with SEAL and the sync of the next one: OPEN was not
         // written yet, was lost in the cache, or is torn.
-        (Found::Zero | Found::Bad, EndLocation::Start, Witness::Unattested | Witness::Attested) => {
-            Step::End(TailRepair::Open)
-        }
+        (
+            FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
+            LogEndLocation::Start,
+            DurabilityProof::Unattested | DurabilityProof::Attested,
+        ) => RecoveryDecision::End(TailRepair::Open),
         // A clean end whose SYNCED was lost in a power cut: the batch is complete, synced or not.
-        (Found::Zero, EndLocation::Inside, Witness::Unattested) => Step::End(TailRepair::Attest),
+        (FoundAtLogEnd::Zero, LogEndLocation::Inside, DurabilityProof::Unattested) => {
+            RecoveryDecision::End(TailRepair::Attest)
+        }
         // A crash in the middle of a batch. Its complete frames may stay: every prefix is a valid Raft state.
-        (Found::Bad, EndLocation::Inside, Witness::Unattested) => Step::End(TailRepair::Attest),
+        (FoundAtLogEnd::Bad, LogEndLocation::Inside, DurabilityProof::Unattested) => {
+            RecoveryDecision::End(TailRepair::Attest)
+        }
         // A clean end. Another SYNCED would let a crash loop fill the disk.
-        (Found::Zero, EndLocation::Inside, Witness::Attested) => Step::End(TailRepair::Keep),
+        (FoundAtLogEnd::Zero, LogEndLocation::Inside, DurabilityProof::Attested) => {
+            RecoveryDecision::End(TailRepair::Keep)
+        }
         // A crash in the middle of a batch, of which no frame is complete.
-        (Found::Bad, EndLocation::Inside, Witness::Attested) => Step::End(TailRepair::Keep),
+        (FoundAtLogEnd::Bad, LogEndLocation::Inside, DurabilityProof::Attested) => {
+            RecoveryDecision::End(TailRepair::Keep)
+        }
     }
 }
 
 /// Applies the decision table to a walked log; `Refuse` becomes the error.
 pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailRepair, OpenError> {
     let found = match walked.at_end {
-        AtEnd::Zero => Found::Zero,
-        AtEnd::Bad { .. } => Found::Bad,
+        LogEndContent::Zero => FoundAtLogEnd::Zero,
+        LogEndContent::Bad { .. } => FoundAtLogEnd::Bad,
     };
-    let location = match walked.end.offset() == HEADER_LEN {
-        true => EndLocation::Start,
-        false => EndLocation::Inside,
+    let location = match walked.end.offset() == SEGMENT_HEADER_LEN {
+        true => LogEndLocation::Start,
+        false => LogEndLocation::Inside,
     };
     let witness = if walked.witnessed.is_some_and(|(durable, _)| durable > walked.end) {
-        Witness::ProvesSync
+        DurabilityProof::ProvesSync
     } else if walked.end.segment_id() < walked.newest {
-        Witness::Begun
-    } else if walked.is_fully_witnessed() {
-        Witness::Attested
+        DurabilityProof::Begun
+    } else if walked.is_proven_durable_to_end() {
+        DurabilityProof::Attested
     } else {
-        Witness::Unattested
+        DurabilityProof::Unattested
     };
     match decision_for(found, location, witness) {
-        Step::Refuse => Err(OpenError::Damaged(damage_at_end(walked))),
-        Step::End(ending) => {
+        RecoveryDecision::Refuse => Err(OpenError::Damaged(damage_at_end(walked))),
+        RecoveryDecision::End(ending) => {
             match (found, location, ending) {
-                (Found::Bad, EndLocation::Inside, _) => sometimes!("a log ended in the middle of a batch"),
-                (_, EndLocation::Start, _) => sometimes!("a log ended before the OPEN of a segment"),
+                (FoundAtLogEnd::Bad, LogEndLocation::Inside, _) => {
+                    sometimes!("a log ended in the middle of a batch")
+                }
+                (_, LogEndLocation::Start, _) => sometimes!("a log ended before the OPEN of a segment"),
                 (_, _, TailRepair::Keep) => sometimes!("a log ended as it was attested"),
                 _ => {}
             }
@@ -121,9 +143,9 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailRepair, OpenE
 
 fn damage_at_end(walked: &WalkedLog) -> Damage {
     let (what, entry) = match &walked.at_end {
-        AtEnd::Zero => ("zeros instead of a frame".to_owned(), None),
-        AtEnd::Bad { kind: None, what, .. } => ((*what).to_owned(), None),
-        AtEnd::Bad { kind: Some(kind), position, what } => {
+        LogEndContent::Zero => ("zeros instead of a frame".to_owned(), None),
+        LogEndContent::Bad { kind: None, what, .. } => ((*what).to_owned(), None),
+        LogEndContent::Bad { kind: Some(kind), position, what } => {
             let entry: Option<Position> = position.filter(|_| *kind == 4);
             (format!("{} frame: {what}", kind_name(*kind)), entry)
         }
@@ -145,22 +167,25 @@ mod tests {
 
     #[test]
     fn recovery_refuses_only_provably_synced_damage_and_appends_only_a_missing_witness() {
-        for found in [Found::Zero, Found::Bad] {
-            for location in [EndLocation::Start, EndLocation::Inside] {
-                assert_eq!(decision_for(found, location, Witness::ProvesSync), Step::Refuse);
-                assert_eq!(decision_for(found, location, Witness::Begun), Step::Refuse);
+        for found in [FoundAtLogEnd::Zero, FoundAtLogEnd::Bad] {
+            for location in [LogEndLocation::Start, LogEndLocation::Inside] {
+                assert_eq!(
+                    decision_for(found, location, DurabilityProof::ProvesSync),
+                    RecoveryDecision::Refuse
+                );
+                assert_eq!(decision_for(found, location, DurabilityProof::Begun), RecoveryDecision::Refuse);
             }
             assert_eq!(
-                decision_for(found, EndLocation::Start, Witness::Unattested),
-                Step::End(TailRepair::Open)
+                decision_for(found, LogEndLocation::Start, DurabilityProof::Unattested),
+                RecoveryDecision::End(TailRepair::Open)
             );
             assert_eq!(
-                decision_for(found, EndLocation::Inside, Witness::Unattested),
-                Step::End(TailRepair::Attest)
+                decision_for(found, LogEndLocation::Inside, DurabilityProof::Unattested),
+                RecoveryDecision::End(TailRepair::Attest)
             );
             assert_eq!(
-                decision_for(found, EndLocation::Inside, Witness::Attested),
-                Step::End(TailRepair::Keep)
+                decision_for(found, LogEndLocation::Inside, DurabilityProof::Attested),
+                RecoveryDecision::End(TailRepair::Keep)
             );
         }
     }

@@ -7,8 +7,8 @@ use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
 use crate::node_file::{self, Identity, NodeFile};
 use crate::options::Options;
-use crate::record::{self, ChecksumSeed, Found, OPEN_LEN, Open, Record};
-use crate::segment::{self, HEADER_LEN, Header};
+use crate::record::{self, ChecksumSeed, FrameReadResult, OPEN_FRAME_LEN, SegmentOpenRecord, WalRecord};
+use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, HardState, Position, Term};
 use crate::wal::ChoreProgress;
@@ -16,7 +16,7 @@ use crate::wal::ChoreProgress;
 use super::survey::read_segment;
 
 /// The OPEN frame of a new log.
-const FIRST: Open = Open {
+const FIRST_OPEN_RECORD: SegmentOpenRecord = SegmentOpenRecord {
     previous: Lsn(0),
     last: Position::ZERO,
     hard_state: HardState { term: Term(0), vote: None },
@@ -31,21 +31,27 @@ pub(super) fn create_if_absent<F: Fs>(
     options: &Options,
 ) -> Result<bool, OpenError> {
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
-    let disk = if names.iter().any(|name| name == node_file::NAME) {
+    let disk = if names.iter().any(|name| name == node_file::NODE_FILE_NAME) {
         match incomplete_directory_id(fs, dir, identity, &names)? {
             Some(disk) => disk,
             None => return Ok(false),
         }
     } else {
-        refuse_if_used(fs, dir, &names)?;
+        refuse_if_directory_was_used(fs, dir, &names)?;
         DiskId(fs.entropy().map_err(OpenError::io("generate an id for", dir))?)
     };
-    let salt = segment::salt(fs).map_err(OpenError::io("generate a salt for", dir))?;
-    let header = Header { disk, id: SegmentId::FIRST, salt, capacity: options.segment_bytes };
+    let salt = segment::random_checksum_salt(fs).map_err(OpenError::io("generate a salt for", dir))?;
+    let header = SegmentHeader { disk, id: SegmentId::FIRST, salt, capacity: options.segment_bytes };
     let mut frame = Vec::new();
-    record::encode(&Record::Open(FIRST), Lsn(0), &ChecksumSeed::new(&header), HEADER_LEN, &mut frame);
+    record::encode_wal_frame(
+        &WalRecord::Open(FIRST_OPEN_RECORD),
+        Lsn(0),
+        &ChecksumSeed::new(&header),
+        SEGMENT_HEADER_LEN,
+        &mut frame,
+    );
     segment::create_segment(fs, dir, &header, &frame, &ChoreProgress::default())?;
-    node_file::write(fs, dir, &NodeFile::new(disk, identity))?;
+    node_file::write_node_file(fs, dir, &NodeFile::new(disk, identity))?;
     Ok(true)
 }
 
@@ -58,7 +64,7 @@ fn incomplete_directory_id<F: Fs>(
     identity: Identity,
     names: &[String],
 ) -> Result<Option<DiskId>, OpenError> {
-    let node = node_file::read(fs, dir)?;
+    let node = node_file::read_node_file(fs, dir)?;
     if node.identity != identity || names.iter().any(|name| snapshot::parse_file_name(name).is_some()) {
         return Ok(None);
     }
@@ -69,16 +75,21 @@ fn incomplete_directory_id<F: Fs>(
     for id in ids {
         let (header, bytes) = read_segment(fs, &dir.join(segment::file_name(id)), id)?;
         let seed = ChecksumSeed::new(&header);
-        let begins = match record::read(&seed, &bytes, HEADER_LEN) {
-            Found::Valid(frame) if frame.record().ok() == Some(Record::Open(FIRST)) => true,
+        let begins = match record::read_frame_at(&seed, &bytes, SEGMENT_HEADER_LEN) {
+            FrameReadResult::Valid(frame)
+                if frame.record().ok() == Some(WalRecord::Open(FIRST_OPEN_RECORD)) =>
+            {
+                true
+            }
             // Any other first frame means that the log has been used.
-            Found::Valid(_) => return Ok(None),
-            Found::Zero | Found::Bad { .. } => false,
+            FrameReadResult::Valid(_) => return Ok(None),
+            FrameReadResult::Zero | FrameReadResult::Bad { .. } => false,
         };
-        let behind = if id == SegmentId::FIRST { HEADER_LEN + OPEN_LEN } else { HEADER_LEN };
+        let behind =
+            if id == SegmentId::FIRST { SEGMENT_HEADER_LEN + OPEN_FRAME_LEN } else { SEGMENT_HEADER_LEN };
         // The first test suffices for a directory in use; the second scans the whole file.
-        let used = matches!(record::read(&seed, &bytes, behind), Found::Valid(_))
-            || record::is_later(&seed, &bytes, behind)
+        let used = matches!(record::read_frame_at(&seed, &bytes, behind), FrameReadResult::Valid(_))
+            || record::is_frame_of_later_format(&seed, &bytes, behind)
             || record::highest_durable_lsn(&seed, &bytes, behind).is_some();
         if header.disk != node.disk || begins != (id == SegmentId::FIRST) || used {
             return Ok(None);
@@ -89,8 +100,13 @@ fn incomplete_directory_id<F: Fs>(
 
 /// Without NODE, a first segment with only OPEN in it means that creation was interrupted. Anything more means a used directory
 /// that has lost its NODE.
-pub(super) fn refuse_if_used<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenError> {
-    let missing = || OpenError::damaged(&dir.join(node_file::NAME), 0, "missing from a used directory");
+pub(super) fn refuse_if_directory_was_used<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    names: &[String],
+) -> Result<(), OpenError> {
+    let missing =
+        || OpenError::damaged(&dir.join(node_file::NODE_FILE_NAME), 0, "missing from a used directory");
     for name in names {
         if snapshot::parse_file_name(name).is_some() {
             return Err(missing());
@@ -98,8 +114,12 @@ pub(super) fn refuse_if_used<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Res
         match segment::parse_file_name(name) {
             Some(SegmentId::FIRST) => {
                 let (header, bytes) = read_segment(fs, &dir.join(name), SegmentId::FIRST)?;
-                if record::highest_durable_lsn(&ChecksumSeed::new(&header), &bytes, HEADER_LEN + OPEN_LEN)
-                    .is_some()
+                if record::highest_durable_lsn(
+                    &ChecksumSeed::new(&header),
+                    &bytes,
+                    SEGMENT_HEADER_LEN + OPEN_FRAME_LEN,
+                )
+                .is_some()
                 {
                     return Err(missing());
                 }

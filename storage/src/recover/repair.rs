@@ -9,47 +9,51 @@ use std::ops::Range;
 use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs, write_all_at};
 use crate::lsn::Lsn;
-use crate::record::{self, Open, Record};
-use crate::segment::{self, HEADER_LEN};
+use crate::record::{self, SegmentOpenRecord, WalRecord};
+use crate::segment::{self, SEGMENT_HEADER_LEN};
 use crate::snapshot;
 
 use super::cases::TailRepair;
 use super::replay::ReplayedSegment;
-use super::survey::Survey;
+use super::survey::DataDirSurvey;
 use super::walk::{LoadedSegment, WalkedLog};
 
 /// Repairs the log's tail. Afterwards `walked.end` is the LSN of the next frame, and all before `walked.durable` is durable.
-pub(super) fn apply<F: Fs>(fs: &F, walked: &mut WalkedLog, ending: TailRepair) -> Result<(), OpenError> {
+pub(super) fn apply_tail_repair<F: Fs>(
+    fs: &F,
+    walked: &mut WalkedLog,
+    ending: TailRepair,
+) -> Result<(), OpenError> {
     if let Some(before) = &walked.before_tail {
         sometimes!("a segment before the last was written again");
         // That segment is complete: it ends with SEAL.
-        let from = unproven_from(walked, before);
+        let from = first_offset_not_proven_durable(walked, before);
         let file = fs.open(&before.path, true).map_err(OpenError::io("open", &before.path))?;
-        rewrite(&file, before, from..walked.replay.last_content_end.offset())?;
+        rewrite_segment_range(&file, before, from..walked.replay.last_content_end.offset())?;
         file.sync_data().map_err(OpenError::io("sync", &before.path))?;
     }
     let tail = &walked.tail;
     let file = fs.open(&tail.path, true).map_err(OpenError::io("open", &tail.path))?;
-    rewrite(&file, tail, unproven_from(walked, tail)..walked.end.offset())?;
+    rewrite_segment_range(&file, tail, first_offset_not_proven_durable(walked, tail)..walked.end.offset())?;
     segment::fill_zeros(&file, walked.end.offset()..tail.header.capacity, None)
         .map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
     let end = walked.end;
     let (record, witnessed) = match ending {
-        TailRepair::Attest => (Record::Synced, end),
+        TailRepair::Attest => (WalRecord::Synced, end),
         // OPEN's durable_lsn is the end of the previous segment; this one holds nothing yet.
-        TailRepair::Open => (Record::Open(open(walked)), walked.replay.last_content_end),
+        TailRepair::Open => (WalRecord::Open(next_open_record(walked)), walked.replay.last_content_end),
         TailRepair::Keep => {
             walked.durable = end;
             return Ok(());
         }
     };
     let mut frame = Vec::new();
-    record::encode(&record, witnessed, &tail.seed, end.offset(), &mut frame);
+    record::encode_wal_frame(&record, witnessed, &tail.seed, end.offset(), &mut frame);
     write_all_at(&file, &frame, end.offset()).map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
-    if let Record::Open(open) = record {
+    if let WalRecord::Open(open) = record {
         let before = open.last.index;
         walked.replay.segments.push(ReplayedSegment { id: tail.id, before, table: Default::default() });
         walked.replay.holds_snapshot = false;
@@ -60,16 +64,16 @@ pub(super) fn apply<F: Fs>(fs: &F, walked: &mut WalkedLog, ending: TailRepair) -
 }
 
 /// The offset in `segment` from which on no witness proves the bytes durable.
-fn unproven_from(walked: &WalkedLog, segment: &LoadedSegment) -> u64 {
+fn first_offset_not_proven_durable(walked: &WalkedLog, segment: &LoadedSegment) -> u64 {
     match walked.durable.segment_id() == segment.id {
         true => walked.durable.offset(),
-        false => HEADER_LEN,
+        false => SEGMENT_HEADER_LEN,
     }
 }
 
-fn open(walked: &WalkedLog) -> Open {
+fn next_open_record(walked: &WalkedLog) -> SegmentOpenRecord {
     let state = walked.replay.state;
-    Open {
+    SegmentOpenRecord {
         previous: walked.replay.last_content_end,
         last: state.last,
         hard_state: state.hard_state,
@@ -77,29 +81,33 @@ fn open(walked: &WalkedLog) -> Open {
     }
 }
 
-fn rewrite(file: &impl File, segment: &LoadedSegment, range: Range<u64>) -> Result<(), OpenError> {
+fn rewrite_segment_range(
+    file: &impl File,
+    segment: &LoadedSegment,
+    range: Range<u64>,
+) -> Result<(), OpenError> {
     let bytes = segment.bytes.get(range.start as usize..range.end as usize).unwrap_or_default();
     write_all_at(file, bytes, range.start).map_err(OpenError::io("write", &segment.path))
 }
 
 /// Unlinks segments left over from a purge, oldest first, and snapshots that the log does not refer to. Call it only after the
 /// log's end has its witness: until then a crash could leave a shorter log that needs them. Some file systems need space even to
-/// unlink; the result is then `ObsoleteCleanup::Partial`.
-pub(super) fn remove_superfluous<F: Fs>(
+/// unlink; the result is then `ObsoleteFileCleanup::Partial`.
+pub(super) fn remove_obsolete_files<F: Fs>(
     fs: &F,
-    survey: &Survey,
+    survey: &DataDirSurvey,
     walked: &WalkedLog,
-) -> Result<ObsoleteCleanup, OpenError> {
+) -> Result<ObsoleteFileCleanup, OpenError> {
     let segments = survey.segments.range(..walked.start).map(|(_, segment)| segment.path.clone());
     let in_force = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
     let others = survey.snapshots.iter().filter(|&&position| Some(position) != in_force);
     let snapshots = others.map(|&position| survey.dir.join(snapshot::file_name(position)));
-    let (mut removed, mut cleared) = (false, ObsoleteCleanup::Complete);
+    let (mut removed, mut cleared) = (false, ObsoleteFileCleanup::Complete);
     for path in segments.chain(snapshots) {
         match fs.remove(&path) {
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(path = %path.display(), "no space to unlink obsolete files; trying again later");
-                cleared = ObsoleteCleanup::Partial;
+                cleared = ObsoleteFileCleanup::Partial;
                 break;
             }
             gone => gone.map_err(OpenError::io("unlink", &path))?,
@@ -115,7 +123,7 @@ pub(super) fn remove_superfluous<F: Fs>(
 
 /// Whether all obsolete files were deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ObsoleteCleanup {
+pub(super) enum ObsoleteFileCleanup {
     Complete,
     Partial,
 }

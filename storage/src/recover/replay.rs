@@ -3,15 +3,15 @@
 use bytes::Bytes;
 
 use crate::lsn::{Lsn, SegmentId};
-use crate::record::{self, Frame, Open, Record};
-use crate::sealed::OffsetTable;
-use crate::segment::Header;
+use crate::record::{self, SegmentOpenRecord, WalFrame, WalRecord};
+use crate::sealed::EntryOffsetTable;
+use crate::segment::SegmentHeader;
 use crate::state::LogState;
 use crate::types::{Entry, EntryMeta, Index, Position, SnapshotMark};
 
 /// Everything replayed so far.
 #[derive(Debug, Default)]
-pub(crate) struct Replay {
+pub(crate) struct WalReplay {
     pub(crate) state: LogState,
     /// The segments walked, oldest first.
     pub(crate) segments: Vec<ReplayedSegment>,
@@ -41,17 +41,17 @@ pub(crate) struct ReplayedSegment {
     pub(crate) id: SegmentId,
     /// The log's last index at the start of the segment.
     pub(crate) before: Index,
-    pub(crate) table: OffsetTable,
+    pub(crate) table: EntryOffsetTable,
 }
 
 /// Where the log continues after a frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum AfterFrame {
     Frame,
     Segment(SegmentId),
 }
 
-impl Replay {
+impl WalReplay {
     /// A replay that collects the entries whose payload begins with `keep`.
     pub(crate) fn collecting(keep: Option<u8>) -> Self {
         Self { keep, ..Self::default() }
@@ -59,41 +59,46 @@ impl Replay {
 
     /// Applies the frame at `offset` of the segment with `header`. An error names the violated rule: frames with valid checksums
     /// that contradict each other are damage, not a torn write.
-    pub(crate) fn apply(&mut self, header: &Header, offset: u64, frame: &Frame<'_>) -> Result<Next, String> {
+    pub(crate) fn apply(
+        &mut self,
+        header: &SegmentHeader,
+        offset: u64,
+        frame: &WalFrame<'_>,
+    ) -> Result<AfterFrame, String> {
         let at = header.id.at(offset);
         let record = frame.record()?;
         self.check_frame_position(header, at, frame, &record)?;
-        let mut next = Next::Frame;
+        let mut next = AfterFrame::Frame;
         match record {
-            Record::Open(open) => self.open(at, &open, frame.durable)?,
-            Record::HardState(hard_state) => self.state.set_hard_state(hard_state)?,
-            Record::Truncate(to) => self.truncate(to)?,
-            Record::Entry { position, earlier, payload, payload_crc } => {
+            WalRecord::Open(open) => self.open(at, &open, frame.durable)?,
+            WalRecord::HardState(hard_state) => self.state.set_hard_state(hard_state)?,
+            WalRecord::Truncate(to) => self.truncate(to)?,
+            WalRecord::Entry { position, earlier, payload, payload_crc } => {
                 self.append(position, earlier, payload.len() as u32, offset)?;
                 if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
                     let payload = Bytes::copy_from_slice(payload);
                     self.kept.push(Entry { position, payload, payload_crc });
                 }
             }
-            Record::Snapshot(mark) => self.mark(&mark)?,
-            Record::Synced => {}
-            Record::Seal { next: id } => {
+            WalRecord::Snapshot(mark) => self.mark(&mark)?,
+            WalRecord::Synced => {}
+            WalRecord::Seal { next: id } => {
                 if id != header.id.plus(1) {
                     return Err(format!("SEAL leads from segment {} to {id}", header.id));
                 }
-                next = Next::Segment(id);
+                next = AfterFrame::Segment(id);
             }
         }
         self.durable = frame.durable;
         self.frames += 1;
         match record {
-            Record::Synced => {}
-            Record::Open(_)
-            | Record::HardState(_)
-            | Record::Truncate(_)
-            | Record::Entry { .. }
-            | Record::Snapshot(_)
-            | Record::Seal { .. } => self.last_content_end = Lsn(at.0 + frame.len()),
+            WalRecord::Synced => {}
+            WalRecord::Open(_)
+            | WalRecord::HardState(_)
+            | WalRecord::Truncate(_)
+            | WalRecord::Entry { .. }
+            | WalRecord::Snapshot(_)
+            | WalRecord::Seal { .. } => self.last_content_end = Lsn(at.0 + frame.len()),
         }
         Ok(next)
     }
@@ -102,37 +107,37 @@ impl Replay {
     /// LSN, and the space reserved for SYNCED and SEAL is free.
     fn check_frame_position(
         &self,
-        header: &Header,
+        header: &SegmentHeader,
         at: Lsn,
-        frame: &Frame<'_>,
-        record: &Record<'_>,
+        frame: &WalFrame<'_>,
+        record: &WalRecord<'_>,
     ) -> Result<(), String> {
         let first = self.segments.last().is_none_or(|segment| segment.id != header.id);
-        if first != matches!(record, Record::Open(_)) {
+        if first != matches!(record, WalRecord::Open(_)) {
             return Err("OPEN is the first frame of a segment, and no other is".to_owned());
         }
         if frame.durable < self.durable || frame.durable > at {
             return Err(format!("durable_lsn {} at {at}, after {}", frame.durable, self.durable));
         }
         let reserve = match record {
-            Record::Seal { .. } => 0,
-            Record::Synced => record::SEAL_LEN,
-            Record::Open(_)
-            | Record::HardState(_)
-            | Record::Truncate(_)
-            | Record::Entry { .. }
-            | Record::Snapshot(_) => record::RESERVE,
+            WalRecord::Seal { .. } => 0,
+            WalRecord::Synced => record::SEAL_FRAME_LEN,
+            WalRecord::Open(_)
+            | WalRecord::HardState(_)
+            | WalRecord::Truncate(_)
+            | WalRecord::Entry { .. }
+            | WalRecord::Snapshot(_) => record::SEGMENT_END_RESERVE_BYTES,
         };
         if at.offset() + frame.len() + reserve > header.capacity {
             return Err("a frame in the space reserved for SYNCED and SEAL".to_owned());
         }
-        if matches!(record, Record::Synced) && frame.durable != at {
+        if matches!(record, WalRecord::Synced) && frame.durable != at {
             return Err(format!("SYNCED at {at} has durable_lsn {}", frame.durable));
         }
         Ok(())
     }
 
-    fn open(&mut self, at: Lsn, open: &Open, durable: Lsn) -> Result<(), String> {
+    fn open(&mut self, at: Lsn, open: &SegmentOpenRecord, durable: Lsn) -> Result<(), String> {
         if durable != open.previous {
             return Err(format!("OPEN has durable_lsn {durable}, the prior SEAL ends at {}", open.previous));
         }
@@ -146,7 +151,11 @@ impl Replay {
         }
         self.holds_snapshot = false;
         let before = open.last.index;
-        self.segments.push(ReplayedSegment { id: at.segment_id(), before, table: OffsetTable::default() });
+        self.segments.push(ReplayedSegment {
+            id: at.segment_id(),
+            before,
+            table: EntryOffsetTable::default(),
+        });
         Ok(())
     }
 
@@ -164,7 +173,7 @@ impl Replay {
         self.metas.push(EntryMeta { term, payload_len });
         self.ends.resize(inner, false);
         self.ends.push(true);
-        self.table()?.push(record::indexes(position, earlier), offset);
+        self.table()?.push(record::indexes_of_entry(position, earlier), offset);
         Ok(())
     }
 
@@ -197,8 +206,8 @@ impl Replay {
         Ok(())
     }
 
-    /// The offset table of the current segment. Its OPEN came first, see [`Replay::check_frame_position`].
-    fn table(&mut self) -> Result<&mut OffsetTable, String> {
+    /// The offset table of the current segment. Its OPEN came first, see [`WalReplay::check_frame_position`].
+    fn table(&mut self) -> Result<&mut EntryOffsetTable, String> {
         let segment = self.segments.last_mut().ok_or("no OPEN before it")?;
         Ok(&mut segment.table)
     }

@@ -8,18 +8,19 @@ use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lsn::SegmentId;
 use crate::media::{self, ReadFailure};
 use crate::node_file::{self, Identity, NodeFile};
-use crate::record::{self, ChecksumSeed, Found, Open, Record};
-use crate::segment::{self, HEADER_LEN, Header, HeaderError};
+use crate::record::{self, ChecksumSeed, FrameReadResult, SegmentOpenRecord, WalRecord};
+use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
 use crate::snapshot;
 use crate::table::TableName;
 use crate::types::{Position, SnapshotId};
 use crate::{aside, forgot, temp_names};
 
 /// Known files that are neither segments nor snapshots.
-const BESIDE_THE_LOG: [&str; 5] = [node_file::NAME, LOCK, crate::boots::FILE_NAME, aside::MARK, forgot::NAME];
+const NON_LOG_FILE_NAMES: [&str; 5] =
+    [node_file::NODE_FILE_NAME, LOCK, crate::boots::FILE_NAME, aside::QUARANTINE_MARKER_FILE, forgot::NAME];
 
 #[derive(Debug)]
-pub(crate) struct Survey {
+pub(crate) struct DataDirSurvey {
     pub(crate) dir: PathBuf,
     pub(crate) node: NodeFile,
     pub(crate) segments: BTreeMap<SegmentId, SurveyedSegment>,
@@ -31,9 +32,9 @@ pub(crate) struct Survey {
 #[derive(Debug)]
 pub(crate) struct SurveyedSegment {
     pub(crate) path: PathBuf,
-    pub(crate) header: Header,
+    pub(crate) header: SegmentHeader,
     /// The first frame, if it is a valid OPEN.
-    pub(crate) open: Option<Open>,
+    pub(crate) open: Option<SegmentOpenRecord>,
 }
 
 impl SurveyedSegment {
@@ -43,31 +44,31 @@ impl SurveyedSegment {
 }
 
 /// Reads NODE, every header and every first frame. Changes nothing.
-pub(crate) fn survey<F: Fs>(fs: &F, dir: &Path) -> Result<Survey, OpenError> {
+pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey, OpenError> {
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
-    if !names.iter().any(|name| name == node_file::NAME) {
-        super::create::refuse_if_used(fs, dir, &names)?;
+    if !names.iter().any(|name| name == node_file::NODE_FILE_NAME) {
+        super::create::refuse_if_directory_was_used(fs, dir, &names)?;
         return Err(OpenError::Empty { path: dir.to_owned() });
     }
-    let node = node_file::read(fs, dir)?;
+    let node = node_file::read_node_file(fs, dir)?;
     let (mut segments, mut snapshots, mut unfinished) = (BTreeMap::new(), Vec::new(), Vec::new());
     for name in names {
         if let Some(id) = segment::parse_file_name(&name) {
             segments.insert(id, survey_segment(fs, dir.join(name), id, &node)?);
         } else if let Some(position) = snapshot::parse_file_name(&name) {
             snapshots.push(position);
-        } else if temp_names::is_leftover(fs, dir, &name, node.disk) {
+        } else if temp_names::is_leftover_temp_file(fs, dir, &name, node.disk) {
             unfinished.push(name);
-        } else if !BESIDE_THE_LOG.iter().chain(&crate::names::ALL).any(|known| *known == name)
+        } else if !NON_LOG_FILE_NAMES.iter().chain(&crate::names::ALL).any(|known| *known == name)
             && TableName::parse(&name).is_none()
         {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }
-    Ok(Survey { dir: dir.to_owned(), node, segments, snapshots, unfinished })
+    Ok(DataDirSurvey { dir: dir.to_owned(), node, segments, snapshots, unfinished })
 }
 
-impl Survey {
+impl DataDirSurvey {
     /// The segment `id`. A missing one is damage.
     pub(crate) fn segment(&self, id: SegmentId) -> Result<&SurveyedSegment, OpenError> {
         let missing =
@@ -81,7 +82,7 @@ impl Survey {
             return Ok(());
         }
         Err(OpenError::WrongIdentity {
-            path: self.dir.join(node_file::NAME),
+            path: self.dir.join(node_file::NODE_FILE_NAME),
             found_cluster: found.cluster,
             found_node: found.node,
             wanted_cluster: wanted.cluster,
@@ -107,7 +108,7 @@ impl Survey {
     /// Syncs every file before recovery relies on its content. A killed process leaves bytes in the page cache that are not
     /// durable. So does copying or restoring a directory, which affects NODE too.
     pub(super) fn sync<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
-        let node = self.dir.join(node_file::NAME);
+        let node = self.dir.join(node_file::NODE_FILE_NAME);
         for path in self.segments.values().map(|segment| &segment.path).chain([&node]) {
             sync_file(fs, path)?;
         }
@@ -144,40 +145,40 @@ fn survey_segment<F: Fs>(
         let what = format!("made for directory {}, this one is {}", header.disk, node.disk);
         return Err(OpenError::damaged(&path, 0, what));
     }
-    let mut head = vec![0; (HEADER_LEN + record::OPEN_LEN) as usize];
+    let mut head = vec![0; (SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN) as usize];
     read_at(&file, &path, &mut head)?;
-    if record::is_later(&ChecksumSeed::new(&header), &head, HEADER_LEN) {
+    if record::is_frame_of_later_format(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {
         return Err(OpenError::later_frame_error(&path));
     }
     // The walk diagnoses a first frame that is not a valid OPEN. Here it only means that the log cannot start in this segment.
-    let open = match record::read(&ChecksumSeed::new(&header), &head, HEADER_LEN) {
-        Found::Valid(frame) => match frame.record() {
-            Ok(Record::Open(open)) => Some(open),
+    let open = match record::read_frame_at(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {
+        FrameReadResult::Valid(frame) => match frame.record() {
+            Ok(WalRecord::Open(open)) => Some(open),
             Ok(_) | Err(_) => None,
         },
-        Found::Zero | Found::Bad { .. } => None,
+        FrameReadResult::Zero | FrameReadResult::Bad { .. } => None,
     };
     Ok(SurveyedSegment { path, header, open })
 }
 
 /// Reads the header of segment `id`, and checks the file's length against it.
-fn read_header(file: &impl File, path: &Path, id: SegmentId) -> Result<Header, OpenError> {
+fn read_header(file: &impl File, path: &Path, id: SegmentId) -> Result<SegmentHeader, OpenError> {
     let len = file.len().map_err(OpenError::io("read", path))?;
-    if len < segment::CAPACITY_MIN {
+    if len < segment::SEGMENT_CAPACITY_MIN {
         return Err(OpenError::damaged(path, len, format!("{len} bytes is too short for a segment")));
     }
-    let mut block = vec![0; HEADER_LEN as usize];
+    let mut block = vec![0; SEGMENT_HEADER_LEN as usize];
     read_at(file, path, &mut block)?;
-    let header = match Header::decode(&block) {
+    let header = match SegmentHeader::decode(&block) {
         Ok(header) => header,
-        Err(HeaderError::Version(found)) => {
-            let supported = segment::VERSION;
+        Err(SegmentHeaderError::Version(found)) => {
+            let supported = segment::SEGMENT_FORMAT_VERSION;
             return Err(OpenError::Version { path: path.to_owned(), found, supported });
         }
-        Err(HeaderError::Later) => {
+        Err(SegmentHeaderError::Later) => {
             return Err(OpenError::Unsupported { path: path.to_owned(), what: "a header format" });
         }
-        Err(HeaderError::Bad(what)) => return Err(OpenError::damaged(path, 0, what)),
+        Err(SegmentHeaderError::Bad(what)) => return Err(OpenError::damaged(path, 0, what)),
     };
     if header.id != id {
         let what = format!("this is {}, under another name", segment::file_name(header.id));
@@ -195,7 +196,7 @@ pub(super) fn read_segment<F: Fs>(
     fs: &F,
     path: &Path,
     id: SegmentId,
-) -> Result<(Header, Vec<u8>), OpenError> {
+) -> Result<(SegmentHeader, Vec<u8>), OpenError> {
     let file = fs.open(path, false).map_err(OpenError::io("open", path))?;
     let header = read_header(&file, path, id)?;
     let mut bytes = vec![0; header.capacity as usize];
@@ -208,7 +209,7 @@ fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenErro
     const STEP: usize = 1 << 20;
     for (at, piece) in buf.chunks_mut(STEP).enumerate() {
         let offset = (at * STEP) as u64;
-        match media::read(file, piece, offset) {
+        match media::read_detecting_media_errors(file, piece, offset) {
             Ok(()) => {}
             Err(ReadFailure::Media(error)) => {
                 let offset = first_unreadable(file, piece, offset);

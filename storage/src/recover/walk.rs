@@ -5,27 +5,27 @@ use std::path::PathBuf;
 use crate::error::{Damage, OpenError};
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
-use crate::record::{self, ChecksumSeed, Found, OPEN_LEN, Record, kind_name};
-use crate::segment::{self, HEADER_LEN, Header};
+use crate::record::{self, ChecksumSeed, FrameReadResult, OPEN_FRAME_LEN, WalRecord, kind_name};
+use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::types::{Entry, Index, Position};
 
-use super::replay::{Next, Replay};
-use super::survey::{Survey, read_segment};
+use super::replay::{AfterFrame, WalReplay};
+use super::survey::{DataDirSurvey, read_segment};
 
 /// Bytes that a disk writes whole or not at all.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 
 /// A log, read from its beginning to its end.
 #[derive(Debug)]
 pub(crate) struct WalkedLog {
-    pub(crate) replay: Replay,
+    pub(crate) replay: WalReplay,
     /// The first segment walked: older ones are left over from a purge.
     pub(crate) start: SegmentId,
     pub(crate) end: Lsn,
     /// Everything before this LSN is durable, once [`super::repair`] has run.
     pub(crate) durable: Lsn,
     /// What was found at `end` instead of a frame.
-    pub(crate) at_end: AtEnd,
+    pub(crate) at_end: LogEndContent,
     /// The highest durable_lsn in any frame after `end`, and that frame's LSN.
     pub(crate) witnessed: Option<(Lsn, Lsn)>,
     /// The highest segment that has a valid OPEN.
@@ -38,7 +38,7 @@ pub(crate) struct WalkedLog {
 
 /// What was found after the last valid frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum AtEnd {
+pub(crate) enum LogEndContent {
     /// Nothing was written.
     Zero,
     /// An invalid frame.
@@ -57,7 +57,7 @@ pub(crate) enum AtEnd {
 pub(crate) struct LoadedSegment {
     pub(crate) id: SegmentId,
     pub(crate) path: PathBuf,
-    pub(crate) header: Header,
+    pub(crate) header: SegmentHeader,
     pub(crate) seed: ChecksumSeed,
     pub(crate) bytes: Vec<u8>,
 }
@@ -68,9 +68,9 @@ impl LoadedSegment {
         let mut end = self.bytes.len() as u64;
         // In a recycled file only two things are surely not of an earlier use: the sector in which the last valid frame ends,
         // which was written whole, and frames with an intact header.
-        if self.bytes.ends_with(&segment::RECYCLED) {
-            let claimed = record::claimed_end(&self.seed, &self.bytes, offset).unwrap_or(0);
-            end = end.min(claimed.max(offset.next_multiple_of(SECTOR)));
+        if self.bytes.ends_with(&segment::RECYCLED_SEGMENT_MARK) {
+            let claimed = record::frame_end_by_header(&self.seed, &self.bytes, offset).unwrap_or(0);
+            end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
         }
         let mut behind = self.bytes.get(offset as usize..end as usize).unwrap_or_default();
         // Most of the rest is zeros: skip them in blocks.
@@ -82,18 +82,22 @@ impl LoadedSegment {
 }
 
 /// Walks the log, and keeps the entries whose payload begins with `keep`. Changes nothing.
-pub(crate) fn walk<F: Fs>(fs: &F, survey: &Survey, keep: Option<u8>) -> Result<WalkedLog, OpenError> {
+pub(crate) fn walk_log<F: Fs>(
+    fs: &F,
+    survey: &DataDirSurvey,
+    keep: Option<u8>,
+) -> Result<WalkedLog, OpenError> {
     let newest = newest_opened_segment(survey)?;
-    let newest_loaded = load(fs, survey, newest)?;
+    let newest_loaded = load_segment(fs, survey, newest)?;
     let start = first_segment_to_replay(fs, survey, &newest_loaded)?;
     let mut cached = Some(newest_loaded);
-    let mut replay = Replay::collecting(keep);
+    let mut replay = WalReplay::collecting(keep);
     let mut before_tail = None;
     let mut id = start;
     let (tail, offset, at_end) = loop {
         let segment = match cached.take_if(|loaded| loaded.id == id) {
             Some(loaded) => loaded,
-            None => load(fs, survey, id)?,
+            None => load_segment(fs, survey, id)?,
         };
         match walk_segment(&mut replay, &segment)? {
             SegmentEnd::Sealed(next) => {
@@ -104,34 +108,38 @@ pub(crate) fn walk<F: Fs>(fs: &F, survey: &Survey, keep: Option<u8>) -> Result<W
         }
     };
     let end = tail.id.at(offset);
-    let durable = replay.durable.max(start.at(HEADER_LEN));
+    let durable = replay.durable.max(start.at(SEGMENT_HEADER_LEN));
     // An OPEN proves that all of the previous segment is durable.
-    before_tail = before_tail.filter(|_| offset == HEADER_LEN);
+    before_tail = before_tail.filter(|_| offset == SEGMENT_HEADER_LEN);
     let witnessed = highest_durable_lsn(fs, survey, &tail, offset)?;
     Ok(WalkedLog { replay, start, end, durable, at_end, witnessed, newest, tail, before_tail })
 }
 
 /// The highest segment that has a valid OPEN, which is where the log ends if nothing is damaged.
-fn newest_opened_segment(survey: &Survey) -> Result<SegmentId, OpenError> {
+fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError> {
     let newest = survey.segments.iter().rev().find(|(_, segment)| segment.open.is_some());
     let none = || {
         let path = survey.segments.first_key_value().map_or_else(
             || survey.dir.join(segment::file_name(SegmentId::FIRST)),
             |(_, segment)| segment.path.clone(),
         );
-        OpenError::damaged(&path, HEADER_LEN, "no segment of this used directory begins with a valid OPEN")
+        OpenError::damaged(
+            &path,
+            SEGMENT_HEADER_LEN,
+            "no segment of this used directory begins with a valid OPEN",
+        )
     };
     newest.map(|(&id, _)| id).ok_or_else(none)
 }
 
 /// The index of the current snapshot at the end of the newest segment (from its OPEN or a later SNAPSHOT record), and the offset
 /// at which the segment's valid frames end.
-fn snapshot_index(survey: &Survey, newest: &LoadedSegment) -> (Index, u64) {
+fn snapshot_index(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = open.and_then(|open| open.snapshot).map_or(Index(0), |snapshot| snapshot.position.index);
-    let mut offset = HEADER_LEN;
-    while let Found::Valid(frame) = record::read(&newest.seed, &newest.bytes, offset) {
-        if let Ok(Record::Snapshot(mark)) = frame.record() {
+    let mut offset = SEGMENT_HEADER_LEN;
+    while let FrameReadResult::Valid(frame) = record::read_frame_at(&newest.seed, &newest.bytes, offset) {
+        if let Ok(WalRecord::Snapshot(mark)) = frame.record() {
             base = base.max(mark.snapshot.position.index);
         }
         offset += frame.len();
@@ -142,17 +150,17 @@ fn snapshot_index(survey: &Survey, newest: &LoadedSegment) -> (Index, u64) {
 /// Where replay starts: the newest segment for which the snapshot covers all earlier entries.
 fn first_segment_to_replay<F: Fs>(
     fs: &F,
-    survey: &Survey,
+    survey: &DataDirSurvey,
     newest: &LoadedSegment,
 ) -> Result<SegmentId, OpenError> {
     let (base, end) = snapshot_index(survey, newest);
-    let whole = |open: crate::record::Open| open.last.index <= base;
+    let whole = |open: crate::record::SegmentOpenRecord| open.last.index <= base;
     let begins =
         survey.segments.range(..=newest.id).rev().find(|(_, segment)| segment.open.is_some_and(whole));
     if let Some((&id, _)) = begins {
         return Ok(id);
     }
-    if record::is_later(&newest.seed, &newest.bytes, end) {
+    if record::is_frame_of_later_format(&newest.seed, &newest.bytes, end) {
         return Err(OpenError::later_frame_error(&newest.path));
     }
     // If the valid frames end before the synced bytes do, the SNAPSHOT record may be after the damage, which the walk will
@@ -165,7 +173,7 @@ fn first_segment_to_replay<F: Fs>(
     let unopened = survey.segments.range(..newest.id).rev().find(|(_, segment)| segment.open.is_none());
     if let Some((_, segment)) = unopened {
         let what = "the segment does not begin with a valid OPEN, and no older segment can start the log";
-        return Err(OpenError::damaged(&segment.path, HEADER_LEN, what));
+        return Err(OpenError::damaged(&segment.path, SEGMENT_HEADER_LEN, what));
     }
     let oldest = survey.segments.first_key_value().map_or(newest.id, |(&id, _)| id);
     let path = survey.dir.join(segment::file_name(SegmentId(oldest.0.saturating_sub(1))));
@@ -176,7 +184,11 @@ fn first_segment_to_replay<F: Fs>(
 }
 
 /// Loads a whole segment that the survey has found.
-pub(crate) fn load<F: Fs>(fs: &F, survey: &Survey, id: SegmentId) -> Result<LoadedSegment, OpenError> {
+pub(crate) fn load_segment<F: Fs>(
+    fs: &F,
+    survey: &DataDirSurvey,
+    id: SegmentId,
+) -> Result<LoadedSegment, OpenError> {
     let path = survey.segment(id)?.path.clone();
     let (header, bytes) = read_segment(fs, &path, id)?;
     Ok(LoadedSegment { id, path, header, seed: ChecksumSeed::new(&header), bytes })
@@ -186,19 +198,21 @@ enum SegmentEnd {
     /// With SEAL: the log continues in the given segment.
     Sealed(SegmentId),
     /// At this offset, which holds no valid frame.
-    At(u64, AtEnd),
+    At(u64, LogEndContent),
 }
 
-fn walk_segment(replay: &mut Replay, segment: &LoadedSegment) -> Result<SegmentEnd, OpenError> {
-    let is_later = |offset| record::is_later(&segment.seed, &segment.bytes, offset);
-    let mut offset = HEADER_LEN;
+fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<SegmentEnd, OpenError> {
+    let is_later = |offset| record::is_frame_of_later_format(&segment.seed, &segment.bytes, offset);
+    let mut offset = SEGMENT_HEADER_LEN;
     loop {
-        let frame = match record::read(&segment.seed, &segment.bytes, offset) {
-            Found::Valid(frame) => frame,
-            Found::Zero => return Ok(SegmentEnd::At(offset, AtEnd::Zero)),
-            Found::Bad { .. } if is_later(offset) => return Err(OpenError::later_frame_error(&segment.path)),
-            Found::Bad { kind, position, what } => {
-                return Ok(SegmentEnd::At(offset, AtEnd::Bad { kind, position, what }));
+        let frame = match record::read_frame_at(&segment.seed, &segment.bytes, offset) {
+            FrameReadResult::Valid(frame) => frame,
+            FrameReadResult::Zero => return Ok(SegmentEnd::At(offset, LogEndContent::Zero)),
+            FrameReadResult::Bad { .. } if is_later(offset) => {
+                return Err(OpenError::later_frame_error(&segment.path));
+            }
+            FrameReadResult::Bad { kind, position, what } => {
+                return Ok(SegmentEnd::At(offset, LogEndContent::Bad { kind, position, what }));
             }
         };
         let next = replay.apply(&segment.header, offset, &frame).map_err(|what| {
@@ -210,8 +224,8 @@ fn walk_segment(replay: &mut Replay, segment: &LoadedSegment) -> Result<SegmentE
             OpenError::Damaged(Damage { path: segment.path.clone(), offset, entry, what })
         })?;
         match next {
-            Next::Frame => offset += frame.len(),
-            Next::Segment(id) => return Ok(SegmentEnd::Sealed(id)),
+            AfterFrame::Frame => offset += frame.len(),
+            AfterFrame::Segment(id) => return Ok(SegmentEnd::Sealed(id)),
         }
     }
 }
@@ -219,15 +233,15 @@ fn walk_segment(replay: &mut Replay, segment: &LoadedSegment) -> Result<SegmentE
 /// Scans every aligned offset after the end, in this and all later segments, for the frame with the highest durable_lsn.
 fn highest_durable_lsn<F: Fs>(
     fs: &F,
-    survey: &Survey,
+    survey: &DataDirSurvey,
     tail: &LoadedSegment,
     offset: u64,
 ) -> Result<Option<(Lsn, Lsn)>, OpenError> {
     let in_tail = record::highest_durable_lsn(&tail.seed, &tail.bytes, offset);
     let mut highest = in_tail.map(|(durable, at)| (durable, tail.id.at(at)));
     for &id in survey.segments.range(tail.id.plus(1)..).map(|(id, _)| id) {
-        let later = load(fs, survey, id)?;
-        let found = record::highest_durable_lsn(&later.seed, &later.bytes, HEADER_LEN);
+        let later = load_segment(fs, survey, id)?;
+        let found = record::highest_durable_lsn(&later.seed, &later.bytes, SEGMENT_HEADER_LEN);
         let found = found.map(|(durable, at)| (durable, id.at(at)));
         highest = highest.into_iter().chain(found).max_by_key(|(durable, _)| *durable);
     }
@@ -236,7 +250,7 @@ fn highest_durable_lsn<F: Fs>(
 
 impl WalkedLog {
     /// Whether there are only SYNCED frames between the last proven sync and the end.
-    pub(crate) fn is_fully_witnessed(&self) -> bool {
+    pub(crate) fn is_proven_durable_to_end(&self) -> bool {
         self.replay.last_content_end <= self.durable
     }
 
@@ -251,14 +265,14 @@ impl WalkedLog {
         let entries = table.into_iter().flat_map(|segment| segment.table.entries());
         entries
             .filter(|&(index, _)| index > base)
-            .map(|(index, offset)| match record::read(&self.tail.seed, &self.tail.bytes, offset) {
-                Found::Valid(frame) if frame.position.index == index => Ok(Entry {
+            .map(|(index, offset)| match record::read_frame_at(&self.tail.seed, &self.tail.bytes, offset) {
+                FrameReadResult::Valid(frame) if frame.position.index == index => Ok(Entry {
                     position: frame.position,
                     payload: bytes::Bytes::copy_from_slice(frame.payload),
                     payload_crc: frame.payload_crc,
                 }),
                 // It was valid a moment ago, in the same memory.
-                Found::Valid(_) | Found::Zero | Found::Bad { .. } => {
+                FrameReadResult::Valid(_) | FrameReadResult::Zero | FrameReadResult::Bad { .. } => {
                     Err(OpenError::damaged(&self.tail.path, offset, "changed in memory while it was read"))
                 }
             })
@@ -266,4 +280,4 @@ impl WalkedLog {
     }
 }
 
-const _: () = assert!(HEADER_LEN + OPEN_LEN < segment::CAPACITY_MIN);
+const _: () = assert!(SEGMENT_HEADER_LEN + OPEN_FRAME_LEN < segment::SEGMENT_CAPACITY_MIN);

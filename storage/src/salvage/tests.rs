@@ -35,7 +35,7 @@ fn log() -> ModelFs {
     settle(&mut wal);
     let membership = crate::types::Membership::default();
     let header = snapshot::Header { position: Position::new(10, 1), cluster: identity.cluster, membership };
-    let snapshot = snapshot::Writer::create(fs.clone(), dir, header).unwrap().publish().unwrap();
+    let snapshot = snapshot::SnapshotFileWriter::create(fs.clone(), dir, header).unwrap().publish().unwrap();
     let mark = Some(SnapshotMark { snapshot, reset: false });
     wal.push(3, Batch { snapshot: mark, ..Batch::default() }).unwrap();
     settle(&mut wal);

@@ -49,36 +49,36 @@ pub const MEMBERS_MAX: usize = 500;
 pub const ROSTER_MAX: usize = 32 * 1024;
 
 /// Bytes of a chunk's checksum, which precedes its content.
-pub(super) const CHUNK_CRC: usize = 4;
+pub(super) const CHUNK_CRC_BYTES: usize = 4;
 /// Bytes of a full chunk in the file.
-pub(super) const CHUNK_STEP: usize = CHUNK_CRC + CHUNK;
-pub(crate) const TRAILER: usize = 64;
-pub(super) const HEADER_MIN: usize = HEADER_FIXED_BYTES + HEADER_TAIL_BYTES;
-const HEADER_MAX: usize = HEADER_MIN + 8 * MEMBERS_MAX;
+pub(super) const CHUNK_WITH_CRC_BYTES: usize = CHUNK_CRC_BYTES + CHUNK;
+pub(crate) const SNAPSHOT_TRAILER_BYTES: usize = 64;
+pub(super) const SNAPSHOT_HEADER_BYTES_MIN: usize = HEADER_FIXED_BYTES + HEADER_TAIL_BYTES;
+const SNAPSHOT_HEADER_BYTES_MAX: usize = SNAPSHOT_HEADER_BYTES_MIN + 8 * MEMBERS_MAX;
 /// From version 2 on.
-const HEADER_MAX_LATER: usize = HEADER_MIN + ROSTER_MAX;
+const LATER_FORMAT_HEADER_BYTES_MAX: usize = SNAPSHOT_HEADER_BYTES_MIN + ROSTER_MAX;
 
-pub(crate) const MAGIC: [u8; 8] = *b"RAFTSNP\x01";
+pub(crate) const SNAPSHOT_MAGIC: [u8; 8] = *b"RAFTSNP\x01";
 pub(crate) const TRAILER_MAGIC: [u8; 8] = *b"SNAPEND\x01";
 /// The header lists voters.
-const VERSION: u32 = 1;
+const FORMAT_VERSION_WITH_VOTERS: u32 = 1;
 /// The header holds a configuration.
-const VERSION_ROSTER: u32 = 2;
+const FORMAT_VERSION_WITH_CONFIGURATION: u32 = 2;
 /// Bytes of a header before the node ids, and after them.
 const HEADER_FIXED_BYTES: usize = 64;
 const HEADER_TAIL_BYTES: usize = 8;
-const CRC: usize = 4;
+const CRC_BYTES: usize = 4;
 
 /// Why a header or a trailer was rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum FormatError {
+pub(super) enum SnapshotFormatError {
     Damaged(&'static str),
     /// Intact, but written by a version that this one does not support.
     Unsupported(&'static str),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Trailer {
+pub(super) struct SnapshotTrailer {
     pub(super) content: u64,
     pub(super) length: u64,
     pub(super) digest: [u8; 32],
@@ -86,32 +86,32 @@ pub(super) struct Trailer {
 
 /// The layout of a file, which its length and its header's length fully determine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Layout {
+pub(super) struct SnapshotChunkLayout {
     pub(super) header: u64,
     pub(super) content: u64,
     pub(super) chunks: u64,
 }
 
-impl Layout {
+impl SnapshotChunkLayout {
     /// The layout of a file of `length` bytes with `header` bytes of header; `None` if no snapshot has that length.
     pub(super) fn of(length: u64, header: u64) -> Option<Self> {
-        let body = length.checked_sub(header)?.checked_sub(TRAILER as u64)?;
-        let chunks = body.div_ceil(CHUNK_STEP as u64);
-        let last = body.checked_sub(chunks.saturating_sub(1) * CHUNK_STEP as u64)?;
-        let whole = chunks == 0 || last > CHUNK_CRC as u64;
-        whole.then(|| Self { header, content: body - chunks * CHUNK_CRC as u64, chunks })
+        let body = length.checked_sub(header)?.checked_sub(SNAPSHOT_TRAILER_BYTES as u64)?;
+        let chunks = body.div_ceil(CHUNK_WITH_CRC_BYTES as u64);
+        let last = body.checked_sub(chunks.saturating_sub(1) * CHUNK_WITH_CRC_BYTES as u64)?;
+        let whole = chunks == 0 || last > CHUNK_CRC_BYTES as u64;
+        whole.then(|| Self { header, content: body - chunks * CHUNK_CRC_BYTES as u64, chunks })
     }
 
     /// The numbers of the chunks that overlap this byte range of the file.
     pub(super) fn chunks_overlapping(&self, bytes: Range<u64>) -> Range<u64> {
         let [start, end] = [bytes.start, bytes.end].map(|at| at.saturating_sub(self.header));
-        start / CHUNK_STEP as u64..end.div_ceil(CHUNK_STEP as u64).min(self.chunks)
+        start / CHUNK_WITH_CRC_BYTES as u64..end.div_ceil(CHUNK_WITH_CRC_BYTES as u64).min(self.chunks)
     }
 
     /// The offset and length of chunk `number`, checksum included.
     pub(super) fn chunk(&self, number: u64) -> (u64, usize) {
         let content = self.content.saturating_sub(number * CHUNK as u64).min(CHUNK as u64);
-        (self.header + number * CHUNK_STEP as u64, CHUNK_CRC + content as usize)
+        (self.header + number * CHUNK_WITH_CRC_BYTES as u64, CHUNK_CRC_BYTES + content as usize)
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) fn chunk_crc(number: u64, content: &[u8]) -> u32 {
 
 /// Verifies `chunk` (checksum, then content) as chunk `number`, and returns its content.
 pub(super) fn verify_chunk(number: u64, chunk: &[u8]) -> Option<&[u8]> {
-    let (crc, content) = chunk.split_first_chunk::<CHUNK_CRC>()?;
+    let (crc, content) = chunk.split_first_chunk::<CHUNK_CRC_BYTES>()?;
     (u32::from_le_bytes(*crc) == chunk_crc(number, content)).then_some(content)
 }
 
@@ -134,12 +134,12 @@ pub(super) fn verify_chunk(number: u64, chunk: &[u8]) -> Option<&[u8]> {
 pub(super) fn encode_header(header: &Header, roster: &[u8]) -> Vec<u8> {
     let voters: Vec<u8> = header.membership.voters.iter().flat_map(|voter| voter.0.to_le_bytes()).collect();
     let (version, count, members) = match roster {
-        [] => (VERSION, header.membership.voters.len(), &voters[..]),
-        roster => (VERSION_ROSTER, roster.len(), roster),
+        [] => (FORMAT_VERSION_WITH_VOTERS, header.membership.voters.len(), &voters[..]),
+        roster => (FORMAT_VERSION_WITH_CONFIGURATION, roster.len(), roster),
     };
-    let length = HEADER_MIN + members.len();
+    let length = SNAPSHOT_HEADER_BYTES_MIN + members.len();
     let mut bytes = Vec::with_capacity(length);
-    bytes.extend_from_slice(&MAGIC);
+    bytes.extend_from_slice(&SNAPSHOT_MAGIC);
     bytes.extend_from_slice(&version.to_le_bytes());
     bytes.extend_from_slice(&(length as u32).to_le_bytes());
     bytes.extend_from_slice(&header.position.index.0.to_le_bytes());
@@ -153,64 +153,74 @@ pub(super) fn encode_header(header: &Header, roster: &[u8]) -> Vec<u8> {
     append_crc(bytes)
 }
 
-/// The length that a header claims, checked against the bounds. `start` is at least its first [`HEADER_MIN`] bytes.
-pub(super) fn header_len(start: &[u8]) -> Result<usize, FormatError> {
+/// The length that a header claims, checked against the bounds. `start` is at least its first [`SNAPSHOT_HEADER_BYTES_MIN`] bytes.
+pub(super) fn header_len(start: &[u8]) -> Result<usize, SnapshotFormatError> {
     // The last byte of a magic is a version.
-    if !start.starts_with(&MAGIC[..7]) {
-        return Err(FormatError::Damaged("the header's magic is not there"));
+    if !start.starts_with(&SNAPSHOT_MAGIC[..7]) {
+        return Err(SnapshotFormatError::Damaged("the header's magic is not there"));
     }
     let length = u32_at(start, 12)? as usize;
-    let most = if u32_at(start, 8)? == VERSION { HEADER_MAX } else { HEADER_MAX_LATER };
-    let possible = (HEADER_MIN..=most).contains(&length);
-    if possible { Ok(length) } else { Err(FormatError::Damaged("the header's length is out of bounds")) }
+    let most = if u32_at(start, 8)? == FORMAT_VERSION_WITH_VOTERS {
+        SNAPSHOT_HEADER_BYTES_MAX
+    } else {
+        LATER_FORMAT_HEADER_BYTES_MAX
+    };
+    let possible = (SNAPSHOT_HEADER_BYTES_MIN..=most).contains(&length);
+    if possible {
+        Ok(length)
+    } else {
+        Err(SnapshotFormatError::Damaged("the header's length is out of bounds"))
+    }
 }
 
 /// Decodes a header of exactly its claimed length, and its configuration. Version 1 has no configuration, version 2 no voters.
-pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), FormatError> {
+pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), SnapshotFormatError> {
     if header_len(bytes)? != bytes.len() || !has_valid_crc(bytes) {
-        return Err(FormatError::Damaged("the header's checksum does not match"));
+        return Err(SnapshotFormatError::Damaged("the header's checksum does not match"));
     }
     let version = u32_at(bytes, 8)?;
-    if !bytes.starts_with(&MAGIC) || ![VERSION, VERSION_ROSTER].contains(&version) {
-        return Err(FormatError::Unsupported("a format version"));
+    if !bytes.starts_with(&SNAPSHOT_MAGIC)
+        || ![FORMAT_VERSION_WITH_VOTERS, FORMAT_VERSION_WITH_CONFIGURATION].contains(&version)
+    {
+        return Err(SnapshotFormatError::Unsupported("a format version"));
     }
     if u64_at(bytes, 48)? != 0 || u32_at(bytes, 60)? != 0 {
-        return Err(FormatError::Unsupported("a group or learners"));
+        return Err(SnapshotFormatError::Unsupported("a group or learners"));
     }
     let members = bytes.get(HEADER_FIXED_BYTES..bytes.len() - HEADER_TAIL_BYTES).unwrap_or_default();
     let count = u32_at(bytes, 56)? as usize;
     let (voters, roster) = match version {
-        VERSION => (decode_voters(members, count)?, Bytes::new()),
+        FORMAT_VERSION_WITH_VOTERS => (decode_voters(members, count)?, Bytes::new()),
         _ if members.is_empty() || members.len() != count => {
-            return Err(FormatError::Damaged("the header's length does not fit its configuration"));
+            return Err(SnapshotFormatError::Damaged("the header's length does not fit its configuration"));
         }
         _ => (BTreeSet::new(), Bytes::copy_from_slice(members)),
     };
     if u32_at(bytes, bytes.len() - HEADER_TAIL_BYTES)? != 0 {
-        return Err(FormatError::Unsupported("a header field"));
+        return Err(SnapshotFormatError::Unsupported("a header field"));
     }
     let header = Header {
         position: Position { index: Index(u64_at(bytes, 16)?), term: Term(u64_at(bytes, 24)?) },
-        cluster: ClusterId(array(bytes, 32)?),
+        cluster: ClusterId(array_at(bytes, 32)?),
         membership: Membership { voters },
     };
     Ok((header, roster))
 }
 
-fn decode_voters(bytes: &[u8], count: usize) -> Result<BTreeSet<NodeId>, FormatError> {
+fn decode_voters(bytes: &[u8], count: usize) -> Result<BTreeSet<NodeId>, SnapshotFormatError> {
     let (ids, rest) = bytes.as_chunks::<8>();
     if ids.len() != count || !rest.is_empty() {
-        return Err(FormatError::Damaged("the header's length does not fit its voters"));
+        return Err(SnapshotFormatError::Damaged("the header's length does not fit its voters"));
     }
     let voters: Vec<u64> = ids.iter().map(|id| u64::from_le_bytes(*id)).collect();
     if voters.first() == Some(&0) || !voters.is_sorted_by(|low, high| low < high) {
-        return Err(FormatError::Damaged("the header's fields are out of order"));
+        return Err(SnapshotFormatError::Damaged("the header's fields are out of order"));
     }
     Ok(voters.into_iter().map(NodeId).collect())
 }
 
-pub(super) fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(TRAILER);
+pub(super) fn encode_trailer(trailer: &SnapshotTrailer) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(SNAPSHOT_TRAILER_BYTES);
     bytes.extend_from_slice(&TRAILER_MAGIC);
     bytes.extend_from_slice(&trailer.content.to_le_bytes());
     bytes.extend_from_slice(&trailer.length.to_le_bytes());
@@ -219,23 +229,29 @@ pub(super) fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
     append_crc(bytes)
 }
 
-pub(super) fn decode_trailer(bytes: &[u8]) -> Result<Trailer, FormatError> {
+pub(super) fn decode_trailer(bytes: &[u8]) -> Result<SnapshotTrailer, SnapshotFormatError> {
     if !bytes.starts_with(&TRAILER_MAGIC[..7]) {
-        return Err(FormatError::Damaged("the trailer is not there: the file was cut short or overwritten"));
+        return Err(SnapshotFormatError::Damaged(
+            "the trailer is not there: the file was cut short or overwritten",
+        ));
     }
-    if bytes.len() != TRAILER || !has_valid_crc(bytes) {
-        return Err(FormatError::Damaged("the trailer's checksum does not match"));
+    if bytes.len() != SNAPSHOT_TRAILER_BYTES || !has_valid_crc(bytes) {
+        return Err(SnapshotFormatError::Damaged("the trailer's checksum does not match"));
     }
     if !bytes.starts_with(&TRAILER_MAGIC) || u32_at(bytes, 56)? != 0 {
-        return Err(FormatError::Unsupported("a trailer format"));
+        return Err(SnapshotFormatError::Unsupported("a trailer format"));
     }
-    Ok(Trailer { content: u64_at(bytes, 8)?, length: u64_at(bytes, 16)?, digest: array(bytes, 24)? })
+    Ok(SnapshotTrailer {
+        content: u64_at(bytes, 8)?,
+        length: u64_at(bytes, 16)?,
+        digest: array_at(bytes, 24)?,
+    })
 }
 
 /// Whether `head` begins with an intact header of a later format, whose file may have any layout.
-pub(crate) fn is_later(head: &[u8]) -> bool {
+pub(crate) fn is_snapshot_of_later_format(head: &[u8]) -> bool {
     let header = header_len(head).ok().and_then(|length| head.get(..length));
-    header.is_some_and(|header| matches!(decode_header(header), Err(FormatError::Unsupported(_))))
+    header.is_some_and(|header| matches!(decode_header(header), Err(SnapshotFormatError::Unsupported(_))))
 }
 
 /// Where a file has its trailer.
@@ -252,7 +268,7 @@ pub(crate) enum TrailerLocation {
 impl TrailerLocation {
     /// `tail` is the last bytes of a file of `length` bytes.
     pub(crate) fn of(tail: &[u8], length: u64) -> Self {
-        let mut places = tail.windows(TRAILER).rev().enumerate();
+        let mut places = tail.windows(SNAPSHOT_TRAILER_BYTES).rev().enumerate();
         match places.find(|(_, bytes)| bytes.starts_with(&TRAILER_MAGIC)) {
             Some((0, bytes)) if decode_trailer(bytes).ok().is_none_or(|it| it.length == length) => {
                 Self::InPlace
@@ -269,7 +285,11 @@ impl TrailerLocation {
             bytes.starts_with(&TRAILER_MAGIC)
                 && decode_trailer(bytes).is_ok_and(|it| it.length == length - after as u64)
         };
-        if tail.windows(TRAILER).rev().enumerate().any(is_trailer) { Self::Moved } else { Self::Absent }
+        if tail.windows(SNAPSHOT_TRAILER_BYTES).rev().enumerate().any(is_trailer) {
+            Self::Moved
+        } else {
+            Self::Absent
+        }
     }
 }
 
@@ -282,21 +302,21 @@ fn append_crc(mut bytes: Vec<u8>) -> Vec<u8> {
 
 fn has_valid_crc(bytes: &[u8]) -> bool {
     bytes
-        .split_last_chunk::<CRC>()
+        .split_last_chunk::<CRC_BYTES>()
         .is_some_and(|(before, crc)| u32::from_le_bytes(*crc) == crc32fast::hash(before))
 }
 
-fn array<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], FormatError> {
+fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], SnapshotFormatError> {
     let field = bytes.get(at..at + N).and_then(|field| field.try_into().ok());
-    field.ok_or(FormatError::Damaged("the header ends within a field"))
+    field.ok_or(SnapshotFormatError::Damaged("the header ends within a field"))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Result<u32, FormatError> {
-    array(bytes, at).map(u32::from_le_bytes)
+fn u32_at(bytes: &[u8], at: usize) -> Result<u32, SnapshotFormatError> {
+    array_at(bytes, at).map(u32::from_le_bytes)
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Result<u64, FormatError> {
-    array(bytes, at).map(u64::from_le_bytes)
+fn u64_at(bytes: &[u8], at: usize) -> Result<u64, SnapshotFormatError> {
+    array_at(bytes, at).map(u64::from_le_bytes)
 }
 
 #[cfg(test)]
@@ -316,7 +336,7 @@ mod tests {
     /// Changes a field and fixes the checksum, so that only the value is wrong.
     fn resealed(mut bytes: Vec<u8>, at: usize, value: &[u8]) -> Vec<u8> {
         bytes[at..at + value.len()].copy_from_slice(value);
-        bytes.truncate(bytes.len() - CRC);
+        bytes.truncate(bytes.len() - CRC_BYTES);
         append_crc(bytes)
     }
 
@@ -326,15 +346,15 @@ mod tests {
         assert_eq!(decode_header(&sound).unwrap().0.membership.voters.len(), 3);
         let of = |at: usize, value: &[u8]| decode_header(&resealed(header(), at, value)).unwrap_err();
         let damaged = |at: usize, value: &[u8], text: &str| match of(at, value) {
-            FormatError::Damaged(what) => assert!(what.contains(text), "{what}"),
-            FormatError::Unsupported(what) => panic!("{what}"),
+            SnapshotFormatError::Damaged(what) => assert!(what.contains(text), "{what}"),
+            SnapshotFormatError::Unsupported(what) => panic!("{what}"),
         };
         let unsupported =
-            |at: usize, value: &[u8]| assert!(matches!(of(at, value), FormatError::Unsupported(_)));
+            |at: usize, value: &[u8]| assert!(matches!(of(at, value), SnapshotFormatError::Unsupported(_)));
         damaged(0, b"OTHERSNP", "magic");
         damaged(12, &(sound.len() as u32 + 8).to_le_bytes(), "checksum");
-        damaged(12, &(HEADER_MAX as u32 + 1).to_le_bytes(), "out of bounds");
-        damaged(12, &(HEADER_MIN as u32 - 1).to_le_bytes(), "out of bounds");
+        damaged(12, &(SNAPSHOT_HEADER_BYTES_MAX as u32 + 1).to_le_bytes(), "out of bounds");
+        damaged(12, &(SNAPSHOT_HEADER_BYTES_MIN as u32 - 1).to_le_bytes(), "out of bounds");
         unsupported(8, &3u32.to_le_bytes());
         unsupported(48, &1u64.to_le_bytes());
         unsupported(60, &1u32.to_le_bytes());
@@ -344,7 +364,7 @@ mod tests {
         damaged(72, &4u64.to_le_bytes(), "out of order");
         unsupported(sound.len() - HEADER_TAIL_BYTES, &1u32.to_le_bytes());
         unsupported(7, &[2]);
-        assert!(matches!(decode_header(&sound[..sound.len() - 1]), Err(FormatError::Damaged(_))));
+        assert!(matches!(decode_header(&sound[..sound.len() - 1]), Err(SnapshotFormatError::Damaged(_))));
     }
 
     #[test]
@@ -355,30 +375,34 @@ mod tests {
         assert_eq!(&roster[..], b"roster");
         let damaged =
             |at: usize, value: &[u8], text: &str| match decode_header(&resealed(sound.clone(), at, value)) {
-                Err(FormatError::Damaged(what)) => assert!(what.contains(text), "{what}"),
+                Err(SnapshotFormatError::Damaged(what)) => assert!(what.contains(text), "{what}"),
                 other => panic!("{other:?}"),
             };
         damaged(8, &1u32.to_le_bytes(), "does not fit its voters");
         damaged(56, &5u32.to_le_bytes(), "does not fit its configuration");
         damaged(56, &0u32.to_le_bytes(), "does not fit its configuration");
-        damaged(12, &(HEADER_MAX_LATER as u32 + 1).to_le_bytes(), "out of bounds");
+        damaged(12, &(LATER_FORMAT_HEADER_BYTES_MAX as u32 + 1).to_le_bytes(), "out of bounds");
         assert!(
-            is_later(&resealed(sound.clone(), sound.len() - HEADER_TAIL_BYTES, &[1])) && !is_later(&sound)
+            is_snapshot_of_later_format(&resealed(sound.clone(), sound.len() - HEADER_TAIL_BYTES, &[1]))
+                && !is_snapshot_of_later_format(&sound)
         );
         let empty = resealed(with_roster(b""), 8, &2u32.to_le_bytes());
         assert!(decode_header(&empty).is_err(), "three voters are no roster of three bytes");
         let longest = with_roster(&[7; ROSTER_MAX]);
-        assert_eq!((longest.len(), decode_header(&longest).unwrap().1.len()), (HEADER_MAX_LATER, ROSTER_MAX));
+        assert_eq!(
+            (longest.len(), decode_header(&longest).unwrap().1.len()),
+            (LATER_FORMAT_HEADER_BYTES_MAX, ROSTER_MAX)
+        );
     }
 
     #[test]
     fn a_snapshot_trailer_with_a_valid_checksum_and_invalid_fields_is_refused() {
-        let trailer = Trailer { content: 5, length: 150, digest: [3; 32] };
+        let trailer = SnapshotTrailer { content: 5, length: 150, digest: [3; 32] };
         let sound = encode_trailer(&trailer);
         assert_eq!(decode_trailer(&sound), Ok(trailer));
         assert!(decode_trailer(&resealed(sound.clone(), 56, &[1])).is_err());
         assert!(decode_trailer(&resealed(sound.clone(), 0, b"X")).is_err());
         assert!(decode_trailer(&append_crc(sound.clone())).is_err(), "longer than a trailer");
-        assert!(decode_trailer(&sound[..TRAILER - 1]).is_err());
+        assert!(decode_trailer(&sound[..SNAPSHOT_TRAILER_BYTES - 1]).is_err());
     }
 }

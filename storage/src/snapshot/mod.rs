@@ -11,8 +11,8 @@
 //! | trailer | 64               | content length, file length, BLAKE3 of all before the trailer, CRC-32   |
 //!
 //! No length is needed before the content is known, and each chunk's offset follows from the file's length alone. `format`
-//! defines the bytes, [`Writer`] and [`Receiver`] create files, [`Reader`] and [`verify`] read them. *Roster*, in this module's
-//! names, is the encoded cluster configuration, which this crate treats as opaque bytes.
+//! defines the bytes, [`SnapshotFileWriter`] and [`SnapshotFileReceiver`] create files, [`SnapshotFileReader`] and [`verify`]
+//! read them. *Roster*, in this module's names, is the encoded cluster configuration, which this crate treats as opaque bytes.
 
 mod format;
 mod read;
@@ -23,17 +23,25 @@ mod write;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::{advice_unless_explained, lacks_descriptors};
+use crate::error::{advice_unless_explained, is_out_of_file_descriptors};
 use crate::media::ReadFailure;
 use crate::types::{ClusterId, Index, Membership, Position, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
-pub(crate) use format::{MAGIC, TRAILER, TRAILER_MAGIC, TrailerLocation, is_later};
+pub(crate) use format::{
+    SNAPSHOT_MAGIC, SNAPSHOT_TRAILER_BYTES, TRAILER_MAGIC, TrailerLocation, is_snapshot_of_later_format,
+};
 #[doc(hidden)]
-pub use read::Arriving;
+pub use read::IncrementalSnapshotVerifier;
+#[doc(hidden)]
+pub use read::SnapshotFileReader as Reader;
 pub(crate) use read::verify_recorded;
-pub use read::{Content, Reader, read_header, verify, verify_file};
-pub use write::{Receiver, SYNC_STEP, Writer};
+pub use read::{Content, SnapshotFileReader, read_header, verify, verify_file};
+#[doc(hidden)]
+pub use write::SnapshotFileReceiver as Receiver;
+#[doc(hidden)]
+pub use write::SnapshotFileWriter as Writer;
+pub use write::{SYNC_STEP, SnapshotFileReceiver, SnapshotFileWriter};
 
 /// A snapshot's metadata, stored before its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,14 +50,15 @@ pub struct Header {
     pub position: Position,
     /// The cluster it belongs to.
     pub cluster: ClusterId,
-    /// The voters at `position`: at most [`MEMBERS_MAX`], and empty if the file has a configuration, see [`Reader::roster`].
+    /// The voters at `position`: at most [`MEMBERS_MAX`], and empty if the file has a configuration, see
+    /// [`SnapshotFileReader::roster`].
     pub membership: Membership,
 }
 
 /// Operations of [`SnapshotError::Io`] whose failure leaves the disk unchanged.
-pub(crate) const OPEN: &str = "open";
-pub(crate) const READ: &str = "read";
-pub(crate) const CREATE_TEMP: &str = "make a temporary file for";
+pub(crate) const OPEN_OPERATION_TEXT: &str = "open";
+pub(crate) const READ_OPERATION_TEXT: &str = "read";
+pub(crate) const CREATE_TEMP_OPERATION_TEXT: &str = "make a temporary file for";
 
 /// Why a snapshot file could not be written or read.
 #[derive(Debug, thiserror::Error)]
@@ -130,7 +139,7 @@ pub enum SnapshotError {
     },
     /// A file system call failed. If [`SnapshotError::is_final`], what reached the disk is unknown: stop and reopen the
     /// directory.
-    #[error("cannot {op} {}{}", path.display(), advice(source))]
+    #[error("cannot {op} {}{}", path.display(), advice_for_io_error(source))]
     Io {
         /// The operation that failed, as a verb phrase.
         op: &'static str,
@@ -155,7 +164,8 @@ impl SnapshotError {
             // A failed open or create leaves nothing behind. A directory that could not be opened for its sync is synced when the
             // same snapshot is published again.
             Self::Io { op, source, .. } => {
-                ![OPEN, READ, CREATE_TEMP].contains(op) && !lacks_descriptors(source)
+                ![OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, CREATE_TEMP_OPERATION_TEXT].contains(op)
+                    && !is_out_of_file_descriptors(source)
             }
             Self::Failed { .. } => true,
             Self::Damaged { .. }
@@ -180,7 +190,7 @@ impl SnapshotError {
     pub(crate) fn read(path: &Path, offset: u64, failure: ReadFailure) -> Self {
         match failure {
             ReadFailure::Media(source) => Self::Unreadable { path: path.into(), offset, source },
-            ReadFailure::Other(source) => Self::Io { op: READ, path: path.into(), source },
+            ReadFailure::Other(source) => Self::Io { op: READ_OPERATION_TEXT, path: path.into(), source },
         }
     }
 
@@ -189,8 +199,9 @@ impl SnapshotError {
     }
 }
 
-fn advice(source: &io::Error) -> &'static str {
-    let is_transient_shortage = lacks_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory;
+fn advice_for_io_error(source: &io::Error) -> &'static str {
+    let is_transient_shortage =
+        is_out_of_file_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory;
     advice_unless_explained(
         source,
         if is_transient_shortage { "; fix the cause and try again" } else { "; check the disk" },

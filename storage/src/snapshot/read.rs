@@ -9,35 +9,35 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::format::{
-    self, CHUNK_CRC, CHUNK_STEP, FormatError, HEADER_MIN, Layout, TRAILER, decode_header, decode_trailer,
-    verify_chunk,
+    self, CHUNK_CRC_BYTES, CHUNK_WITH_CRC_BYTES, SNAPSHOT_HEADER_BYTES_MIN, SNAPSHOT_TRAILER_BYTES,
+    SnapshotChunkLayout, SnapshotFormatError, decode_header, decode_trailer, verify_chunk,
 };
-use super::{Header, OPEN, SnapshotError, file_name, parse_file_name};
-use crate::fs::{File, Fs, Mapped};
+use super::{Header, OPEN_OPERATION_TEXT, SnapshotError, file_name, parse_file_name};
+use crate::fs::{File, Fs, MappedFile};
 use crate::media;
 use crate::types::SnapshotId;
 
 /// A verified, memory-mapped snapshot. The file may be unlinked while the reader exists.
 #[derive(Clone, Debug)]
-pub struct Reader {
+pub struct SnapshotFileReader {
     path: PathBuf,
-    pub(super) map: Arc<dyn Mapped>,
-    checked: VerifiedFile,
+    pub(super) map: Arc<dyn MappedFile>,
+    checked: VerifiedSnapshotFile,
 }
 
 // The file is only read, so a panic leaves no broken state; `dyn Mapped` does not declare that.
-impl std::panic::UnwindSafe for Reader {}
-impl std::panic::RefUnwindSafe for Reader {}
+impl std::panic::UnwindSafe for SnapshotFileReader {}
+impl std::panic::RefUnwindSafe for SnapshotFileReader {}
 
-impl Reader {
+impl SnapshotFileReader {
     /// Checks the whole file of snapshot `id` in `dir`, then maps it.
     ///
     /// # Errors
     /// As [`verify`].
     pub fn open<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Self, SnapshotError> {
         let path = dir.join(file_name(id.position));
-        let file = open(fs, &path)?;
-        let checked = check_against(&file, &path, id)?;
+        let file = open_snapshot_file(fs, &path)?;
+        let checked = verify_against_id(&file, &path, id)?;
         Self::map(path, file, checked)
     }
 
@@ -48,9 +48,9 @@ impl Reader {
     /// As [`verify`].
     pub fn open_verified<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Self, SnapshotError> {
         let path = dir.join(file_name(id.position));
-        let file = open(fs, &path)?;
+        let file = open_snapshot_file(fs, &path)?;
         check_length(&file, &path, id)?;
-        let checked = Verifier::new(&path).read_header_and_trailer(&file)?;
+        let checked = SnapshotVerifier::new(&path).read_header_and_trailer(&file)?;
         check_id(&checked, &path, id)?;
         Self::map(path, file, checked)
     }
@@ -60,10 +60,10 @@ impl Reader {
     /// # Errors
     /// As [`verify`].
     pub fn open_file<F: Fs>(fs: &F, path: &Path) -> Result<Self, SnapshotError> {
-        Self::of_file(open(fs, path)?, path)
+        Self::of_file(open_snapshot_file(fs, path)?, path)
     }
 
-    /// As [`Reader::open_file`], for a file that is open already. Errors call it `path`.
+    /// As [`SnapshotFileReader::open_file`], for a file that is open already. Errors call it `path`.
     ///
     /// # Errors
     /// As [`verify`].
@@ -71,7 +71,7 @@ impl Reader {
         Self::of_file_with_progress(file, path, |_, _| {})
     }
 
-    /// As [`Reader::open_file`]. `progress` gets the bytes that are verified, and those of the file.
+    /// As [`SnapshotFileReader::open_file`]. `progress` gets the bytes that are verified, and those of the file.
     ///
     /// # Errors
     /// As [`verify`].
@@ -80,10 +80,10 @@ impl Reader {
         path: &Path,
         progress: impl FnMut(u64, u64),
     ) -> Result<Self, SnapshotError> {
-        Self::of_file_with_progress(open(fs, path)?, path, progress)
+        Self::of_file_with_progress(open_snapshot_file(fs, path)?, path, progress)
     }
 
-    /// As [`Reader::of_file`], with the progress of [`Reader::open_file_with_progress`].
+    /// As [`SnapshotFileReader::of_file`], with the progress of [`SnapshotFileReader::open_file_with_progress`].
     ///
     /// # Errors
     /// As [`verify`].
@@ -92,11 +92,11 @@ impl Reader {
         path: &Path,
         progress: impl FnMut(u64, u64),
     ) -> Result<Self, SnapshotError> {
-        let checked = Verifier::new(path).finish_with_progress(&file, progress)?;
+        let checked = SnapshotVerifier::new(path).finish_with_progress(&file, progress)?;
         Self::map(path.to_path_buf(), file, checked)
     }
 
-    fn map(path: PathBuf, file: impl File, checked: VerifiedFile) -> Result<Self, SnapshotError> {
+    fn map(path: PathBuf, file: impl File, checked: VerifiedSnapshotFile) -> Result<Self, SnapshotError> {
         let map = file.mapped().map_err(|error| SnapshotError::io("map", &path, error))?;
         if map.len() as u64 != checked.id.length {
             return Err(SnapshotError::damaged(&path, map.len() as u64, "the file changed its length"));
@@ -130,7 +130,8 @@ impl Reader {
         Content { reader: self, next: 0 }
     }
 
-    /// Up to `length` raw bytes of the file from `offset` on, to be sent to a peer's [`super::Receiver`]. Blocks on the disk.
+    /// Up to `length` raw bytes of the file from `offset` on, to be sent to a peer's [`super::SnapshotFileReceiver`]. Blocks on
+    /// the disk.
     ///
     /// # Errors
     /// [`SnapshotError::Unreadable`]: the bytes have become unreadable since the file was verified. [`SnapshotError::Io`]:
@@ -140,7 +141,7 @@ impl Reader {
         self.map.read(at, length).map_err(|error| SnapshotError::read(&self.path, offset, error.into()))
     }
 
-    /// As [`Reader::read`], and verifies every chunk that overlaps the range.
+    /// As [`SnapshotFileReader::read`], and verifies every chunk that overlaps the range.
     ///
     /// # Errors
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`].
@@ -151,7 +152,7 @@ impl Reader {
         Ok(bytes)
     }
 
-    /// The whole file; empty if any of it has become unreadable ([`Reader::read`] returns the error).
+    /// The whole file; empty if any of it has become unreadable ([`SnapshotFileReader::read`] returns the error).
     pub fn raw(&self) -> Bytes {
         self.read(0, self.map.len()).unwrap_or_default()
     }
@@ -160,16 +161,16 @@ impl Reader {
         let (offset, length) = self.checked.layout.chunk(number);
         let chunk = self.read(offset, length)?;
         match verify_chunk(number, &chunk) {
-            Some(_) => Ok(chunk.slice(CHUNK_CRC..)),
-            None => Err(SnapshotError::damaged(&self.path, offset, BAD_CHUNK)),
+            Some(_) => Ok(chunk.slice(CHUNK_CRC_BYTES..)),
+            None => Err(SnapshotError::damaged(&self.path, offset, BAD_CHUNK_TEXT)),
         }
     }
 }
 
-/// The content of a [`Reader`], chunk by chunk. Ends after the first error.
+/// The content of a [`SnapshotFileReader`], chunk by chunk. Ends after the first error.
 #[derive(Debug)]
 pub struct Content<'a> {
-    reader: &'a Reader,
+    reader: &'a SnapshotFileReader,
     next: u64,
 }
 
@@ -200,9 +201,9 @@ pub(crate) fn verify_recorded<F: Fs>(
     fs: &F,
     dir: &Path,
     id: &SnapshotId,
-) -> Result<VerifiedFile, SnapshotError> {
+) -> Result<VerifiedSnapshotFile, SnapshotError> {
     let path = dir.join(file_name(id.position));
-    check_against(&open(fs, &path)?, &path, id)
+    verify_against_id(&open_snapshot_file(fs, &path)?, &path, id)
 }
 
 /// Verifies the snapshot file at `path`, without an expected id, and returns its id and header.
@@ -210,7 +211,7 @@ pub(crate) fn verify_recorded<F: Fs>(
 /// # Errors
 /// As [`verify`].
 pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, Header), SnapshotError> {
-    let checked = check(&open(fs, path)?, path)?;
+    let checked = verify_snapshot_file(&open_snapshot_file(fs, path)?, path)?;
     let name = path.file_name().and_then(|name| name.to_str()).and_then(parse_file_name);
     if name.is_some_and(|named| named != checked.id.position) {
         return Err(SnapshotError::damaged(
@@ -222,37 +223,41 @@ pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, Header), S
     Ok((checked.id, checked.header))
 }
 
-/// The header of a snapshot file and the configuration in it, as [`Reader::roster`] gives it. The header has a checksum of
-/// its own, so it identifies a file whose content is corrupt or cut short.
+/// The header of a snapshot file and the configuration in it, as [`SnapshotFileReader::roster`] gives it. The header has a
+/// checksum of its own, so it identifies a file whose content is corrupt or cut short.
 ///
 /// # Errors
 /// As [`verify`], for the header alone.
 pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(Header, Bytes), SnapshotError> {
-    let file = open(fs, path)?;
-    let (header, roster, _) = Verifier::new(path).header(&file, file_len(&file, path)?)?;
+    let file = open_snapshot_file(fs, path)?;
+    let (header, roster, _) = SnapshotVerifier::new(path).header(&file, file_len(&file, path)?)?;
     Ok((header, roster))
 }
 
-const BAD_CHUNK: &str = "a chunk's checksum does not match";
+const BAD_CHUNK_TEXT: &str = "a chunk's checksum does not match";
 
 #[derive(Clone, Debug)]
-pub(crate) struct VerifiedFile {
+pub(crate) struct VerifiedSnapshotFile {
     pub(super) id: SnapshotId,
     pub(super) header: Header,
     pub(crate) roster: Bytes,
-    layout: Layout,
+    layout: SnapshotChunkLayout,
 }
 
-fn open<F: Fs>(fs: &F, path: &Path) -> Result<F::File, SnapshotError> {
+fn open_snapshot_file<F: Fs>(fs: &F, path: &Path) -> Result<F::File, SnapshotError> {
     fs.open(path, false).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => SnapshotError::Missing { path: path.to_path_buf() },
-        _ => SnapshotError::io(OPEN, path, error),
+        _ => SnapshotError::io(OPEN_OPERATION_TEXT, path, error),
     })
 }
 
-fn check_against(file: &impl File, path: &Path, id: &SnapshotId) -> Result<VerifiedFile, SnapshotError> {
+fn verify_against_id(
+    file: &impl File,
+    path: &Path,
+    id: &SnapshotId,
+) -> Result<VerifiedSnapshotFile, SnapshotError> {
     check_length(file, path, id)?;
-    let checked = check(file, path)?;
+    let checked = verify_snapshot_file(file, path)?;
     check_id(&checked, path, id)?;
     Ok(checked)
 }
@@ -266,7 +271,7 @@ fn check_length(file: &impl File, path: &Path, id: &SnapshotId) -> Result<(), Sn
     Err(SnapshotError::damaged(path, length.min(id.length), what))
 }
 
-fn check_id(checked: &VerifiedFile, path: &Path, id: &SnapshotId) -> Result<(), SnapshotError> {
+fn check_id(checked: &VerifiedSnapshotFile, path: &Path, id: &SnapshotId) -> Result<(), SnapshotError> {
     if checked.id != *id {
         return Err(SnapshotError::damaged(path, 0, "it is not the snapshot that was recorded"));
     }
@@ -274,28 +279,28 @@ fn check_id(checked: &VerifiedFile, path: &Path, id: &SnapshotId) -> Result<(), 
 }
 
 /// Verifies a whole file with a buffer of one chunk: first the trailer and the header, which determine the layout.
-fn check(file: &impl File, path: &Path) -> Result<VerifiedFile, SnapshotError> {
-    Verifier::new(path).finish(file)
+fn verify_snapshot_file(file: &impl File, path: &Path) -> Result<VerifiedSnapshotFile, SnapshotError> {
+    SnapshotVerifier::new(path).finish(file)
 }
 
 /// An incremental verification from the first byte to the last, which can follow a file while it grows.
-pub(super) struct Verifier {
+pub(super) struct SnapshotVerifier {
     path: PathBuf,
     buffer: Vec<u8>,
     digest: Box<blake3::Hasher>,
     /// The layout of a growing file, once its header has arrived.
-    layout: Option<Layout>,
+    layout: Option<SnapshotChunkLayout>,
     /// The first chunk that is not verified yet.
     next: u64,
-    /// The encoded configuration, once [`Verifier::verify_next_chunk`] has read the header.
+    /// The encoded configuration, once [`SnapshotVerifier::verify_next_chunk`] has read the header.
     pub(super) roster: Bytes,
 }
 
-impl Verifier {
+impl SnapshotVerifier {
     pub(super) fn new(path: &Path) -> Self {
         Self {
             path: path.into(),
-            buffer: vec![0; CHUNK_STEP],
+            buffer: vec![0; CHUNK_WITH_CRC_BYTES],
             digest: Box::default(),
             layout: None,
             next: 0,
@@ -310,9 +315,10 @@ impl Verifier {
         missing: Range<u64>,
     ) -> Result<Option<&[u8]>, SnapshotError> {
         // No header is longer than a chunk.
-        if self.layout.is_none() && missing.start >= missing.end.min(CHUNK_STEP as u64) {
-            let (_, roster, header_len) = self.header(file, missing.end.saturating_sub(TRAILER as u64))?;
-            (self.layout, self.roster) = (Layout::of(missing.end, header_len), roster);
+        if self.layout.is_none() && missing.start >= missing.end.min(CHUNK_WITH_CRC_BYTES as u64) {
+            let (_, roster, header_len) =
+                self.header(file, missing.end.saturating_sub(SNAPSHOT_TRAILER_BYTES as u64))?;
+            (self.layout, self.roster) = (SnapshotChunkLayout::of(missing.end, header_len), roster);
         }
         let Some(layout) = self.layout.filter(|layout| self.next < layout.chunks) else { return Ok(None) };
         let (offset, length) = layout.chunk(self.next);
@@ -320,7 +326,7 @@ impl Verifier {
     }
 
     /// Verifies the rest of a complete file.
-    pub(super) fn finish(&mut self, file: &impl File) -> Result<VerifiedFile, SnapshotError> {
+    pub(super) fn finish(&mut self, file: &impl File) -> Result<VerifiedSnapshotFile, SnapshotError> {
         self.finish_with_progress(file, |_, _| {})
     }
 
@@ -328,49 +334,52 @@ impl Verifier {
         &mut self,
         file: &impl File,
         mut progress: impl FnMut(u64, u64),
-    ) -> Result<VerifiedFile, SnapshotError> {
+    ) -> Result<VerifiedSnapshotFile, SnapshotError> {
         let checked = self.read_header_and_trailer(file)?;
         while self.next < checked.layout.chunks {
             self.chunk(file, &checked.layout)?;
-            progress(self.digest.count() + TRAILER as u64, checked.id.length);
+            progress(self.digest.count() + SNAPSHOT_TRAILER_BYTES as u64, checked.id.length);
         }
         if *self.digest.finalize().as_bytes() != checked.id.digest {
-            let end = checked.id.length - TRAILER as u64;
+            let end = checked.id.length - SNAPSHOT_TRAILER_BYTES as u64;
             return Err(SnapshotError::damaged(&self.path, end, "the digest does not match"));
         }
         Ok(checked)
     }
 
     /// Reads the header and the trailer, and checks them against the file's length.
-    fn read_header_and_trailer(&mut self, file: &impl File) -> Result<VerifiedFile, SnapshotError> {
+    fn read_header_and_trailer(&mut self, file: &impl File) -> Result<VerifiedSnapshotFile, SnapshotError> {
         let length = file_len(file, &self.path)?;
-        let Some(end) = length.checked_sub(TRAILER as u64).filter(|end| *end >= HEADER_MIN as u64) else {
+        let Some(end) = length
+            .checked_sub(SNAPSHOT_TRAILER_BYTES as u64)
+            .filter(|end| *end >= SNAPSHOT_HEADER_BYTES_MIN as u64)
+        else {
             return Err(SnapshotError::damaged(
                 &self.path,
                 length,
                 "the file is cut short, too short for a header and a trailer",
             ));
         };
-        let trailer =
-            decode_trailer(self.read(file, end, TRAILER)?).map_err(|fault| self.format_error(end, fault));
+        let trailer = decode_trailer(self.read(file, end, SNAPSHOT_TRAILER_BYTES)?)
+            .map_err(|fault| self.format_error(end, fault));
         let (trailer, (header, roster, header_len)) = match (trailer, self.header(file, end)) {
             // A later format may end in any way.
             (_, Err(later @ SnapshotError::Unsupported { .. })) => return Err(later),
             (trailer, header) => (trailer?, header?),
         };
-        let layout = Layout::of(length, header_len)
+        let layout = SnapshotChunkLayout::of(length, header_len)
             .filter(|layout| trailer.length == length && trailer.content == layout.content)
             .ok_or_else(|| {
                 SnapshotError::damaged(&self.path, end, "the trailer's lengths are not the file's")
             })?;
         let id = SnapshotId { position: header.position, length, digest: trailer.digest };
-        Ok(VerifiedFile { id, header, roster, layout })
+        Ok(VerifiedSnapshotFile { id, header, roster, layout })
     }
 
     /// `length` bytes at `offset`; at most a chunk with its checksum.
     fn read(&mut self, file: &impl File, offset: u64, length: usize) -> Result<&[u8], SnapshotError> {
         let buffer = self.buffer.get_mut(..length).unwrap_or_default();
-        match media::read(file, buffer, offset) {
+        match media::read_detecting_media_errors(file, buffer, offset) {
             Ok(()) => Ok(buffer),
             Err(failure) => Err(SnapshotError::read(&self.path, offset, failure)),
         }
@@ -378,10 +387,12 @@ impl Verifier {
 
     /// The header, its roster, and its length; `end` is where the trailer begins.
     fn header(&mut self, file: &impl File, end: u64) -> Result<(Header, Bytes, u64), SnapshotError> {
-        let claimed = format::header_len(self.read(file, 0, HEADER_MIN)?);
+        let claimed = format::header_len(self.read(file, 0, SNAPSHOT_HEADER_BYTES_MIN)?);
         let length = claimed.map_err(|fault| self.format_error(0, fault))?;
         if length as u64 > end {
-            return Err(self.format_error(0, FormatError::Damaged("the header does not fit the file")));
+            return Err(
+                self.format_error(0, SnapshotFormatError::Damaged("the header does not fit the file"))
+            );
         }
         let decoded = decode_header(self.read(file, 0, length)?);
         let (header, roster) = decoded.map_err(|fault| self.format_error(0, fault))?;
@@ -391,21 +402,21 @@ impl Verifier {
         Ok((header, roster, length as u64))
     }
 
-    fn chunk(&mut self, file: &impl File, layout: &Layout) -> Result<&[u8], SnapshotError> {
+    fn chunk(&mut self, file: &impl File, layout: &SnapshotChunkLayout) -> Result<&[u8], SnapshotError> {
         let (offset, length) = layout.chunk(self.next);
         self.read(file, offset, length)?;
         let chunk = self.buffer.get(..length).unwrap_or_default();
         let content = verify_chunk(self.next, chunk)
-            .ok_or_else(|| SnapshotError::damaged(&self.path, offset, BAD_CHUNK))?;
+            .ok_or_else(|| SnapshotError::damaged(&self.path, offset, BAD_CHUNK_TEXT))?;
         self.digest.update(chunk);
         self.next += 1;
         Ok(content)
     }
 
-    fn format_error(&self, offset: u64, fault: FormatError) -> SnapshotError {
+    fn format_error(&self, offset: u64, fault: SnapshotFormatError) -> SnapshotError {
         match fault {
-            FormatError::Damaged(what) => SnapshotError::damaged(&self.path, offset, what),
-            FormatError::Unsupported(what) => {
+            SnapshotFormatError::Damaged(what) => SnapshotError::damaged(&self.path, offset, what),
+            SnapshotFormatError::Unsupported(what) => {
                 SnapshotError::Unsupported { path: self.path.to_path_buf(), what }
             }
         }
@@ -413,12 +424,12 @@ impl Verifier {
 }
 
 /// Verifies the chunks of a snapshot file whose length is not known yet, so that a stream of other bytes is stopped early.
-pub struct Arriving(Verifier);
+pub struct IncrementalSnapshotVerifier(SnapshotVerifier);
 
-impl Arriving {
+impl IncrementalSnapshotVerifier {
     /// Errors call the file `path`.
     pub fn new(path: &Path) -> Self {
-        Self(Verifier::new(path))
+        Self(SnapshotVerifier::new(path))
     }
 
     /// Verifies the header and the chunks that end by `end`, which is before the file's last chunk.
@@ -428,9 +439,9 @@ impl Arriving {
     pub fn verify_up_to(&mut self, file: &impl File, end: u64) -> Result<(), SnapshotError> {
         let check = &mut self.0;
         // No header is longer than a chunk.
-        if check.layout.is_none() && end >= CHUNK_STEP as u64 {
+        if check.layout.is_none() && end >= CHUNK_WITH_CRC_BYTES as u64 {
             let (.., header) = check.header(file, end)?;
-            check.layout = Some(Layout { header, content: u64::MAX, chunks: u64::MAX });
+            check.layout = Some(SnapshotChunkLayout { header, content: u64::MAX, chunks: u64::MAX });
         }
         while let Some(layout) = check.layout.filter(|layout| layout.chunk(check.next + 1).0 <= end) {
             check.chunk(file, &layout)?;

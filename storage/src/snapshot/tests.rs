@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::format::{CHUNK_STEP, TRAILER, Trailer, encode_header, encode_trailer};
+use super::format::{
+    CHUNK_WITH_CRC_BYTES, SNAPSHOT_TRAILER_BYTES, SnapshotTrailer, encode_header, encode_trailer,
+};
 use super::*;
 use crate::fs::{File, Fs};
-use crate::model::{Cut, Effect, Fault, ModelFs, Op};
+use crate::model::{Fault, FaultEffect, FsOperation, ModelFs, PowerCutEffect};
 use crate::types::{NodeId, SnapshotId};
 
 const DIR: &str = "/data";
@@ -40,13 +42,13 @@ fn pattern(length: usize) -> Vec<u8> {
 }
 
 fn write(fs: &ModelFs, content: &[u8]) -> Result<SnapshotId, SnapshotError> {
-    let mut writer = Writer::create(fs.clone(), Path::new(DIR), header())?;
+    let mut writer = SnapshotFileWriter::create(fs.clone(), Path::new(DIR), header())?;
     writer.write(content)?;
     writer.publish()
 }
 
 fn read(fs: &ModelFs, id: &SnapshotId) -> Result<Vec<u8>, SnapshotError> {
-    let reader = Reader::open(fs, Path::new(DIR), id)?;
+    let reader = SnapshotFileReader::open(fs, Path::new(DIR), id)?;
     assert_eq!(reader.header(), &header());
     let content = reader.content().collect::<Result<Vec<_>, _>>()?.concat();
     assert_eq!(content.len() as u64, reader.content_len());
@@ -107,16 +109,16 @@ fn the_golden_snapshot_file_is_readable() {
 fn a_snapshot_with_a_configuration_matches_the_golden_bytes() {
     let fs = disk();
     let mut writer =
-        Writer::with_roster(fs.clone(), Path::new(DIR), header(), b"\x03\x01the roster").unwrap();
+        SnapshotFileWriter::with_roster(fs.clone(), Path::new(DIR), header(), b"\x03\x01the roster").unwrap();
     writer.write(b"hello").unwrap();
     let id = writer.publish().unwrap();
     let hex: String = fs.peek(&path()).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, GOLDEN_ROSTER);
-    let reader = Reader::open(&fs, Path::new(DIR), &id).unwrap();
+    let reader = SnapshotFileReader::open(&fs, Path::new(DIR), &id).unwrap();
     assert_eq!(&reader.roster()[..], b"\x03\x01the roster");
     assert_eq!(reader.header(), &Header { membership: Membership::default(), ..header() });
     let longer = [0; ROSTER_MAX + 1];
-    let refused = Writer::with_roster(fs, Path::new(DIR), header(), &longer).err().unwrap();
+    let refused = SnapshotFileWriter::with_roster(fs, Path::new(DIR), header(), &longer).err().unwrap();
     assert!(matches!(refused, SnapshotError::Unsupported { .. }), "{refused}");
 }
 
@@ -127,7 +129,7 @@ fn snapshots_with_lengths_around_chunk_boundaries_round_trip() {
         let content = pattern(length);
         let id = write(&fs, &content).unwrap();
         let chunks = length.div_ceil(CHUNK);
-        assert_eq!(id.length as usize, header_len() + 4 * chunks + length + TRAILER);
+        assert_eq!(id.length as usize, header_len() + 4 * chunks + length + SNAPSHOT_TRAILER_BYTES);
         assert_eq!(read(&fs, &id).unwrap(), content, "{length}");
         assert_eq!(verify_file(&fs, &path()).unwrap(), (id, header()));
         assert_eq!(fs.files(), [path()]);
@@ -139,7 +141,7 @@ fn a_snapshot_file_does_not_depend_on_how_its_writes_are_split() {
     let content = pattern(2 * CHUNK + 99);
     let whole = write(&disk(), &content).unwrap();
     for piece in [1000, CHUNK - 1, CHUNK + 1] {
-        let mut writer = Writer::create(disk(), Path::new(DIR), header()).unwrap();
+        let mut writer = SnapshotFileWriter::create(disk(), Path::new(DIR), header()).unwrap();
         content.chunks(piece).for_each(|piece| writer.write(piece).unwrap());
         assert_eq!(writer.publish().unwrap(), whole, "{piece}");
     }
@@ -149,7 +151,7 @@ fn a_snapshot_file_does_not_depend_on_how_its_writes_are_split() {
 fn every_flipped_bit_in_a_snapshot_is_reported_at_its_section() {
     let fs = disk();
     let id = write(&fs, &pattern(200)).unwrap();
-    let (chunk, trailer) = (header_len(), id.length as usize - TRAILER);
+    let (chunk, trailer) = (header_len(), id.length as usize - SNAPSHOT_TRAILER_BYTES);
     for byte in 0..id.length as usize {
         let place = match byte {
             byte if byte < chunk => 0,
@@ -161,8 +163,8 @@ fn every_flipped_bit_in_a_snapshot_is_reported_at_its_section() {
             assert!(fs.flip(&path(), byte, bit));
             assert_eq!(damaged_at(&fs, &id), place as u64, "bit {bit} of byte {byte}");
             assert!(verify_file(&fs, &path()).is_err());
-            assert!(Reader::open(&fs, Path::new(DIR), &id).is_err());
-            let reader = Reader::open_verified(&fs, Path::new(DIR), &id);
+            assert!(SnapshotFileReader::open(&fs, Path::new(DIR), &id).is_err());
+            let reader = SnapshotFileReader::open_verified(&fs, Path::new(DIR), &id);
             let read = reader.and_then(|reader| reader.content().try_for_each(|chunk| chunk.map(|_| ())));
             assert!(read.is_err(), "bit {bit} of byte {byte} was read in a file that had been verified");
         }
@@ -175,7 +177,7 @@ fn a_flipped_bit_in_a_later_chunk_names_that_chunk() {
     let id = write(&fs, &pattern(3 * CHUNK)).unwrap();
     for number in 0..3 {
         let fs = fs.kill();
-        let start = header_len() + number * CHUNK_STEP;
+        let start = header_len() + number * CHUNK_WITH_CRC_BYTES;
         assert!(fs.flip(&path(), start + 4 + 777, 3));
         assert_eq!(damaged_at(&fs, &id), start as u64);
     }
@@ -186,8 +188,8 @@ fn swapped_snapshot_chunks_are_detected() {
     let fs = disk();
     let id = write(&fs, &pattern(3 * CHUNK)).unwrap();
     fs.damage(&path(), |bytes| {
-        let (first, second) = bytes[header_len()..].split_at_mut(CHUNK_STEP);
-        first.swap_with_slice(&mut second[..CHUNK_STEP]);
+        let (first, second) = bytes[header_len()..].split_at_mut(CHUNK_WITH_CRC_BYTES);
+        first.swap_with_slice(&mut second[..CHUNK_WITH_CRC_BYTES]);
         true
     });
     assert_eq!(damaged_at(&fs, &id), header_len() as u64);
@@ -261,28 +263,28 @@ fn a_changed_snapshot_with_valid_chunk_checksums_fails_its_digest() {
     fs.damage(&path(), |bytes| {
         let start = header_len();
         bytes[start + 4] ^= 0x20;
-        let end = bytes.len() - TRAILER;
+        let end = bytes.len() - SNAPSHOT_TRAILER_BYTES;
         let crc = super::format::chunk_crc(0, &bytes[start + 4..end]);
         bytes[start..start + 4].copy_from_slice(&crc.to_le_bytes());
         true
     });
-    assert_eq!(damaged_at(&fs, &id), id.length - TRAILER as u64);
+    assert_eq!(damaged_at(&fs, &id), id.length - SNAPSHOT_TRAILER_BYTES as u64);
 }
 
 /// Both lengths in the trailer must match the file, even if the trailer's checksum is valid.
 #[test]
 fn a_snapshot_trailer_with_wrong_lengths_is_detected() {
-    let trailer = |id: &SnapshotId| Trailer { content: 7, length: id.length, digest: id.digest };
-    let forged: [fn(Trailer) -> Trailer; 3] = [
-        |trailer| Trailer { length: trailer.length + 1, ..trailer },
-        |trailer| Trailer { content: trailer.content - 1, ..trailer },
+    let trailer = |id: &SnapshotId| SnapshotTrailer { content: 7, length: id.length, digest: id.digest };
+    let forged: [fn(SnapshotTrailer) -> SnapshotTrailer; 3] = [
+        |trailer| SnapshotTrailer { length: trailer.length + 1, ..trailer },
+        |trailer| SnapshotTrailer { content: trailer.content - 1, ..trailer },
         |trailer| trailer,
     ];
     for (forge, sound) in forged.into_iter().zip([false, false, true]) {
         let fs = disk();
         let id = write(&fs, b"content").unwrap();
         fs.damage(&path(), |bytes| {
-            let start = bytes.len() - TRAILER;
+            let start = bytes.len() - SNAPSHOT_TRAILER_BYTES;
             bytes[start..].copy_from_slice(&encode_trailer(&forge(trailer(&id))));
             true
         });
@@ -296,9 +298,14 @@ fn a_snapshot_trailer_with_wrong_lengths_is_detected() {
 /// For instance without a free file descriptor. After a later failure the state of the disk is unknown.
 #[test]
 fn a_snapshot_error_before_any_write_is_retryable_and_later_errors_are_fatal() {
-    for (op, is_final) in [(Op::Temp, false), (Op::Open, false), (Op::SyncData, true), (Op::Persist, true)] {
+    for (op, is_final) in [
+        (FsOperation::Temp, false),
+        (FsOperation::Open, false),
+        (FsOperation::SyncData, true),
+        (FsOperation::Persist, true),
+    ] {
         let fs = disk();
-        fs.fail(Fault { on: Some(op), after: 0, effect: Effect::Eio, lasting: false });
+        fs.fail(Fault { on: Some(op), after: 0, effect: FaultEffect::Eio, lasting: false });
         let error = write(&fs, b"content").unwrap_err();
         assert_eq!(error.is_final(), is_final, "{op:?}: {error}");
         write(&fs, b"content").unwrap();
@@ -317,18 +324,21 @@ fn a_bad_sector_in_a_snapshot_is_reported_with_its_offset() {
     let id = write(&fs, &pattern(2 * CHUNK)).unwrap();
     fs.make_unreadable(&path(), 200);
     let found = verify(&fs, Path::new(DIR), &id);
-    let second = (header_len() + CHUNK_STEP) as u64;
+    let second = (header_len() + CHUNK_WITH_CRC_BYTES) as u64;
     assert!(matches!(found, Err(SnapshotError::Unreadable { offset, .. }) if offset == second), "{found:?}");
-    assert!(Reader::open_verified(&fs, Path::new(DIR), &id).is_ok(), "the content was read to open it");
+    assert!(
+        SnapshotFileReader::open_verified(&fs, Path::new(DIR), &id).is_ok(),
+        "the content was read to open it"
+    );
 }
 
 #[test]
 fn snapshot_content_damaged_after_verification_is_not_returned() {
     let fs = disk();
     let id = write(&fs, &pattern(2 * CHUNK)).unwrap();
-    let mut reader = Reader::open(&fs, Path::new(DIR), &id).unwrap();
+    let mut reader = SnapshotFileReader::open(&fs, Path::new(DIR), &id).unwrap();
     let mut raw = reader.raw().to_vec();
-    raw[header_len() + CHUNK_STEP + 50] ^= 1;
+    raw[header_len() + CHUNK_WITH_CRC_BYTES + 50] ^= 1;
     reader.map = Arc::new(Bytes::from(raw));
     let chunks: Vec<_> = reader.content().collect();
     assert!(matches!(&chunks[..], [Ok(_), Err(SnapshotError::Damaged { .. })]), "{chunks:?}");
@@ -338,25 +348,25 @@ fn snapshot_content_damaged_after_verification_is_not_returned() {
 fn a_snapshot_header_with_too_many_voters_is_refused() {
     let voters = (1..=MEMBERS_MAX as u64).map(NodeId).collect();
     let most = Header { membership: Membership { voters }, ..header() };
-    let id = Writer::create(disk(), Path::new(DIR), most.clone()).unwrap().publish().unwrap();
+    let id = SnapshotFileWriter::create(disk(), Path::new(DIR), most.clone()).unwrap().publish().unwrap();
     assert!(id.length > 4000);
     let mut more = most;
     more.membership.voters.insert(NodeId(MEMBERS_MAX as u64 + 1));
-    let refused = Writer::create(disk(), Path::new(DIR), more);
+    let refused = SnapshotFileWriter::create(disk(), Path::new(DIR), more);
     assert!(matches!(refused.err(), Some(SnapshotError::TooManyMembers { members: 501 })));
 }
 
 #[test]
 fn a_large_snapshot_is_synced_in_steps_while_it_is_written() {
     let fs = disk();
-    let mut writer = Writer::create(fs.clone(), Path::new(DIR), header()).unwrap();
+    let mut writer = SnapshotFileWriter::create(fs.clone(), Path::new(DIR), header()).unwrap();
     let piece = pattern(1 << 20);
     for _ in 0..17 {
         writer.write(&piece).unwrap();
     }
-    assert_eq!(fs.count(Op::SyncData), 8);
+    assert_eq!(fs.count(FsOperation::SyncData), 8);
     writer.publish().unwrap();
-    assert_eq!(fs.count(Op::SyncData), 9);
+    assert_eq!(fs.count(FsOperation::SyncData), 9);
 }
 
 #[test]
@@ -364,8 +374,16 @@ fn publishing_a_snapshot_syncs_the_file_renames_it_and_syncs_the_directory() {
     let fs = disk();
     fs.keep_trace();
     write(&fs, b"content").unwrap();
-    let order: Vec<Op> = fs.trace().iter().map(|step| step.op).filter(|op| op.changes()).collect();
-    let expected = [Op::Temp, Op::WriteAt, Op::WriteAt, Op::WriteAt, Op::SyncData, Op::Persist, Op::SyncDir];
+    let order: Vec<FsOperation> = fs.trace().iter().map(|step| step.op).filter(|op| op.changes()).collect();
+    let expected = [
+        FsOperation::Temp,
+        FsOperation::WriteAt,
+        FsOperation::WriteAt,
+        FsOperation::WriteAt,
+        FsOperation::SyncData,
+        FsOperation::Persist,
+        FsOperation::SyncDir,
+    ];
     assert_eq!(order, expected);
 }
 
@@ -385,12 +403,18 @@ fn a_snapshot_under_its_final_name_is_complete_after_any_crash() {
             }
         }
     }
-    assert!(verify(&fs.cut(Cut::LoseAll), Path::new(DIR), &id).is_ok());
+    assert!(verify(&fs.cut(PowerCutEffect::LoseAll), Path::new(DIR), &id).is_ok());
 }
 
 #[test]
 fn an_io_failure_at_any_call_publishes_no_damaged_snapshot() {
-    let effects = [Effect::Eio, Effect::Enospc, Effect::Short, Effect::SyncDropped, Effect::SyncKept];
+    let effects = [
+        FaultEffect::Eio,
+        FaultEffect::Enospc,
+        FaultEffect::Short,
+        FaultEffect::SyncDropped,
+        FaultEffect::SyncKept,
+    ];
     let calls = {
         let fs = disk();
         write(&fs, &pattern(CHUNK + 5)).unwrap();
@@ -401,7 +425,12 @@ fn an_io_failure_at_any_call_publishes_no_damaged_snapshot() {
             let fs = disk();
             fs.fail_nth(nth, effect);
             let written = write(&fs, &pattern(CHUNK + 5));
-            for after in [fs.kill(), fs.cut(Cut::LoseAll), fs.cut(Cut::KeepAll), fs.cut(Cut::Some(nth))] {
+            for after in [
+                fs.kill(),
+                fs.cut(PowerCutEffect::LoseAll),
+                fs.cut(PowerCutEffect::KeepAll),
+                fs.cut(PowerCutEffect::Some(nth)),
+            ] {
                 match (&written, verify_file(&after, &path())) {
                     (_, Ok(_)) | (Err(_), Err(SnapshotError::Missing { .. })) => {}
                     (written, found) => panic!("{effect:?} at call {nth}: {written:?}, {found:?}"),
@@ -417,8 +446,8 @@ fn an_io_failure_at_any_call_publishes_no_damaged_snapshot() {
 #[test]
 fn a_snapshot_writer_refuses_all_calls_after_a_failure() {
     let fs = disk();
-    let mut writer = Writer::create(fs.clone(), Path::new(DIR), header()).unwrap();
-    fs.fail_nth(0, Effect::Enospc);
+    let mut writer = SnapshotFileWriter::create(fs.clone(), Path::new(DIR), header()).unwrap();
+    fs.fail_nth(0, FaultEffect::Enospc);
     assert!(matches!(writer.write(&pattern(CHUNK)), Err(SnapshotError::NoSpace { .. })));
     assert!(matches!(writer.write(b"more"), Err(SnapshotError::Failed { .. })));
     assert!(matches!(writer.publish(), Err(SnapshotError::Failed { .. })));
@@ -458,12 +487,12 @@ fn a_damaged_snapshot_file_is_overwritten_by_a_new_write() {
 fn announced(content: &[u8]) -> (SnapshotId, Vec<u8>) {
     let fs = disk();
     let id = write(&fs, content).unwrap();
-    let raw = Reader::open(&fs, Path::new(DIR), &id).unwrap().raw();
+    let raw = SnapshotFileReader::open(&fs, Path::new(DIR), &id).unwrap().raw();
     (id, raw.to_vec())
 }
 
-fn receiver(fs: &ModelFs, id: SnapshotId) -> Receiver<ModelFs> {
-    Receiver::create(fs.clone(), Path::new(DIR), id, 1 << 20).unwrap()
+fn receiver(fs: &ModelFs, id: SnapshotId) -> SnapshotFileReceiver<ModelFs> {
+    SnapshotFileReceiver::create(fs.clone(), Path::new(DIR), id, 1 << 20).unwrap()
 }
 
 #[test]
@@ -480,9 +509,9 @@ fn a_received_snapshot_equals_the_sent_file() {
     assert_eq!(receiver.publish().unwrap(), header());
     assert_eq!(fs.peek(&path()).unwrap(), raw);
     assert_eq!(read(&fs, &id).unwrap(), pattern(CHUNK + 1000));
-    let trace = { fs.count(Op::SyncData) >= 1 && fs.count(Op::SyncDir) == 1 };
+    let trace = { fs.count(FsOperation::SyncData) >= 1 && fs.count(FsOperation::SyncDir) == 1 };
     assert!(trace);
-    assert!(verify(&fs.cut(Cut::LoseAll), Path::new(DIR), &id).is_ok());
+    assert!(verify(&fs.cut(PowerCutEffect::LoseAll), Path::new(DIR), &id).is_ok());
 }
 
 #[test]
@@ -526,7 +555,7 @@ fn an_announced_snapshot_length_is_checked_before_any_byte_is_received() {
     let (id, _) = announced(b"content");
     let create = |length, limit| {
         let id = SnapshotId { length, ..id };
-        Receiver::create(disk(), Path::new(DIR), id, limit).err()
+        SnapshotFileReceiver::create(disk(), Path::new(DIR), id, limit).err()
     };
     assert!(matches!(create(1001, 1000), Some(SnapshotError::TooLarge { length: 1001, limit: 1000 })));
     assert!(matches!(create(135, 1000), Some(SnapshotError::Mismatch { .. })));
@@ -548,7 +577,7 @@ fn a_received_snapshot_does_not_replace_a_different_intact_snapshot() {
 fn a_mapped_snapshot_stays_readable_after_its_file_is_unlinked() {
     let fs = disk();
     let id = write(&fs, b"content").unwrap();
-    let reader = Reader::open(&fs, Path::new(DIR), &id).unwrap();
+    let reader = SnapshotFileReader::open(&fs, Path::new(DIR), &id).unwrap();
     fs.remove(&path()).unwrap();
     let content: Vec<_> = reader.content().map(|chunk| chunk.unwrap()).collect();
     assert_eq!(content, [bytes::Bytes::from_static(b"content")]);
@@ -579,11 +608,14 @@ fn a_snapshot_is_readable_while_it_arrives_but_published_only_with_the_right_dig
     // Intact chunks of another snapshot, before the announced trailer.
     let other = disk();
     write(&other, &vec![0; content.len()]).unwrap();
-    let mixed =
-        [&other.peek(&path()).unwrap()[..file.len() - TRAILER], &file[file.len() - TRAILER..]].concat();
-    for piece in [7, CHUNK_STEP - 1, CHUNK_STEP + header_len(), file.len()] {
+    let mixed = [
+        &other.peek(&path()).unwrap()[..file.len() - SNAPSHOT_TRAILER_BYTES],
+        &file[file.len() - SNAPSHOT_TRAILER_BYTES..],
+    ]
+    .concat();
+    for piece in [7, CHUNK_WITH_CRC_BYTES - 1, CHUNK_WITH_CRC_BYTES + header_len(), file.len()] {
         for bytes in [&file, &mixed] {
-            let mut receiver = Receiver::create(disk(), Path::new(DIR), id, u64::MAX).unwrap();
+            let mut receiver = SnapshotFileReceiver::create(disk(), Path::new(DIR), id, u64::MAX).unwrap();
             let mut back = Vec::new();
             for piece in bytes.chunks(piece) {
                 receiver.write(piece).unwrap();
@@ -604,11 +636,11 @@ fn a_snapshot_is_readable_while_it_arrives_but_published_only_with_the_right_dig
 fn no_byte_of_a_damaged_chunk_is_given_to_a_peer() {
     let fs = disk();
     let id = write(&fs, &pattern(3 * CHUNK)).unwrap();
-    let (mut file, second) = (fs.peek(&path()).unwrap(), header_len() + CHUNK_STEP);
+    let (mut file, second) = (fs.peek(&path()).unwrap(), header_len() + CHUNK_WITH_CRC_BYTES);
     file[second + 100] ^= 1;
     fs.put(&path(), file);
-    let reader = Reader::open_verified(&fs, Path::new(DIR), &id).unwrap();
+    let reader = SnapshotFileReader::open_verified(&fs, Path::new(DIR), &id).unwrap();
     let gives = |offset: usize, length| reader.read_checked(offset as u64, length).is_ok();
-    assert!(gives(0, second) && gives(second + CHUNK_STEP, usize::MAX));
-    assert!(!gives(0, second + 1) && !gives(second + CHUNK_STEP - 1, 1));
+    assert!(gives(0, second) && gives(second + CHUNK_WITH_CRC_BYTES, usize::MAX));
+    assert!(!gives(0, second + 1) && !gives(second + CHUNK_WITH_CRC_BYTES - 1, 1));
 }

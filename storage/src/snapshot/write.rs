@@ -1,12 +1,13 @@
-//! Creates snapshot files, from the local map ([`Writer`]) or from a peer's bytes ([`Receiver`]). Both write a temporary file and
-//! share the code that publishes it.
+//! Creates snapshot files, from the local map ([`SnapshotFileWriter`]) or from a peer's bytes ([`SnapshotFileReceiver`]). Both
+//! write a temporary file and share the code that publishes it.
 
 use std::path::{Path, PathBuf};
 
 use super::format::{
-    self, CHUNK_CRC, CHUNK_STEP, HEADER_MIN, TRAILER, Trailer, encode_header, encode_trailer,
+    self, CHUNK_CRC_BYTES, CHUNK_WITH_CRC_BYTES, SNAPSHOT_HEADER_BYTES_MIN, SNAPSHOT_TRAILER_BYTES,
+    SnapshotTrailer, encode_header, encode_trailer,
 };
-use super::{CREATE_TEMP, Header, MEMBERS_MAX, ROSTER_MAX, SnapshotError, file_name, read};
+use super::{CREATE_TEMP_OPERATION_TEXT, Header, MEMBERS_MAX, ROSTER_MAX, SnapshotError, file_name, read};
 use crate::fs::{File, Fs, write_all_at};
 use crate::segment::IoFailure;
 use crate::types::{Position, SnapshotId};
@@ -19,8 +20,8 @@ const SYNC_INTERVAL_BYTES: u64 = 2 * 1024 * 1024;
 const _: () = assert!(SYNC_INTERVAL_BYTES <= SYNC_STEP, "SYNC_STEP bounds the unsynced bytes");
 
 /// Writes one snapshot, holding one chunk in memory. Dropped unpublished, it leaves nothing behind.
-pub struct Writer<F: Fs> {
-    output: Output<F>,
+pub struct SnapshotFileWriter<F: Fs> {
+    output: SnapshotTempFile<F>,
     position: Position,
     /// The chunk being filled, room for its checksum first; never full between two calls.
     chunk: Vec<u8>,
@@ -29,7 +30,7 @@ pub struct Writer<F: Fs> {
     digest: Box<blake3::Hasher>,
 }
 
-impl<F: Fs> Writer<F> {
+impl<F: Fs> SnapshotFileWriter<F> {
     /// Begins the snapshot of `header.position` in `dir`.
     ///
     /// # Errors
@@ -38,11 +39,11 @@ impl<F: Fs> Writer<F> {
         Self::with_roster(fs, dir, header, &[])
     }
 
-    /// As [`Writer::create`], with the encoded cluster configuration `roster` instead of the header's voters: at most
+    /// As [`SnapshotFileWriter::create`], with the encoded cluster configuration `roster` instead of the header's voters: at most
     /// [`ROSTER_MAX`] bytes. The file then has format version 2, which older releases cannot read. An empty `roster` means none.
     ///
     /// # Errors
-    /// As [`Writer::create`]; [`SnapshotError::Unsupported`] for a longer roster.
+    /// As [`SnapshotFileWriter::create`]; [`SnapshotError::Unsupported`] for a longer roster.
     pub fn with_roster(fs: F, dir: &Path, header: Header, roster: &[u8]) -> Result<Self, SnapshotError> {
         let members = header.membership.voters.len();
         if members > MEMBERS_MAX {
@@ -52,9 +53,9 @@ impl<F: Fs> Writer<F> {
             let path = dir.join(file_name(header.position));
             return Err(SnapshotError::Unsupported { path, what: "a configuration of more than 32 KiB" });
         }
-        let mut chunk = Vec::with_capacity(CHUNK_STEP);
-        chunk.resize(CHUNK_CRC, 0);
-        let mut output = Output::create(fs, dir, header.position)?;
+        let mut chunk = Vec::with_capacity(CHUNK_WITH_CRC_BYTES);
+        chunk.resize(CHUNK_CRC_BYTES, 0);
+        let mut output = SnapshotTempFile::create(fs, dir, header.position)?;
         output.has_roster = !roster.is_empty();
         let digest = Box::new(blake3::Hasher::new());
         let mut writer = Self { output, position: header.position, chunk, chunks: 0, content: 0, digest };
@@ -75,11 +76,11 @@ impl<F: Fs> Writer<F> {
     /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`]; every later call returns [`SnapshotError::Failed`].
     pub fn write(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
         while !content.is_empty() {
-            let room = CHUNK_STEP - self.chunk.len();
+            let room = CHUNK_WITH_CRC_BYTES - self.chunk.len();
             let (now, later) = content.split_at(room.min(content.len()));
             self.chunk.extend_from_slice(now);
             content = later;
-            if self.chunk.len() == CHUNK_STEP {
+            if self.chunk.len() == CHUNK_WITH_CRC_BYTES {
                 self.end_chunk()?;
             }
         }
@@ -100,25 +101,27 @@ impl<F: Fs> Writer<F> {
     /// Writes the trailer, and opens the file without giving it a name. It is gone with the last clone of the reader.
     ///
     /// # Errors
-    /// As [`Writer::write`], and [`Reader::of_file`](super::Reader::of_file).
+    /// As [`SnapshotFileWriter::write`], and [`Reader::of_file`](super::SnapshotFileReader::of_file).
     #[doc(hidden)]
-    pub fn into_reader(mut self) -> Result<super::Reader, SnapshotError> {
+    pub fn into_reader(mut self) -> Result<super::SnapshotFileReader, SnapshotError> {
         self.write_trailer()?;
-        super::Reader::of_file(self.output.temp, &self.output.path)
+        super::SnapshotFileReader::of_file(self.output.temp, &self.output.path)
     }
 
     fn write_trailer(&mut self) -> Result<SnapshotId, SnapshotError> {
         self.output.check_usable()?;
         self.end_chunk()?;
-        let length = self.output.offset + TRAILER as u64;
+        let length = self.output.offset + SNAPSHOT_TRAILER_BYTES as u64;
         let digest = *self.digest.finalize().as_bytes();
-        self.output.append(&encode_trailer(&Trailer { content: self.content, length, digest }))?;
+        self.output.append(&encode_trailer(&SnapshotTrailer { content: self.content, length, digest }))?;
         Ok(SnapshotId { position: self.position, length, digest })
     }
 
     /// Checksums and writes the current chunk, unless it is empty.
     fn end_chunk(&mut self) -> Result<(), SnapshotError> {
-        let Some((crc, content)) = self.chunk.split_first_chunk_mut::<CHUNK_CRC>() else { return Ok(()) };
+        let Some((crc, content)) = self.chunk.split_first_chunk_mut::<CHUNK_CRC_BYTES>() else {
+            return Ok(());
+        };
         if content.is_empty() {
             return Ok(());
         }
@@ -127,7 +130,7 @@ impl<F: Fs> Writer<F> {
         self.chunks += 1;
         let mut chunk = std::mem::take(&mut self.chunk);
         let written = self.append(&chunk);
-        chunk.truncate(CHUNK_CRC);
+        chunk.truncate(CHUNK_CRC_BYTES);
         self.chunk = chunk;
         written
     }
@@ -139,14 +142,15 @@ impl<F: Fs> Writer<F> {
 }
 
 /// Receives a snapshot file from a peer, byte for byte and in order. After a broken connection the transfer resumes at
-/// [`Receiver::offset`], but only if the peer announces the same id again. Dropped unpublished, it leaves nothing behind.
-pub struct Receiver<F: Fs> {
-    output: Output<F>,
+/// [`SnapshotFileReceiver::offset`], but only if the peer announces the same id again. Dropped unpublished, it leaves nothing
+/// behind.
+pub struct SnapshotFileReceiver<F: Fs> {
+    output: SnapshotTempFile<F>,
     id: SnapshotId,
-    check: read::Verifier,
+    check: read::SnapshotVerifier,
 }
 
-impl<F: Fs> Receiver<F> {
+impl<F: Fs> SnapshotFileReceiver<F> {
     /// Starts to receive the announced snapshot `id`, of at most `limit` bytes, into `dir`.
     ///
     /// # Errors
@@ -156,15 +160,15 @@ impl<F: Fs> Receiver<F> {
         if id.length > limit {
             return Err(SnapshotError::TooLarge { length: id.length, limit });
         }
-        if id.length < (HEADER_MIN + TRAILER) as u64 {
+        if id.length < (SNAPSHOT_HEADER_BYTES_MIN + SNAPSHOT_TRAILER_BYTES) as u64 {
             let path = dir.join(file_name(id.position));
             return Err(SnapshotError::Mismatch { path, what: "no snapshot is that short" });
         }
-        let output = Output::create(fs, dir, id.position)?;
-        Ok(Self { check: read::Verifier::new(&output.path), output, id })
+        let output = SnapshotTempFile::create(fs, dir, id.position)?;
+        Ok(Self { check: read::SnapshotVerifier::new(&output.path), output, id })
     }
 
-    /// As [`Writer::guarded`].
+    /// As [`SnapshotFileWriter::guarded`].
     #[must_use]
     pub fn guarded(mut self, guard: DirGuard<F>) -> Self {
         self.output.guard = Some(guard);
@@ -176,7 +180,7 @@ impl<F: Fs> Receiver<F> {
         &self.id
     }
 
-    /// Bytes received so far: where the next [`Receiver::write`] continues.
+    /// Bytes received so far: where the next [`SnapshotFileReceiver::write`] continues.
     pub fn offset(&self) -> u64 {
         self.output.offset
     }
@@ -194,7 +198,7 @@ impl<F: Fs> Receiver<F> {
     }
 
     /// Reads the next chunk's content back, if all of it has arrived. The chunk's checksum is verified, but only
-    /// [`Receiver::publish`] proves that it belongs to the announced snapshot.
+    /// [`SnapshotFileReceiver::publish`] proves that it belongs to the announced snapshot.
     ///
     /// # Errors
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`], [`SnapshotError::Unsupported`].
@@ -202,23 +206,25 @@ impl<F: Fs> Receiver<F> {
         self.check.verify_next_chunk(&self.output.temp, self.output.offset..self.id.length)
     }
 
-    /// The encoded configuration in the header, once [`Receiver::read_back`] has returned content. Empty if there is none.
+    /// The encoded configuration in the header, once [`SnapshotFileReceiver::read_back`] has returned content. Empty if there is
+    /// none.
     #[doc(hidden)]
     pub fn roster(&self) -> &[u8] {
         &self.check.roster
     }
 
-    /// Restarts [`Receiver::read_back`] at the first chunk.
+    /// Restarts [`SnapshotFileReceiver::read_back`] at the first chunk.
     pub fn rewind(&mut self) {
-        self.check = read::Verifier::new(&self.output.path);
+        self.check = read::SnapshotVerifier::new(&self.output.path);
     }
 
-    /// Reads back the remaining chunks, verifies the file against the announced id, and publishes it as [`Writer::publish`] does.
+    /// Reads back the remaining chunks, verifies the file against the announced id, and publishes it as
+    /// [`SnapshotFileWriter::publish`] does.
     ///
     /// # Errors
     /// [`SnapshotError::Mismatch`], [`SnapshotError::Damaged`] or [`SnapshotError::Unsupported`] publish nothing;
     /// [`SnapshotError::Exists`] if a different intact snapshot of the same position exists; the others as for
-    /// [`Writer::publish`].
+    /// [`SnapshotFileWriter::publish`].
     pub fn publish(mut self) -> Result<Header, SnapshotError> {
         self.output.check_usable()?;
         if self.output.offset != self.id.length {
@@ -240,7 +246,7 @@ impl<F: Fs> Receiver<F> {
 }
 
 /// An append-only temporary file that can be published as a snapshot.
-struct Output<F: Fs> {
+struct SnapshotTempFile<F: Fs> {
     fs: F,
     dir: PathBuf,
     /// Set if `dir` is a log's directory.
@@ -256,10 +262,11 @@ struct Output<F: Fs> {
     failed: bool,
 }
 
-impl<F: Fs> Output<F> {
+impl<F: Fs> SnapshotTempFile<F> {
     fn create(fs: F, dir: &Path, position: Position) -> Result<Self, SnapshotError> {
         let path = dir.join(file_name(position));
-        let temp = fs.temp(dir).map_err(|error| SnapshotError::io(CREATE_TEMP, &path, error))?;
+        let temp =
+            fs.temp(dir).map_err(|error| SnapshotError::io(CREATE_TEMP_OPERATION_TEXT, &path, error))?;
         let dir = dir.to_path_buf();
         Ok(Self { fs, dir, guard: None, path, temp, offset: 0, synced: 0, has_roster: false, failed: false })
     }

@@ -17,11 +17,11 @@ use std::ops::Range;
 use bytes::Bytes;
 
 /// The most bytes that a handle may point to.
-pub(super) const LENGTH_MAX: usize = 2 << 20;
-const OFFSET_BYTES: usize = 4;
+pub(super) const BLOCK_LENGTH_MAX: usize = 2 << 20;
+const ENTRY_OFFSET_BYTES: usize = 4;
 /// With these, one absent key in 120 passes a filter.
 const FILTER_BITS_PER_KEY: usize = 10;
-const FILTER_PROBES: u32 = 7;
+const BLOOM_FILTER_PROBES: u32 = 7;
 
 /// Where a block or a long value lies, and its checksum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl BlockHandle {
         let (offset, length) = (take_varint(bytes)?, take_varint(bytes)?);
         let (crc, rest) = bytes.split_first_chunk()?;
         *bytes = rest;
-        let is_possible = length <= LENGTH_MAX as u64 && offset.checked_add(length).is_some();
+        let is_possible = length <= BLOCK_LENGTH_MAX as u64 && offset.checked_add(length).is_some();
         is_possible.then(|| Self { offset, length: length as u32, crc: u32::from_le_bytes(*crc) })
     }
 
@@ -74,7 +74,7 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 
 /// The value of an entry in a data block.
 #[derive(Clone, Debug)]
-pub(super) enum Value {
+pub(super) enum BlockValue {
     /// These bytes of the block.
     Inline(Range<usize>),
     OutOfLine(BlockHandle),
@@ -82,7 +82,7 @@ pub(super) enum Value {
 
 /// A block whose checksum was verified. Its methods return `None` if the bytes are malformed all the same.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Block {
+pub(super) struct TableBlock {
     pub(super) bytes: Bytes,
     /// Where it lies in its file.
     pub(super) offset: u64,
@@ -92,17 +92,17 @@ pub(super) struct Block {
     offsets: usize,
 }
 
-impl Block {
+impl TableBlock {
     pub(super) fn new(bytes: Bytes, offset: u64) -> Option<Self> {
-        let (rest, count) = bytes.split_last_chunk::<OFFSET_BYTES>()?;
+        let (rest, count) = bytes.split_last_chunk::<ENTRY_OFFSET_BYTES>()?;
         let count = Some(u32::from_le_bytes(*count) as usize).filter(|count| *count > 0)?;
-        let offsets = rest.len().checked_sub(count.checked_add(1)?.checked_mul(OFFSET_BYTES)?)?;
+        let offsets = rest.len().checked_sub(count.checked_add(1)?.checked_mul(ENTRY_OFFSET_BYTES)?)?;
         Some(Self { bytes, offset, count, offsets })
     }
 
     #[inline]
     fn start(&self, entry: usize) -> Option<usize> {
-        let offset = self.bytes.get(self.offsets + entry * OFFSET_BYTES..)?.first_chunk()?;
+        let offset = self.bytes.get(self.offsets + entry * ENTRY_OFFSET_BYTES..)?.first_chunk()?;
         Some(u32::from_le_bytes(*offset) as usize)
     }
 
@@ -141,26 +141,28 @@ impl Block {
 
     /// Decodes a payload of a data block: the version and the value.
     #[inline]
-    pub(super) fn record(&self, payload: Range<usize>) -> Option<(u64, Value)> {
+    pub(super) fn record(&self, payload: Range<usize>) -> Option<(u64, BlockValue)> {
         let mut rest = &self.bytes[payload.clone()];
         let version = take_varint(&mut rest)?;
         let value = match rest.split_off_first()? {
-            0 => Value::Inline(payload.end - rest.len()..payload.end),
-            1 => Value::OutOfLine(BlockHandle::take(&mut rest).filter(|value| value.end() <= self.offset)?),
+            0 => BlockValue::Inline(payload.end - rest.len()..payload.end),
+            1 => BlockValue::OutOfLine(
+                BlockHandle::take(&mut rest).filter(|value| value.end() <= self.offset)?,
+            ),
             _ => return None,
         };
         Some((version, value))
     }
 
     /// Whether a key with this hash may lie below an index block of the lowest level.
-    pub(super) fn may_hold(&self, hash: u32) -> Option<bool> {
+    pub(super) fn bloom_filter_may_contain(&self, hash: u32) -> Option<bool> {
         let filter = self.bytes.get(self.start(self.count)?..self.offsets).filter(|it| !it.is_empty())?;
         Some(filter_probes(hash, filter.len()).all(|(byte, bit)| filter[byte] & bit != 0))
     }
 }
 
 /// The hash of a key for the filters.
-pub(super) fn hash(key: &[u8]) -> u32 {
+pub(super) fn bloom_hash(key: &[u8]) -> u32 {
     crc32fast::hash(key)
 }
 
@@ -169,14 +171,14 @@ fn filter_probes(hash: u32, length: usize) -> impl Iterator<Item = (usize, u8)> 
     let mixed = (u64::from(hash) + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let mixed = (mixed ^ mixed >> 32).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let (first, step) = ((mixed >> 32) as u32, mixed as u32);
-    (0..FILTER_PROBES).map(move |probe| {
+    (0..BLOOM_FILTER_PROBES).map(move |probe| {
         let bit = (u64::from(first.wrapping_add(step.wrapping_mul(probe))) * (length as u64 * 8)) >> 32;
         (bit as usize / 8, 1 << (bit % 8))
     })
 }
 
 /// The length of the filter for this many keys.
-pub(super) fn filter_bytes(keys: usize) -> usize {
+pub(super) fn bloom_filter_bytes(keys: usize) -> usize {
     (keys * FILTER_BITS_PER_KEY).div_ceil(8)
 }
 
@@ -191,7 +193,7 @@ pub(super) struct BlockBuilder {
 
 impl BlockBuilder {
     /// The most bytes that an entry of a data block adds to its key and its inline value.
-    pub(super) const ENTRY_OVERHEAD: usize = 3 + 10 + 1 + OFFSET_BYTES;
+    pub(super) const ENTRY_OVERHEAD: usize = 3 + 10 + 1 + ENTRY_OFFSET_BYTES;
 
     pub(super) fn count(&self) -> usize {
         self.offsets.len()
@@ -199,7 +201,7 @@ impl BlockBuilder {
 
     /// Its length if it ended now, without `extra`.
     pub(super) fn length(&self) -> usize {
-        self.entries.len() + (self.offsets.len() + 2) * OFFSET_BYTES
+        self.entries.len() + (self.offsets.len() + 2) * ENTRY_OFFSET_BYTES
     }
 
     /// Begins an entry. The caller appends the payload.

@@ -8,63 +8,66 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 
 /// The most spare buffers. An eviction and the next read follow each other closely.
-const SPARES_MAX: usize = 64;
+const POOLED_BUFFERS_MAX: usize = 64;
 /// Buffers are a multiple of this long, so that similar blocks fit into each other's.
-const SIZE_STEP: usize = 256;
+const BUFFER_SIZE_STEP: usize = 256;
 /// The most bytes of all spares.
-const SPARE_BYTES_MAX: usize = 4 << 20;
+const POOLED_BUFFER_BYTES_MAX: usize = 4 << 20;
 
 /// Spare buffers. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Buffers(Arc<Mutex<Vec<Vec<u8>>>>);
+pub(super) struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
 
 /// A buffer that becomes a spare when it is dropped.
-pub(super) struct Buffer {
+pub(super) struct PooledBuffer {
     bytes: Vec<u8>,
     length: usize,
-    spares: Buffers,
+    spares: BufferPool,
 }
 
-impl Buffers {
-    /// A buffer of `length` bytes with any content. It takes at most [`memory_of`] that length.
-    pub(super) fn take(&self, length: usize) -> Buffer {
+impl BufferPool {
+    /// A buffer of `length` bytes with any content. It takes at most [`allocated_bytes_for`] that length.
+    pub(super) fn take(&self, length: usize) -> PooledBuffer {
         let mut spares = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let fitting = spares.iter().rposition(|spare| (length..=memory_of(length)).contains(&spare.len()));
+        let fitting =
+            spares.iter().rposition(|spare| (length..=allocated_bytes_for(length)).contains(&spare.len()));
         let spare = fitting.map(|at| spares.remove(at));
         drop(spares);
-        let bytes = spare.unwrap_or_else(|| vec![0; length.next_multiple_of(SIZE_STEP)]);
-        Buffer { bytes, length, spares: self.clone() }
+        let bytes = spare.unwrap_or_else(|| vec![0; length.next_multiple_of(BUFFER_SIZE_STEP)]);
+        PooledBuffer { bytes, length, spares: self.clone() }
     }
 }
 
 /// The most memory of a buffer for this many bytes.
-pub(super) fn memory_of(length: usize) -> usize {
-    length + SIZE_STEP.max(length / 16)
+pub(super) fn allocated_bytes_for(length: usize) -> usize {
+    length + BUFFER_SIZE_STEP.max(length / 16)
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.bytes[..self.length]
     }
 }
 
-impl AsMut<[u8]> for Buffer {
+impl AsMut<[u8]> for PooledBuffer {
     fn as_mut(&mut self) -> &mut [u8] {
         &mut self.bytes[..self.length]
     }
 }
 
-impl From<Buffer> for Bytes {
-    fn from(buffer: Buffer) -> Self {
+impl From<PooledBuffer> for Bytes {
+    fn from(buffer: PooledBuffer) -> Self {
         Self::from_owner(buffer)
     }
 }
 
-impl Drop for Buffer {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let mut spares = self.spares.0.lock().unwrap_or_else(PoisonError::into_inner);
         spares.push(std::mem::take(&mut self.bytes));
-        while spares.len() > SPARES_MAX || spares.iter().map(Vec::len).sum::<usize>() > SPARE_BYTES_MAX {
+        while spares.len() > POOLED_BUFFERS_MAX
+            || spares.iter().map(Vec::len).sum::<usize>() > POOLED_BUFFER_BYTES_MAX
+        {
             spares.remove(0);
         }
     }

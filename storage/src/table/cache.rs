@@ -9,18 +9,18 @@ use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
-use super::BLOCK_BYTES;
-use super::buffers::{Buffer, Buffers, memory_of};
-use super::lookups::{LookupCounters, Lookups};
+use super::TABLE_BLOCK_BYTES;
+use super::buffers::{BufferPool, PooledBuffer, allocated_bytes_for};
+use super::lookups::{CacheLookupCounters, CacheLookupCounts};
 
 /// The memory of an entry besides its bytes: its slot, its reference count, and its share of the evicted keys.
-const ENTRY_BYTES: u64 = 128;
+const CACHE_ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// A longer value is not cached.
-const VALUE_BYTES_MAX: usize = 64 << 10;
+const CACHED_VALUE_BYTES_MAX: usize = 64 << 10;
 /// The number is fixed, so that the same reads leave the same blocks on every machine.
-const SHARDS: usize = 4;
+const CACHE_SHARDS: usize = 4;
 /// The share of the blocks that were used more than once. The rest holds what was read ahead for a batch of writes.
-const HOT_SHARE: f64 = 0.7;
+const HOT_CACHE_SHARE: f64 = 0.7;
 
 /// A table's number in this cache, and an offset in it.
 type Key = (u64, u64);
@@ -28,7 +28,7 @@ type Blocks = Cache<Key, Bytes, LengthWeighter, BuildHasherDefault<KeyHasher>>;
 
 /// What a handle points to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum BlockKind {
     Index,
     /// A data block, or a value that lies apart.
     Data,
@@ -36,24 +36,24 @@ pub(super) enum Kind {
 
 /// Recently read blocks, up to a number of bytes. Clones share them. It takes no memory before its first block.
 #[derive(Clone)]
-pub struct BlockCache(Arc<Shared>);
+pub struct BlockCache(Arc<BlockCacheState>);
 
-struct Shared {
+struct BlockCacheState {
     capacity: AtomicU64,
     tables: AtomicU64,
-    buffers: Buffers,
-    /// Indexed by [`Kind`].
+    buffers: BufferPool,
+    /// Indexed by [`BlockKind`].
     blocks: OnceLock<Option<[Blocks; 2]>>,
-    lookups: OnceLock<Box<LookupCounters>>,
+    lookups: OnceLock<Box<CacheLookupCounters>>,
 }
 
 impl BlockCache {
     /// An empty cache of this many bytes.
     pub fn new(capacity: u64) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(BlockCacheState {
             capacity: capacity.into(),
             tables: 0.into(),
-            buffers: Buffers::default(),
+            buffers: BufferPool::default(),
             blocks: OnceLock::new(),
             lookups: OnceLock::new(),
         }))
@@ -73,35 +73,35 @@ impl BlockCache {
     }
 
     /// Its hits and misses so far.
-    pub fn lookups(&self) -> Lookups {
+    pub fn lookups(&self) -> CacheLookupCounts {
         self.0.lookups.get().map(|lookups| lookups.sum()).unwrap_or_default()
     }
 
     /// A number for a table that was just opened. A name would not do: a merge may replace a table under its own name.
-    pub(super) fn next_table(&self) -> u64 {
+    pub(super) fn next_table_number(&self) -> u64 {
         self.0.tables.fetch_add(1, Ordering::Relaxed)
     }
 
     /// A buffer for a block that is about to be read.
-    pub(super) fn buffer(&self, length: usize) -> Buffer {
+    pub(super) fn buffer(&self, length: usize) -> PooledBuffer {
         self.0.buffers.take(length)
     }
 
     #[inline]
-    pub(super) fn get(&self, kind: Kind, key: Key) -> Option<Bytes> {
+    pub(super) fn get(&self, kind: BlockKind, key: Key) -> Option<Bytes> {
         let bytes = self.0.blocks.get()?.as_ref()?[kind as usize].get(&key)?;
         self.0.lookups.get_or_init(Box::default).hit(kind);
         Some(bytes)
     }
 
     /// Takes a block that was read after a miss. Long values are left to the operating system's cache.
-    pub(super) fn insert(&self, kind: Kind, key: Key, bytes: Bytes) {
+    pub(super) fn insert(&self, kind: BlockKind, key: Key, bytes: Bytes) {
         self.0.lookups.get_or_init(Box::default).miss(kind);
-        if kind == Kind::Data && bytes.len() > VALUE_BYTES_MAX {
+        if kind == BlockKind::Data && bytes.len() > CACHED_VALUE_BYTES_MAX {
             return;
         }
         let create = || {
-            let [index, data] = capacity_shares(self.0.capacity.load(Ordering::Relaxed)).map(blocks);
+            let [index, data] = capacity_shares(self.0.capacity.load(Ordering::Relaxed)).map(new_block_cache);
             Some([index?, data?])
         };
         if let Some(blocks) = self.0.blocks.get_or_init(create) {
@@ -116,19 +116,19 @@ impl std::fmt::Debug for BlockCache {
     }
 }
 
-/// The bytes for each [`Kind`].
+/// The bytes for each [`BlockKind`].
 fn capacity_shares(capacity: u64) -> [u64; 2] {
     [capacity / 4 * 3, capacity / 4]
 }
 
-fn blocks(capacity: u64) -> Option<Blocks> {
-    let count = usize::try_from(capacity / BLOCK_BYTES as u64).ok()?.max(1);
+fn new_block_cache(capacity: u64) -> Option<Blocks> {
+    let count = usize::try_from(capacity / TABLE_BLOCK_BYTES as u64).ok()?.max(1);
     let mut options = OptionsBuilder::new();
     options
-        .shards(SHARDS)
+        .shards(CACHE_SHARDS)
         .weight_capacity(capacity)
         .estimated_items_capacity(count)
-        .hot_allocation(HOT_SHARE);
+        .hot_allocation(HOT_CACHE_SHARE);
     Some(Cache::with_options(
         options.build().ok()?,
         LengthWeighter,
@@ -142,7 +142,7 @@ struct LengthWeighter;
 
 impl Weighter<Key, Bytes> for LengthWeighter {
     fn weight(&self, _: &Key, bytes: &Bytes) -> u64 {
-        memory_of(bytes.len()) as u64 + ENTRY_BYTES
+        allocated_bytes_for(bytes.len()) as u64 + CACHE_ENTRY_OVERHEAD_BYTES
     }
 }
 

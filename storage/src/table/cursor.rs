@@ -5,15 +5,15 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::block::{Block, BlockHandle, Value};
-use super::cache::Kind;
+use super::block::{BlockHandle, BlockValue, TableBlock};
+use super::cache::BlockKind;
 use super::read::Table;
-use super::{Access, BLOCK_BYTES, Part, Record, TableError};
+use super::{BlockAccess, TABLE_BLOCK_BYTES, TableError, TablePart, TableRecord};
 
 /// The reads after a seek that go through the cache.
-const CACHED_READS: u32 = 4;
+const CACHED_READS_AFTER_SEEK: u32 = 4;
 /// Each further read fetches more, up to this many bytes.
-const READ_AHEAD_MAX: usize = 128 << 10;
+const READ_AHEAD_BYTES_MAX: usize = 128 << 10;
 
 /// The order of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,20 +37,20 @@ impl Direction {
 
 /// A position in one part of a table. After an error it is at no defined record.
 #[derive(Debug)]
-pub struct Cursor {
+pub struct TableCursor {
     table: Table,
-    part: Part,
+    part: TablePart,
     direction: Direction,
-    access: Access,
-    state: State,
+    access: BlockAccess,
+    state: TableCursorState,
     /// The index blocks from the root down, each with the entry that leads to `data`.
-    path: Vec<(Block, usize)>,
-    data: Block,
+    path: Vec<(TableBlock, usize)>,
+    data: TableBlock,
     /// The current entry of `data`, and what it holds.
     at: usize,
     key: Range<usize>,
     version: u64,
-    value: Value,
+    value: BlockValue,
     /// The current value, if it lies apart and was read.
     apart: Option<Bytes>,
     /// Data blocks and values that were read since the last seek.
@@ -60,17 +60,18 @@ pub struct Cursor {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum TableCursorState {
     /// At the first record, whose key the footer has: no block is read until more than that is needed.
     Unread,
     AtRecord,
     Ended,
 }
 
-impl Cursor {
+impl TableCursor {
     /// A cursor at the first record in this direction.
-    pub fn new(table: Table, part: Part, direction: Direction, access: Access) -> Self {
-        let state = if table.part(part).is_some() { State::Unread } else { State::Ended };
+    pub fn new(table: Table, part: TablePart, direction: Direction, access: BlockAccess) -> Self {
+        let state =
+            if table.part(part).is_some() { TableCursorState::Unread } else { TableCursorState::Ended };
         Self {
             table,
             part,
@@ -78,11 +79,11 @@ impl Cursor {
             access,
             state,
             path: Vec::new(),
-            data: Block::default(),
+            data: TableBlock::default(),
             at: 0,
             key: 0..0,
             version: 0,
-            value: Value::Inline(0..0),
+            value: BlockValue::Inline(0..0),
             apart: None,
             reads: 0,
             window: (Vec::new(), 0),
@@ -98,9 +99,9 @@ impl Cursor {
     #[inline]
     pub fn key(&self) -> Option<&[u8]> {
         match self.state {
-            State::AtRecord => Some(&self.data.bytes[self.key.clone()]),
-            State::Unread => self.first_and_last_key().map(|(first, _)| first),
-            State::Ended => None,
+            TableCursorState::AtRecord => Some(&self.data.bytes[self.key.clone()]),
+            TableCursorState::Unread => self.first_and_last_key().map(|(first, _)| first),
+            TableCursorState::Ended => None,
         }
     }
 
@@ -124,13 +125,18 @@ impl Cursor {
     /// # Errors
     /// See [`TableError`].
     #[inline]
-    pub fn record(&mut self) -> Result<Record<'_>, TableError> {
+    pub fn record(&mut self) -> Result<TableRecord<'_>, TableError> {
         self.read_value()?;
         let value = match &self.value {
-            Value::Inline(range) => &self.data.bytes[range.clone()],
-            Value::OutOfLine(_) => self.apart.as_deref().unwrap_or_default(),
+            BlockValue::Inline(range) => &self.data.bytes[range.clone()],
+            BlockValue::OutOfLine(_) => self.apart.as_deref().unwrap_or_default(),
         };
-        Ok(Record { part: self.part, key: &self.data.bytes[self.key.clone()], value, version: self.version })
+        Ok(TableRecord {
+            part: self.part,
+            key: &self.data.bytes[self.key.clone()],
+            value,
+            version: self.version,
+        })
     }
 
     /// The current key and value, which share the memory of their block.
@@ -141,8 +147,8 @@ impl Cursor {
     pub fn shared(&mut self) -> Result<(Bytes, Bytes), TableError> {
         self.read_value()?;
         let value = match &self.value {
-            Value::Inline(range) => self.data.bytes.slice(range.clone()),
-            Value::OutOfLine(_) => self.apart.clone().unwrap_or_default(),
+            BlockValue::Inline(range) => self.data.bytes.slice(range.clone()),
+            BlockValue::OutOfLine(_) => self.apart.clone().unwrap_or_default(),
         };
         Ok((self.data.bytes.slice(self.key.clone()), value))
     }
@@ -155,7 +161,7 @@ impl Cursor {
     pub fn step(&mut self) -> Result<(), TableError> {
         self.read_first()?;
         match self.next_entry(&self.data, self.at) {
-            _ if self.state == State::Ended => Ok(()),
+            _ if self.state == TableCursorState::Ended => Ok(()),
             Some(at) => self.move_to_entry(at),
             None => self.next_block(),
         }
@@ -170,10 +176,10 @@ impl Cursor {
             return Ok(());
         }
         if self.first_and_last_key().is_some_and(|(_, last)| self.direction.order(last, key).is_lt()) {
-            self.state = State::Ended;
+            self.state = TableCursorState::Ended;
             return Ok(());
         }
-        if self.state == State::AtRecord
+        if self.state == TableCursorState::AtRecord
             && let Some(at) = self.entry_for(key)?
         {
             return self.move_to_entry(at);
@@ -201,20 +207,20 @@ impl Cursor {
     }
 
     #[inline]
-    fn next_entry(&self, block: &Block, at: usize) -> Option<usize> {
+    fn next_entry(&self, block: &TableBlock, at: usize) -> Option<usize> {
         match self.direction {
             Direction::Ascending => Some(at + 1).filter(|next| *next < block.count),
             Direction::Descending => at.checked_sub(1),
         }
     }
 
-    fn first_entry_of(&self, block: &Block) -> usize {
+    fn first_entry_of(&self, block: &TableBlock) -> usize {
         if self.direction == Direction::Ascending { 0 } else { block.count - 1 }
     }
 
     #[inline]
     fn read_first(&mut self) -> Result<(), TableError> {
-        if self.state != State::Unread {
+        if self.state != TableCursorState::Unread {
             return Ok(());
         }
         self.path.clear();
@@ -229,8 +235,8 @@ impl Cursor {
     #[inline]
     fn read_value(&mut self) -> Result<(), TableError> {
         self.read_first()?;
-        if let (Value::OutOfLine(handle), None) = (&self.value, &self.apart) {
-            self.apart = Some(self.fetch(Kind::Data, *handle)?);
+        if let (BlockValue::OutOfLine(handle), None) = (&self.value, &self.apart) {
+            self.apart = Some(self.fetch(BlockKind::Data, *handle)?);
         }
         Ok(())
     }
@@ -239,12 +245,12 @@ impl Cursor {
     fn move_to_entry(&mut self, at: usize) -> Result<(), TableError> {
         let entry = self.data.entry(at).and_then(|(key, payload)| Some((key, self.data.record(payload)?)));
         (self.key, (self.version, self.value)) = self.table.require_well_formed(&self.data, entry)?;
-        (self.state, self.at, self.apart) = (State::AtRecord, at, None);
+        (self.state, self.at, self.apart) = (TableCursorState::AtRecord, at, None);
         Ok(())
     }
 
     fn next_block(&mut self) -> Result<(), TableError> {
-        self.state = State::Ended;
+        self.state = TableCursorState::Ended;
         let before = self.data.offset;
         while let Some((index, at)) = self.path.pop() {
             if let Some(next) = self.next_entry(&index, at) {
@@ -262,7 +268,7 @@ impl Cursor {
     }
 
     /// Goes from an index block down to the data block that would hold `key`, or to its first one.
-    fn descend(&mut self, index: Block, key: Option<&[u8]>) -> Result<(), TableError> {
+    fn descend(&mut self, index: TableBlock, key: Option<&[u8]>) -> Result<(), TableError> {
         let at = match key {
             Some(key) => self.table.require_well_formed(&index, index.child_for(key))?,
             None => self.first_entry_of(&index),
@@ -270,27 +276,32 @@ impl Cursor {
         self.descend_through(index, at, key)
     }
 
-    fn descend_through(&mut self, index: Block, at: usize, key: Option<&[u8]>) -> Result<(), TableError> {
+    fn descend_through(
+        &mut self,
+        index: TableBlock,
+        at: usize,
+        key: Option<&[u8]>,
+    ) -> Result<(), TableError> {
         let handle = self.table.require_well_formed(&index, index.child(at))?;
         self.path.push((index, at));
         let is_index = self.table.part(self.part).is_some_and(|part| self.path.len() < part.levels);
-        let bytes = self.fetch(if is_index { Kind::Index } else { Kind::Data }, handle)?;
+        let bytes = self.fetch(if is_index { BlockKind::Index } else { BlockKind::Data }, handle)?;
         let block = self.table.block_of(bytes, handle)?;
         if is_index {
             return self.descend(block, key);
         }
-        (self.data, self.key, self.value) = (block, 0..0, Value::Inline(0..0));
+        (self.data, self.key, self.value) = (block, 0..0, BlockValue::Inline(0..0));
         Ok(())
     }
 
-    fn fetch(&mut self, kind: Kind, handle: BlockHandle) -> Result<Bytes, TableError> {
-        self.reads = self.reads.saturating_add((kind == Kind::Data).into());
+    fn fetch(&mut self, kind: BlockKind, handle: BlockHandle) -> Result<Bytes, TableError> {
+        self.reads = self.reads.saturating_add((kind == BlockKind::Data).into());
         match (self.access, kind) {
-            _ if self.reads <= CACHED_READS => self.table.load(kind, handle, self.access),
-            (Access::Cached, _) => Err(TableError::NotCached),
-            (Access::Blocking, Kind::Index) => self.table.read(handle),
+            _ if self.reads <= CACHED_READS_AFTER_SEEK => self.table.load(kind, handle, self.access),
+            (BlockAccess::Cached, _) => Err(TableError::NotCached),
+            (BlockAccess::Blocking, BlockKind::Index) => self.table.read(handle),
             // Only a read of the block alone tells whether it is the block that is damaged.
-            (Access::Blocking, Kind::Data) => {
+            (BlockAccess::Blocking, BlockKind::Data) => {
                 self.read_ahead(handle).map_or_else(|| self.table.read(handle), Ok)
             }
         }
@@ -300,7 +311,8 @@ impl Cursor {
     fn read_ahead(&mut self, handle: BlockHandle) -> Option<Bytes> {
         let (window, start) = &mut self.window;
         if handle.offset < *start || handle.end() > *start + window.len() as u64 {
-            let length = (self.reads as usize).saturating_mul(2 * BLOCK_BYTES).min(READ_AHEAD_MAX) as u64;
+            let length =
+                (self.reads as usize).saturating_mul(2 * TABLE_BLOCK_BYTES).min(READ_AHEAD_BYTES_MAX) as u64;
             if u64::from(handle.length) > length / 2 {
                 return None;
             }

@@ -12,16 +12,16 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::BLOCK_BYTES;
+use super::TABLE_BLOCK_BYTES;
 use super::cache::BlockCache;
-use super::merge::{Changes, Tombstones};
-use super::name::{TableName, cover, without_merge_results};
+use super::merge::{MergedTableView, TombstonePolicy};
+use super::name::{TableName, tables_covering_index, without_merge_results};
 use super::read::Table;
-use super::write::Writer;
+use super::write::TableWriter;
 use crate::fs::{File, Fs};
 use crate::node_file::Format;
 use crate::segment::IoFailure;
-use crate::snapshot::{OPEN, READ, SnapshotError};
+use crate::snapshot::{OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
 use crate::wal::DirGuard;
 
@@ -48,7 +48,7 @@ impl<F: Fs> TableDir<F> {
             path: path.into(),
             disk,
             cache,
-            block_bytes: BLOCK_BYTES,
+            block_bytes: TABLE_BLOCK_BYTES,
             guard: None,
             used: Arc::default(),
             has_sync_failed: Arc::default(),
@@ -61,10 +61,10 @@ impl<F: Fs> TableDir<F> {
         Self { guard: Some(guard), ..self }
     }
 
-    /// Writes blocks of another size than [`BLOCK_BYTES`]. Small ones give a few keys a deep index.
+    /// Writes blocks of another size than [`TABLE_BLOCK_BYTES`]. Small ones give a few keys a deep index.
     #[must_use]
     pub fn with_block_bytes(self, bytes: usize) -> Self {
-        Self { block_bytes: bytes.clamp(16, 16 * BLOCK_BYTES), ..self }
+        Self { block_bytes: bytes.clamp(16, 16 * TABLE_BLOCK_BYTES), ..self }
     }
 
     /// The cache of the tables that it opens.
@@ -84,7 +84,10 @@ impl<F: Fs> TableDir<F> {
     /// # Errors
     /// The directory cannot be listed.
     pub fn list(&self) -> Result<Vec<TableName>, SnapshotError> {
-        let names = self.fs.list(&self.path).map_err(|error| SnapshotError::io(READ, &self.path, error))?;
+        let names = self
+            .fs
+            .list(&self.path)
+            .map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, &self.path, error))?;
         Ok(names.iter().filter_map(|name| TableName::parse(name)).collect())
     }
 
@@ -92,8 +95,8 @@ impl<F: Fs> TableDir<F> {
     ///
     /// # Errors
     /// The directory cannot be listed.
-    pub fn covered(&self) -> Result<u64, SnapshotError> {
-        Ok(cover(&self.list()?, u64::MAX).map_or_else(|gap| gap.after, |_| u64::MAX))
+    pub fn highest_covered_index(&self) -> Result<u64, SnapshotError> {
+        Ok(tables_covering_index(&self.list()?, u64::MAX).map_or_else(|gap| gap.after, |_| u64::MAX))
     }
 
     /// Opens one table.
@@ -108,7 +111,7 @@ impl<F: Fs> TableDir<F> {
     ///
     /// # Errors
     /// [`SnapshotError::Missing`] names a gap between them. Otherwise as [`open`](Self::open).
-    pub fn open_cover(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
+    pub fn open_snapshot_tables(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
         self.cover(&self.list()?, index)?.into_iter().map(|name| self.open(name)).collect()
     }
 
@@ -116,7 +119,7 @@ impl<F: Fs> TableDir<F> {
     /// no tables.
     ///
     /// # Errors
-    /// As [`open_cover`](Self::open_cover), and then nothing was unlinked. Or a call has failed.
+    /// As [`open_snapshot_tables`](Self::open_snapshot_tables), and then nothing was unlinked. Or a call has failed.
     pub fn recover(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
         let names = self.list()?;
         let needed = self.cover(&without_merge_results(&names), index)?;
@@ -135,15 +138,16 @@ impl<F: Fs> TableDir<F> {
     ///
     /// # Errors
     /// [`SnapshotError::NoSpace`], [`SnapshotError::Io`].
-    pub fn create(&self, name: TableName, horizon: u64) -> Result<Writer<F>, SnapshotError> {
-        Writer::create(self.clone(), name, horizon)
+    pub fn create(&self, name: TableName, horizon: u64) -> Result<TableWriter<F>, SnapshotError> {
+        TableWriter::create(self.clone(), name, horizon)
     }
 
-    /// Begins a table of another member's [`Changes`], or of a whole map. This directory's own tables reach up to `recorded`.
+    /// Begins a table of another member's [`MergedTableView`], or of a whole map. This directory's own tables reach up to
+    /// `recorded`.
     ///
     /// # Errors
     /// [`SnapshotError::Mismatch`] if the table would leave a gap. Otherwise as [`create`](Self::create).
-    pub fn receive(&self, name: TableName, recorded: u64) -> Result<Writer<F>, SnapshotError> {
+    pub fn receive(&self, name: TableName, recorded: u64) -> Result<TableWriter<F>, SnapshotError> {
         if name.after > recorded {
             let what = "the changes begin above this node's tables";
             return Err(SnapshotError::Mismatch { path: self.path_of(name), what });
@@ -160,11 +164,11 @@ impl<F: Fs> TableDir<F> {
         &self,
         tables: &[Table],
         recorded: u64,
-        tombstones: Tombstones,
+        tombstones: TombstonePolicy,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<Option<Table>, SnapshotError> {
         let inputs = &tables[..tables.partition_point(|table| table.name().through <= recorded)];
-        let Some(changes) = Changes::merged(inputs, tombstones) else { return Ok(None) };
+        let Some(changes) = MergedTableView::merged(inputs, tombstones) else { return Ok(None) };
         let mut writer = self.create(changes.name(), changes.horizon())?;
         let is_complete = changes.for_each(is_cancelled, |record| Ok(writer.add(record)?))?;
         is_complete.then(|| writer.publish()).transpose()
@@ -230,14 +234,14 @@ impl<F: Fs> TableDir<F> {
     }
 
     fn cover(&self, names: &[TableName], index: u64) -> Result<Vec<TableName>, SnapshotError> {
-        cover(names, index).map_err(|gap| SnapshotError::Missing { path: self.path_of(gap) })
+        tables_covering_index(names, index).map_err(|gap| SnapshotError::Missing { path: self.path_of(gap) })
     }
 
     fn open_file(&self, name: TableName) -> Result<F::File, SnapshotError> {
         let path = self.path_of(name);
         self.fs.open(&path, false).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => SnapshotError::Missing { path },
-            _ => SnapshotError::io(OPEN, &path, error),
+            _ => SnapshotError::io(OPEN_OPERATION_TEXT, &path, error),
         })
     }
 
@@ -258,18 +262,18 @@ impl<F: Fs> TableDir<F> {
         self.path.join(name.to_string())
     }
 
-    pub(super) fn disk_use(&self) -> DiskUse {
-        DiskUse { total: self.used.clone(), bytes: 0 }
+    pub(super) fn disk_use(&self) -> TableDiskUsage {
+        TableDiskUsage { total: self.used.clone(), bytes: 0 }
     }
 }
 
 /// One file's share of the bytes that a directory's tables take, until it is dropped.
-pub(super) struct DiskUse {
+pub(super) struct TableDiskUsage {
     total: Arc<AtomicU64>,
     bytes: u64,
 }
 
-impl DiskUse {
+impl TableDiskUsage {
     pub(super) fn total(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
     }
@@ -281,7 +285,7 @@ impl DiskUse {
     }
 }
 
-impl Drop for DiskUse {
+impl Drop for TableDiskUsage {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }

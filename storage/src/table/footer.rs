@@ -20,20 +20,20 @@ use crate::media;
 use crate::snapshot::SnapshotError;
 use crate::types::DiskId;
 
-pub(super) const MAGIC: [u8; 8] = *b"RAFTTBL\x01";
-const VERSION: u32 = 1;
-const TRAILER_BYTES: usize = 12;
+pub(super) const TABLE_MAGIC: [u8; 8] = *b"RAFTTBL\x01";
+const TABLE_FORMAT_VERSION: u32 = 1;
+const TABLE_TRAILER_BYTES: usize = 12;
 /// Room for four keys of the greatest length, and for what later versions may add.
 const FOOTER_BYTES_MAX: usize = 1 << 20;
 /// Each index block but the last of its level has two children or more.
-const LEVELS_MAX: u64 = 64;
+const INDEX_LEVELS_MAX: u64 = 64;
 
 #[derive(Clone, Debug)]
-pub(super) struct Footer {
+pub(super) struct TableFooter {
     pub(super) disk: DiskId,
     pub(super) name: TableName,
     pub(super) horizon: u64,
-    /// Indexed by [`Part`](super::Part).
+    /// Indexed by [`Part`](super::TablePart).
     pub(super) parts: [Option<PartFooter>; 2],
 }
 
@@ -50,7 +50,7 @@ pub(super) struct PartFooter {
     pub(super) last_key: Bytes,
 }
 
-impl Footer {
+impl TableFooter {
     /// Appends the footer and the numbers after it.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let start = out.len();
@@ -67,22 +67,24 @@ impl Footer {
             }
         }
         out.extend_from_slice(&((out.len() - start) as u32).to_le_bytes());
-        out.extend_from_slice(&VERSION.to_le_bytes());
+        out.extend_from_slice(&TABLE_FORMAT_VERSION.to_le_bytes());
         out.extend_from_slice(&crc32fast::hash(&out[start..]).to_le_bytes());
     }
 
     /// Reads and checks both ends of a file of `length` bytes.
     pub(super) fn read(file: &(impl File + ?Sized), path: &Path, length: u64) -> Result<Self, SnapshotError> {
         let read = |buffer: &mut [u8], offset| {
-            media::read(file, buffer, offset).map_err(|failure| SnapshotError::read(path, offset, failure))
+            media::read_detecting_media_errors(file, buffer, offset)
+                .map_err(|failure| SnapshotError::read(path, offset, failure))
         };
         let damaged = |offset, what| Err(SnapshotError::damaged(path, offset, what));
-        let Some(room) = length.checked_sub((MAGIC.len() + TRAILER_BYTES) as u64) else {
+        let Some(room) = length.checked_sub((TABLE_MAGIC.len() + TABLE_TRAILER_BYTES) as u64) else {
             return damaged(length, "the file is cut short");
         };
-        let (mut magic, mut trailer, trailer_at) = (MAGIC, [0; TRAILER_BYTES], room + MAGIC.len() as u64);
+        let (mut magic, mut trailer, trailer_at) =
+            (TABLE_MAGIC, [0; TABLE_TRAILER_BYTES], room + TABLE_MAGIC.len() as u64);
         read(&mut magic, 0)?;
-        if magic != MAGIC {
+        if magic != TABLE_MAGIC {
             return damaged(0, "wrong magic");
         }
         read(&mut trailer, trailer_at)?;
@@ -96,7 +98,7 @@ impl Footer {
         if crc32fast::hash(&[&footer, &trailer[..8]].concat()) != crc {
             return damaged(footer_at, "the footer's checksum does not match");
         }
-        if version != VERSION {
+        if version != TABLE_FORMAT_VERSION {
             return Err(SnapshotError::Unsupported { path: path.into(), what: "a table format" });
         }
         Self::take(&footer, footer_at).map_or_else(|| damaged(footer_at, "the footer is malformed"), Ok)
@@ -112,7 +114,8 @@ impl Footer {
         };
         let parts = [part()?, part()?];
         // No checksum would cover bytes between the last root and the footer.
-        let end = parts.iter().flatten().map(|part| part.root.end()).max().unwrap_or(MAGIC.len() as u64);
+        let end =
+            parts.iter().flatten().map(|part| part.root.end()).max().unwrap_or(TABLE_MAGIC.len() as u64);
         (rest.is_empty() && horizon <= name.through && end == offset).then_some(Self {
             disk: DiskId(*disk),
             name,
@@ -131,7 +134,8 @@ impl PartFooter {
             rest.split_off(..length).map(Bytes::copy_from_slice)
         };
         let (first_key, last_key) = (key()?, key()?);
-        let is_possible = records.max(bytes).max(root.end()) <= end && (1..=LEVELS_MAX).contains(&levels);
+        let is_possible =
+            records.max(bytes).max(root.end()) <= end && (1..=INDEX_LEVELS_MAX).contains(&levels);
         is_possible.then_some(Self { records, bytes, levels: levels as usize, root, first_key, last_key })
     }
 }

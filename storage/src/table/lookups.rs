@@ -2,16 +2,16 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use super::cache::Kind;
+use super::cache::BlockKind;
 
 /// Threads take the stripes in turn, and share one only beyond this many.
-const STRIPES: usize = 16;
+const COUNTER_STRIPES: usize = 16;
 
 /// How often a block was found in the cache, and how often it was read from its file instead. A value that lies apart from its
 /// key counts as a data block. A long scan bypasses the cache, and counts as neither.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Lookups {
+pub struct CacheLookupCounts {
     /// Index blocks that were found.
     pub index_hits: u64,
     /// Index blocks that were read.
@@ -23,42 +23,42 @@ pub struct Lookups {
 }
 
 #[derive(Default)]
-pub(super) struct LookupCounters([Stripe; STRIPES]);
+pub(super) struct CacheLookupCounters([CounterStripe; COUNTER_STRIPES]);
 
-/// Indexed by [`Kind`].
+/// Indexed by [`BlockKind`].
 #[derive(Default)]
 #[repr(align(128))]
-struct Stripe {
+struct CounterStripe {
     hits: [AtomicU64; 2],
     misses: [AtomicU64; 2],
 }
 
-impl LookupCounters {
+impl CacheLookupCounters {
     #[inline]
-    pub(super) fn hit(&self, kind: Kind) {
+    pub(super) fn hit(&self, kind: BlockKind) {
         self.own_stripe().hits[kind as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn miss(&self, kind: Kind) {
+    pub(super) fn miss(&self, kind: BlockKind) {
         self.own_stripe().misses[kind as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn sum(&self) -> Lookups {
-        let sum = |of: fn(&Stripe) -> &[AtomicU64; 2], kind: Kind| {
+    pub(super) fn sum(&self) -> CacheLookupCounts {
+        let sum = |of: fn(&CounterStripe) -> &[AtomicU64; 2], kind: BlockKind| {
             self.0.iter().map(|stripe| of(stripe)[kind as usize].load(Ordering::Relaxed)).sum()
         };
-        Lookups {
-            index_hits: sum(|it| &it.hits, Kind::Index),
-            index_misses: sum(|it| &it.misses, Kind::Index),
-            data_hits: sum(|it| &it.hits, Kind::Data),
-            data_misses: sum(|it| &it.misses, Kind::Data),
+        CacheLookupCounts {
+            index_hits: sum(|it| &it.hits, BlockKind::Index),
+            index_misses: sum(|it| &it.misses, BlockKind::Index),
+            data_hits: sum(|it| &it.hits, BlockKind::Data),
+            data_misses: sum(|it| &it.misses, BlockKind::Data),
         }
     }
 
     #[inline]
-    fn own_stripe(&self) -> &Stripe {
+    fn own_stripe(&self) -> &CounterStripe {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES);
+        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % COUNTER_STRIPES);
         &self.0[STRIPE.try_with(|stripe| *stripe).unwrap_or(0)]
     }
 }

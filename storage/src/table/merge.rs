@@ -1,13 +1,13 @@
 //! The newest record of each key in consecutive tables, and which tombstones must stay among them.
 
-use super::cursor::{Cursor, Direction};
+use super::cursor::{Direction, TableCursor};
 use super::name::TableName;
 use super::read::Table;
-use super::{Access, Part, Record, TableError};
+use super::{BlockAccess, TableError, TablePart, TableRecord};
 
 /// Which tombstones a merge with the oldest table keeps. Any other merge keeps all: they hide pairs of older tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tombstones {
+pub enum TombstonePolicy {
     /// All, so that the horizon stays.
     KeepAll,
     /// Those that the oldest table did not have yet, for members that catch up.
@@ -18,21 +18,21 @@ pub enum Tombstones {
 
 /// What has changed within a range of log indexes, as a table of that name holds it.
 #[derive(Debug)]
-pub struct Changes {
+pub struct MergedTableView {
     tables: Vec<Table>,
     name: TableName,
     horizon: u64,
 }
 
-impl Changes {
+impl MergedTableView {
     /// All that these consecutive tables hold, which are given oldest first. `None`: there is no table.
-    pub fn merged(tables: &[Table], tombstones: Tombstones) -> Option<Self> {
+    pub fn merged(tables: &[Table], tombstones: TombstonePolicy) -> Option<Self> {
         let (oldest, through) = (tables.first()?.name(), tables.last()?.name().through);
         let horizon = match tombstones {
             _ if oldest.after > 0 => 0,
-            Tombstones::KeepRecent => oldest.through,
-            Tombstones::DropAll => through,
-            Tombstones::KeepAll => tables.first()?.horizon(),
+            TombstonePolicy::KeepRecent => oldest.through,
+            TombstonePolicy::DropAll => through,
+            TombstonePolicy::KeepAll => tables.first()?.horizon(),
         };
         Some(Self { tables: tables.into(), name: TableName { after: oldest.after, through }, horizon })
     }
@@ -72,7 +72,7 @@ impl Changes {
     pub fn for_each(
         &self,
         is_cancelled: impl Fn() -> bool,
-        mut take: impl FnMut(Record<'_>) -> Result<(), TableError>,
+        mut take: impl FnMut(TableRecord<'_>) -> Result<(), TableError>,
     ) -> Result<bool, TableError> {
         let mut records = self.records_after(&[])?;
         while !is_cancelled() {
@@ -87,33 +87,33 @@ impl Changes {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn records_after(&self, key: &[u8]) -> Result<Records, TableError> {
+    pub fn records_after(&self, key: &[u8]) -> Result<MergedRecordCursor, TableError> {
         let of_table = |(age, table): (usize, &Table)| {
-            [(Part::Pairs, self.name.after), (Part::Tombstones, self.name.after.max(self.horizon))].map(
-                |(part, after)| {
-                    let cursor = Cursor::new(table.clone(), part, Direction::Ascending, Access::Blocking);
-                    Box::new(Input { cursor, age, after })
-                },
-            )
+            [(TablePart::Pairs, self.name.after), (TablePart::Tombstones, self.name.after.max(self.horizon))]
+                .map(|(part, after)| {
+                    let cursor =
+                        TableCursor::new(table.clone(), part, Direction::Ascending, BlockAccess::Blocking);
+                    Box::new(MergeInput { cursor, age, after })
+                })
         };
         let mut inputs: Vec<_> = self.tables.iter().rev().enumerate().flat_map(of_table).collect();
         inputs.iter_mut().try_for_each(|input| input.cursor.seek(key))?;
         inputs.retain(|input| input.cursor.key().is_some());
         inputs.sort_by(|one, other| one.rank().cmp(&other.rank()));
-        Ok(Records { inputs, last: (!key.is_empty()).then(|| key.into()) })
+        Ok(MergedRecordCursor { inputs, last: (!key.is_empty()).then(|| key.into()) })
     }
 }
 
-/// A position in the records of [`Changes`].
+/// A position in the records of [`MergedTableView`].
 #[derive(Debug)]
-pub struct Records {
+pub struct MergedRecordCursor {
     /// In the order of their ranks.
     #[allow(clippy::vec_box, reason = "they are rotated at each step")]
-    inputs: Vec<Box<Input>>,
+    inputs: Vec<Box<MergeInput>>,
     last: Option<Vec<u8>>,
 }
 
-impl Records {
+impl MergedRecordCursor {
     /// Moves past one record of one table, and passes it to `take` unless it is left out. `false`: there was none.
     ///
     /// # Errors
@@ -121,7 +121,7 @@ impl Records {
     #[inline]
     pub fn step(
         &mut self,
-        take: impl FnOnce(Record<'_>) -> Result<(), TableError>,
+        take: impl FnOnce(TableRecord<'_>) -> Result<(), TableError>,
     ) -> Result<bool, TableError> {
         let Self { inputs, last } = self;
         let Some(first) = inputs.first_mut() else { return Ok(false) };
@@ -144,15 +144,15 @@ impl Records {
 
 /// One part of one table.
 #[derive(Debug)]
-struct Input {
-    cursor: Cursor,
+struct MergeInput {
+    cursor: TableCursor,
     /// 0 for the newest table.
     age: usize,
     /// Records up to this version are left out.
     after: u64,
 }
 
-impl Input {
+impl MergeInput {
     /// The lowest key comes first, and of equal keys the newest record.
     fn rank(&self) -> (Option<&[u8]>, usize) {
         (self.cursor.key(), self.age)

@@ -1,22 +1,22 @@
 //! Tables: the sorted files (SSTables) of a map that is larger than memory.
 //!
 //! A table is immutable. It holds every key that changed within a range of log indexes, as of the end of that range: either as a
-//! pair, or as a tombstone. So each table is a true statement about the committed log, and any tables that [`cover`] the indexes
-//! up to a snapshot's give the same map. There is no manifest.
+//! pair, or as a tombstone. So each table is a true statement about the committed log, and any tables that
+//! [`tables_covering_index`] the indexes up to a snapshot's give the same map. There is no manifest.
 //!
 //! | file        | job                                                                |
 //! |-------------|--------------------------------------------------------------------|
 //! | `block`     | the bytes of a block and of its Bloom filter                       |
 //! | `footer`    | the bytes at the end of a table                                    |
-//! | `write`     | [`Writer`]: sorted records in, a durable file out                  |
+//! | `write`     | [`TableWriter`]: sorted records in, a durable file out                  |
 //! | `read`      | [`Table`]: checked reads of blocks, and lookups                    |
-//! | `cursor`    | [`Cursor`]: the records in order, in either direction              |
+//! | `cursor`    | [`TableCursor`]: the records in order, in either direction              |
 //! | `cache`     | [`BlockCache`]                                                     |
-//! | `lookups`   | [`Lookups`]: its hits and misses                                   |
+//! | `lookups`   | [`CacheLookupCounts`]: its hits and misses                                   |
 //! | `buffers`   | the memory of its blocks                                           |
-//! | `removed`   | [`RemovedRange`]: notes that let a scan jump over removed pairs    |
+//! | `removed`   | [`RemovedKeyRange`]: notes that let a scan jump over removed pairs    |
 //! | `scrub`     | [`Table::scrub`]: checks a range of the file, past all caches      |
-//! | `salvage`   | [`Remnants`]: what a damaged table still has                       |
+//! | `salvage`   | [`TableSalvageCursor`]: what a damaged table still has                       |
 //! | `merge`     | the newest record of each key in several tables                    |
 //! | `name`      | [`TableName`], and which tables make up a snapshot                 |
 //! | `directory` | [`TableDir`]: opens, creates, merges and unlinks in the safe order |
@@ -39,30 +39,30 @@ mod tests;
 mod write;
 
 pub use self::cache::BlockCache;
-pub use self::cursor::{Cursor, Direction};
+pub use self::cursor::{Direction, TableCursor};
 pub use self::directory::TableDir;
-pub use self::lookups::Lookups;
-pub use self::merge::{Changes, Records, Tombstones};
-pub use self::name::{TableName, cover};
-pub use self::read::{Found, Table};
-pub use self::removed::RemovedRange;
-pub use self::salvage::{Remnant, Remnants, successor};
-pub use self::write::Writer;
+pub use self::lookups::CacheLookupCounts;
+pub use self::merge::{MergedRecordCursor, MergedTableView, TombstonePolicy};
+pub use self::name::{TableName, tables_covering_index};
+pub use self::read::{FoundRecord, Table};
+pub use self::removed::RemovedKeyRange;
+pub use self::salvage::{SalvagedTableItem, TableSalvageCursor, next_possible_key};
+pub use self::write::TableWriter;
 use crate::snapshot::SnapshotError;
 
 /// The usual size of a block in bytes.
-pub const BLOCK_BYTES: usize = 4_096;
+pub const TABLE_BLOCK_BYTES: usize = 4_096;
 /// What [`Table::record_bytes`] counts for a record besides its key and its value.
-pub const RECORD_OVERHEAD: u64 = 12;
+pub const RECORD_OVERHEAD_BYTES: u64 = 12;
 
 /// Whether a snapshot whose content begins with `start` leaves its pairs to tables. Only the map knows the rest of the content.
-pub const fn are_needed_by(start: &[u8]) -> bool {
+pub const fn snapshot_needs_tables(start: &[u8]) -> bool {
     matches!(start, [129..=130, ..])
 }
 
 /// The two sorted parts of a table. No key is in both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum TablePart {
     /// Keys with their values and versions.
     Pairs,
     /// Removed keys. The version of each is the log index of its removal.
@@ -71,9 +71,9 @@ pub enum Part {
 
 /// One record of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Record<'a> {
+pub struct TableRecord<'a> {
     /// The part that holds it.
-    pub part: Part,
+    pub part: TablePart,
     /// At most 64 KiB.
     pub key: &'a [u8],
     /// At most 1 MiB; empty in a tombstone.
@@ -84,7 +84,7 @@ pub struct Record<'a> {
 
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Access {
+pub enum BlockAccess {
     /// It uses the block cache alone, and gives up early if it is long.
     #[default]
     Cached,
@@ -95,7 +95,7 @@ pub enum Access {
 /// Why a read has no result. Neither case says that a key is absent.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
-    /// Only with [`Access::Cached`]: repeat the read on a thread that may block.
+    /// Only with [`BlockAccess::Cached`]: repeat the read on a thread that may block.
     #[error("the read needs blocks that are not in the cache; repeat it on a thread that may block")]
     NotCached,
     /// The file is damaged, or a call on it has failed.
@@ -123,7 +123,7 @@ impl From<TableError> for SnapshotError {
         match error {
             TableError::File(error) => *error,
             TableError::NotCached => Self::Io {
-                op: crate::snapshot::READ,
+                op: crate::snapshot::READ_OPERATION_TEXT,
                 path: "a table".into(),
                 source: std::io::ErrorKind::WouldBlock.into(),
             },

@@ -37,7 +37,7 @@ impl fmt::Display for TableName {
 ///
 /// # Errors
 /// The first range of indexes that no table covers.
-pub fn cover(names: &[TableName], index: u64) -> Result<Vec<TableName>, TableName> {
+pub fn tables_covering_index(names: &[TableName], index: u64) -> Result<Vec<TableName>, TableName> {
     let mut candidates: Vec<_> = names.iter().copied().filter(|name| name.through <= index).collect();
     candidates.sort_by_key(|name| (name.after, Reverse(name.through)));
     let (mut chosen, mut covered) = (Vec::new(), 0);
@@ -58,7 +58,7 @@ pub(super) fn without_merge_results(names: &[TableName]) -> Vec<TableName> {
     let is_result = |outer: &TableName| {
         let inner = names.iter().copied().filter(|name| name != outer && name.after >= outer.after);
         let below = TableName { after: 0, through: outer.after };
-        cover(&inner.chain([below]).collect::<Vec<_>>(), outer.through).is_ok()
+        tables_covering_index(&inner.chain([below]).collect::<Vec<_>>(), outer.through).is_ok()
     };
     names.iter().copied().filter(|name| !is_result(name)).collect()
 }

@@ -6,57 +6,57 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use super::block::{self, Block, BlockHandle, Value};
-use super::cache::{BlockCache, Kind};
-use super::cursor::{Cursor, Direction};
-use super::directory::DiskUse;
-use super::footer::{Footer, PartFooter};
+use super::block::{self, BlockHandle, BlockValue, TableBlock};
+use super::cache::{BlockCache, BlockKind};
+use super::cursor::{Direction, TableCursor};
+use super::directory::TableDiskUsage;
+use super::footer::{PartFooter, TableFooter};
 use super::name::TableName;
-use super::removed::{RemovedRange, RemovedRanges};
-use super::{Access, Part, RECORD_OVERHEAD, TableError};
+use super::removed::{RemovedKeyRange, RemovedKeyRanges};
+use super::{BlockAccess, RECORD_OVERHEAD_BYTES, TableError, TablePart};
 use crate::fs::File;
 use crate::media;
-use crate::snapshot::{READ, SnapshotError};
+use crate::snapshot::{READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
 
 /// An immutable sorted file. Clones share it, and keep it readable after it is unlinked. Dropping the last one closes the file,
 /// which is slow if that frees its space.
 #[derive(Clone)]
-pub struct Table(Arc<Shared>);
+pub struct Table(Arc<OpenTableFile>);
 
 // Nothing in it changes, but for caches.
 impl std::panic::UnwindSafe for Table {}
 impl std::panic::RefUnwindSafe for Table {}
 
-struct Shared {
+struct OpenTableFile {
     file: Box<dyn File>,
     path: PathBuf,
     length: u64,
-    footer: Footer,
-    /// Indexed by [`Part`]. That of a part without records is empty.
-    roots: [Block; 2],
+    footer: TableFooter,
+    /// Indexed by [`TablePart`]. That of a part without records is empty.
+    roots: [TableBlock; 2],
     cache: BlockCache,
     number: u64,
-    removed: Mutex<RemovedRanges>,
+    removed: Mutex<RemovedKeyRanges>,
     /// Declared after the file, so that its bytes count until they are free.
-    disk_use: Option<DiskUse>,
+    disk_use: Option<TableDiskUsage>,
 }
 
 /// What a table has under a key.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct FoundRecord {
     /// The log index of the change.
     pub version: u64,
     block: Bytes,
-    value: Value,
+    value: BlockValue,
 }
 
-impl Found {
+impl FoundRecord {
     /// The length of the value, which is known without reading it.
     pub fn value_length(&self) -> usize {
         match &self.value {
-            Value::Inline(range) => range.len(),
-            Value::OutOfLine(handle) => handle.length as usize,
+            BlockValue::Inline(range) => range.len(),
+            BlockValue::OutOfLine(handle) => handle.length as usize,
         }
     }
 }
@@ -74,22 +74,22 @@ impl Table {
         file: impl File,
         path: &Path,
         cache: &BlockCache,
-        mut disk_use: Option<DiskUse>,
+        mut disk_use: Option<TableDiskUsage>,
     ) -> Result<Self, SnapshotError> {
-        let length = file.len().map_err(|error| SnapshotError::io(READ, path, error))?;
+        let length = file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))?;
         disk_use.iter_mut().for_each(|disk_use| disk_use.grow_to(length));
-        let mut shared = Shared {
-            footer: Footer::read(&file, path, length)?,
+        let mut shared = OpenTableFile {
+            footer: TableFooter::read(&file, path, length)?,
             file: Box::new(file),
             path: path.into(),
             length,
             roots: Default::default(),
             cache: cache.clone(),
-            number: cache.next_table(),
+            number: cache.next_table_number(),
             removed: Mutex::default(),
             disk_use,
         };
-        for part in [Part::Pairs, Part::Tombstones] {
+        for part in [TablePart::Pairs, TablePart::Tombstones] {
             if let Some(root) = shared.footer.parts[part as usize].as_ref().map(|part| part.root) {
                 shared.roots[part as usize] = shared.block_of(shared.read(root)?, root)?;
             }
@@ -119,7 +119,7 @@ impl Table {
 
     /// The bytes of all tables that are open or being written in its [`TableDir`](super::TableDir); 0 without one.
     pub fn directory_bytes(&self) -> u64 {
-        self.0.disk_use.as_ref().map_or(0, DiskUse::total)
+        self.0.disk_use.as_ref().map_or(0, TableDiskUsage::total)
     }
 
     /// The cache that it shares with those tables.
@@ -127,19 +127,19 @@ impl Table {
         &self.0.cache
     }
 
-    /// The bytes of its keys and values, and [`RECORD_OVERHEAD`] for each record.
+    /// The bytes of its keys and values, and [`RECORD_OVERHEAD_BYTES`] for each record.
     pub fn record_bytes(&self) -> u64 {
-        self.bytes_of(Part::Pairs) + self.bytes_of(Part::Tombstones)
+        self.bytes_of(TablePart::Pairs) + self.bytes_of(TablePart::Tombstones)
     }
 
     /// One part's share of the [`record_bytes`](Self::record_bytes).
-    pub fn bytes_of(&self, part: Part) -> u64 {
-        self.part(part).map_or(0, |part| part.bytes + part.records * RECORD_OVERHEAD)
+    pub fn bytes_of(&self, part: TablePart) -> u64 {
+        self.part(part).map_or(0, |part| part.bytes + part.records * RECORD_OVERHEAD_BYTES)
     }
 
     /// The first and the last key of a part; `None` if it has no records.
     #[inline]
-    pub fn key_range(&self, part: Part) -> Option<(&Bytes, &Bytes)> {
+    pub fn key_range(&self, part: TablePart) -> Option<(&Bytes, &Bytes)> {
         self.part(part).map(|part| (&part.first_key, &part.last_key))
     }
 
@@ -157,22 +157,30 @@ impl Table {
     ///
     /// # Errors
     /// See [`TableError`].
-    pub fn get(&self, part: Part, key: &[u8], access: Access) -> Result<Option<Found>, TableError> {
+    pub fn get(
+        &self,
+        part: TablePart,
+        key: &[u8],
+        access: BlockAccess,
+    ) -> Result<Option<FoundRecord>, TableError> {
         let in_range = |part: &&PartFooter| *part.first_key <= *key && *key <= *part.last_key;
         let Some(footer) = self.part(part).filter(in_range) else { return Ok(None) };
-        let child = |index: &Block| {
+        let child = |index: &TableBlock| {
             self.require_well_formed(index, index.child_for(key).and_then(|at| index.child(at)))
         };
         let mut below = None;
         for _ in 1..footer.levels {
-            below =
-                Some(self.block(Kind::Index, child(below.as_ref().unwrap_or(self.root(part)))?, access)?);
+            below = Some(self.block(
+                BlockKind::Index,
+                child(below.as_ref().unwrap_or(self.root(part)))?,
+                access,
+            )?);
         }
         let index = below.as_ref().unwrap_or(self.root(part));
-        if !self.require_well_formed(index, index.may_hold(block::hash(key)))? {
+        if !self.require_well_formed(index, index.bloom_filter_may_contain(block::bloom_hash(key)))? {
             return Ok(None);
         }
-        let data = self.block(Kind::Data, child(index)?, access)?;
+        let data = self.block(BlockKind::Data, child(index)?, access)?;
         let at = self.require_well_formed(&data, data.partition_point(|other| other < key))?;
         if at == data.count {
             return Ok(None);
@@ -182,27 +190,27 @@ impl Table {
             return Ok(None);
         }
         let (version, value) = self.require_well_formed(&data, data.record(payload))?;
-        Ok(Some(Found { version, block: data.bytes, value }))
+        Ok(Some(FoundRecord { version, block: data.bytes, value }))
     }
 
     /// The value of a record that [`get`](Self::get) has found in this table. It keeps no block in memory.
     ///
     /// # Errors
     /// See [`TableError`].
-    pub fn value(&self, found: &Found, access: Access) -> Result<Bytes, TableError> {
+    pub fn value(&self, found: &FoundRecord, access: BlockAccess) -> Result<Bytes, TableError> {
         match &found.value {
-            Value::Inline(range) => Ok(Bytes::copy_from_slice(&found.block[range.clone()])),
-            Value::OutOfLine(handle) => self.load(Kind::Data, *handle, access),
+            BlockValue::Inline(range) => Ok(Bytes::copy_from_slice(&found.block[range.clone()])),
+            BlockValue::OutOfLine(handle) => self.load(BlockKind::Data, *handle, access),
         }
     }
 
     /// Notes that newer tombstones hide all of this table's pairs in a range.
-    pub fn note_removed(&self, range: RemovedRange) {
+    pub fn record_removed_range(&self, range: RemovedKeyRange) {
         self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).note(range);
     }
 
     /// A noted range that holds `key`, and whose removals were all before `index`.
-    pub fn removed_around(&self, key: &[u8], index: u64) -> Option<RemovedRange> {
+    pub fn removed_range_containing(&self, key: &[u8], index: u64) -> Option<RemovedKeyRange> {
         self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).around(key, index)
     }
 
@@ -220,9 +228,10 @@ impl Table {
     /// As [`verify`](Self::verify).
     pub fn verify_with_progress(&self, mut verified: impl FnMut(usize)) -> Result<(), SnapshotError> {
         let (TableName { after, through }, damaged) = (self.name(), |what| self.damaged(self.0.length, what));
-        for part in [Part::Pairs, Part::Tombstones] {
+        for part in [TablePart::Pairs, TablePart::Tombstones] {
             let (mut records, mut bytes, mut last) = (0, 0, Vec::new());
-            let mut cursor = Cursor::new(self.clone(), part, Direction::Ascending, Access::Blocking);
+            let mut cursor =
+                TableCursor::new(self.clone(), part, Direction::Ascending, BlockAccess::Blocking);
             while cursor.key().is_some() {
                 let record = cursor.record()?;
                 if records > 0 && *record.key <= *last || record.version <= after || record.version > through
@@ -230,7 +239,7 @@ impl Table {
                     return Err(damaged("a record is out of order, or of another range of the log").into());
                 }
                 (records, bytes) = (records + 1, bytes + (record.key.len() + record.value.len()) as u64);
-                verified(record.key.len() + record.value.len() + RECORD_OVERHEAD as usize);
+                verified(record.key.len() + record.value.len() + RECORD_OVERHEAD_BYTES as usize);
                 record.key.clone_into(&mut last);
                 cursor.step()?;
             }
@@ -244,28 +253,38 @@ impl Table {
     }
 
     #[inline]
-    pub(super) fn part(&self, part: Part) -> Option<&PartFooter> {
+    pub(super) fn part(&self, part: TablePart) -> Option<&PartFooter> {
         self.0.footer.parts[part as usize].as_ref()
     }
 
-    pub(super) fn root(&self, part: Part) -> &Block {
+    pub(super) fn root(&self, part: TablePart) -> &TableBlock {
         &self.0.roots[part as usize]
     }
 
-    fn block(&self, kind: Kind, handle: BlockHandle, access: Access) -> Result<Block, TableError> {
+    fn block(
+        &self,
+        kind: BlockKind,
+        handle: BlockHandle,
+        access: BlockAccess,
+    ) -> Result<TableBlock, TableError> {
         self.block_of(self.load(kind, handle, access)?, handle)
     }
 
-    pub(super) fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, TableError> {
+    pub(super) fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<TableBlock, TableError> {
         self.0.block_of(bytes, handle)
     }
 
     /// The bytes of a handle, through the cache.
-    pub(super) fn load(&self, kind: Kind, handle: BlockHandle, access: Access) -> Result<Bytes, TableError> {
+    pub(super) fn load(
+        &self,
+        kind: BlockKind,
+        handle: BlockHandle,
+        access: BlockAccess,
+    ) -> Result<Bytes, TableError> {
         match (self.0.cache.get(kind, (self.0.number, handle.offset)), access) {
             (Some(bytes), _) => Ok(bytes),
-            (None, Access::Cached) => Err(TableError::NotCached),
-            (None, Access::Blocking) => {
+            (None, BlockAccess::Cached) => Err(TableError::NotCached),
+            (None, BlockAccess::Blocking) => {
                 let bytes = self.0.read(handle)?;
                 self.0.cache.insert(kind, (self.0.number, handle.offset), bytes.clone());
                 Ok(bytes)
@@ -289,17 +308,21 @@ impl Table {
 
     /// Reads again what the open has read outside of blocks.
     pub(super) fn check_header_and_footer(&self) -> Result<(), TableError> {
-        let Shared { file, path, length, .. } = &*self.0;
-        match file.len().map_err(|error| SnapshotError::io(READ, path, error))? {
-            found if found == *length => Ok(Footer::read(&**file, path, found).map(drop)?),
+        let OpenTableFile { file, path, length, .. } = &*self.0;
+        match file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))? {
+            found if found == *length => Ok(TableFooter::read(&**file, path, found).map(drop)?),
             found => Err(self.damaged(found.min(*length), "the file's length has changed")),
         }
     }
 
     /// What was decoded from `block`.
     #[inline]
-    pub(super) fn require_well_formed<T>(&self, block: &Block, decoded: Option<T>) -> Result<T, TableError> {
-        decoded.ok_or_else(|| self.damaged(block.offset, MALFORMED))
+    pub(super) fn require_well_formed<T>(
+        &self,
+        block: &TableBlock,
+        decoded: Option<T>,
+    ) -> Result<T, TableError> {
+        decoded.ok_or_else(|| self.damaged(block.offset, MALFORMED_BLOCK_TEXT))
     }
 
     #[cold]
@@ -308,12 +331,12 @@ impl Table {
     }
 }
 
-const MALFORMED: &str = "a block is malformed";
+const MALFORMED_BLOCK_TEXT: &str = "a block is malformed";
 
-impl Shared {
+impl OpenTableFile {
     fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
         let mut bytes = self.cache.buffer(handle.length as usize);
-        media::read(&*self.file, bytes.as_mut(), handle.offset)
+        media::read_detecting_media_errors(&*self.file, bytes.as_mut(), handle.offset)
             .map_err(|failure| SnapshotError::read(&self.path, handle.offset, failure))?;
         if crc32fast::hash(bytes.as_ref()) != handle.crc {
             let what = "a block's checksum does not match";
@@ -322,9 +345,9 @@ impl Shared {
         Ok(bytes.into())
     }
 
-    fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, TableError> {
-        let malformed = || SnapshotError::damaged(&self.path, handle.offset, MALFORMED).into();
-        Block::new(bytes, handle.offset).ok_or_else(malformed)
+    fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<TableBlock, TableError> {
+        let malformed = || SnapshotError::damaged(&self.path, handle.offset, MALFORMED_BLOCK_TEXT).into();
+        TableBlock::new(bytes, handle.offset).ok_or_else(malformed)
     }
 }
 

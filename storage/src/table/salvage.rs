@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::block::{Block, Value};
+use super::block::{BlockValue, TableBlock};
 use super::read::Table;
-use super::{Part, TableError};
+use super::{TableError, TablePart};
 
 /// A piece of one part of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Remnant {
+pub enum SalvagedTableItem {
     /// An intact record.
     Record {
         /// Its key.
@@ -29,7 +29,7 @@ pub enum Remnant {
 
 /// The remnants of one part of a table, in key order. It reads past the cache, and ends after an error.
 #[derive(Debug)]
-pub struct Remnants {
+pub struct TableSalvageCursor {
     table: Table,
     /// The number of index levels.
     levels: usize,
@@ -39,35 +39,35 @@ pub struct Remnants {
 
 #[derive(Debug)]
 struct OpenBlock {
-    block: Block,
+    block: TableBlock,
     /// The entry that comes next.
     next: usize,
-    /// The bounds of the block's keys, as in [`Remnant::Lost`].
+    /// The bounds of the block's keys, as in [`SalvagedTableItem::Lost`].
     from: Bytes,
     below: Bytes,
 }
 
 /// The lowest key above `key`.
-pub fn successor(key: &[u8]) -> Bytes {
+pub fn next_possible_key(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
 impl Table {
-    /// See [`Remnants`].
-    pub fn remnants(&self, part: Part) -> Remnants {
+    /// See [`TableSalvageCursor`].
+    pub fn salvage_cursor(&self, part: TablePart) -> TableSalvageCursor {
         let root = self.key_range(part).map(|(first, last)| OpenBlock {
             block: self.root(part).clone(),
             next: 0,
             from: first.clone(),
-            below: successor(last),
+            below: next_possible_key(last),
         });
         let levels = self.part(part).map_or(0, |part| part.levels);
-        Remnants { table: self.clone(), levels, path: root.into_iter().collect() }
+        TableSalvageCursor { table: self.clone(), levels, path: root.into_iter().collect() }
     }
 }
 
-impl Remnants {
-    fn advance(&mut self) -> Result<Option<Remnant>, TableError> {
+impl TableSalvageCursor {
+    fn advance(&mut self) -> Result<Option<SalvagedTableItem>, TableError> {
         loop {
             let (table, is_index) = (&self.table, self.path.len() <= self.levels);
             let Some(open) = self.path.last_mut() else { return Ok(None) };
@@ -82,12 +82,12 @@ impl Remnants {
             if !is_index {
                 let (version, value) = table.require_well_formed(block, block.record(payload))?;
                 let value = match value {
-                    Value::Inline(range) => Some(block.bytes.slice(range)),
-                    Value::OutOfLine(handle) => none_if_damaged(table.read(handle))?,
+                    BlockValue::Inline(range) => Some(block.bytes.slice(range)),
+                    BlockValue::OutOfLine(handle) => none_if_damaged(table.read(handle))?,
                 };
                 return Ok(Some(match value {
-                    Some(value) => Remnant::Record { key, value, version },
-                    None => Remnant::Lost { below: successor(&key), from: key },
+                    Some(value) => SalvagedTableItem::Record { key, value, version },
+                    None => SalvagedTableItem::Lost { below: next_possible_key(&key), from: key },
                 }));
             }
             let from = key.max(open.from.clone());
@@ -96,7 +96,7 @@ impl Remnants {
             let child = table.require_well_formed(block, block.child(at))?;
             match none_if_damaged(table.read(child).and_then(|bytes| table.block_of(bytes, child)))? {
                 Some(block) => self.path.push(OpenBlock { block, next: 0, from, below }),
-                None => return Ok(Some(Remnant::Lost { from, below })),
+                None => return Ok(Some(SalvagedTableItem::Lost { from, below })),
             }
         }
     }
@@ -110,8 +110,8 @@ fn none_if_damaged<T>(read: Result<T, TableError>) -> Result<Option<T>, TableErr
     }
 }
 
-impl Iterator for Remnants {
-    type Item = Result<Remnant, TableError>;
+impl Iterator for TableSalvageCursor {
+    type Item = Result<SalvagedTableItem, TableError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.advance().inspect_err(|_| self.path.clear()).transpose()

@@ -7,11 +7,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::block::{BlockHandle, Value};
+use super::block::{BlockHandle, BlockValue};
 use super::read::Table;
-use super::{Part, TableError};
+use super::{TableError, TablePart};
 
-struct Step<'a> {
+struct TableRangeScrubber<'a> {
     table: &'a Table,
     range: Range<u64>,
     /// The bytes of the range, not checked yet. Empty if they could not be read at once.
@@ -32,13 +32,14 @@ impl Table {
             window.clear();
         }
         self.check_header_and_footer()?;
-        let step = Step { table: self, range, window: window.into() };
-        let mut parts = [Part::Pairs, Part::Tombstones].into_iter().filter_map(|part| self.part(part));
+        let step = TableRangeScrubber { table: self, range, window: window.into() };
+        let mut parts =
+            [TablePart::Pairs, TablePart::Tombstones].into_iter().filter_map(|part| self.part(part));
         parts.try_for_each(|part| step.descend(part.root, part.levels, 0))
     }
 }
 
-impl Step<'_> {
+impl TableRangeScrubber<'_> {
     /// Checks a block with `levels` of blocks below it, none of which begins before `start`.
     fn descend(&self, handle: BlockHandle, levels: usize, mut start: u64) -> Result<(), TableError> {
         let (table, range) = (self.table, &self.range);
@@ -46,7 +47,7 @@ impl Step<'_> {
         for at in 0..block.count {
             if levels == 0 {
                 let record = block.entry(at).and_then(|(_, payload)| block.record(payload));
-                if let (_, Value::OutOfLine(value)) = table.require_well_formed(&block, record)?
+                if let (_, BlockValue::OutOfLine(value)) = table.require_well_formed(&block, record)?
                     && range.contains(&value.offset)
                 {
                     self.read(value)?;

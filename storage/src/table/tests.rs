@@ -21,9 +21,9 @@ fn directory(block_bytes: usize) -> TableDir<ModelFs> {
 fn write(dir: &TableDir<ModelFs>, name: TableName, records: &Records) -> Table {
     let mut writer = dir.create(name, 0).unwrap();
     for (key, (value, version)) in records {
-        let part = if value.is_some() { Part::Pairs } else { Part::Tombstones };
+        let part = if value.is_some() { TablePart::Pairs } else { TablePart::Tombstones };
         writer
-            .add(Record { part, key, value: value.as_deref().unwrap_or_default(), version: *version })
+            .add(TableRecord { part, key, value: value.as_deref().unwrap_or_default(), version: *version })
             .unwrap();
     }
     writer.publish().unwrap()
@@ -46,11 +46,13 @@ fn random_records(random: &mut Random, name: TableName) -> Records {
 
 fn read_all(table: &Table) -> Records {
     let mut all = Records::new();
-    for part in [Part::Pairs, Part::Tombstones] {
-        let mut cursor = Cursor::new(table.clone(), part, Direction::Ascending, Access::Blocking);
+    for part in [TablePart::Pairs, TablePart::Tombstones] {
+        let mut cursor = TableCursor::new(table.clone(), part, Direction::Ascending, BlockAccess::Blocking);
         while cursor.key().is_some() {
-            let Record { key, value, version, .. } = cursor.record().unwrap();
-            assert!(all.insert(key.into(), ((part == Part::Pairs).then(|| value.into()), version)).is_none());
+            let TableRecord { key, value, version, .. } = cursor.record().unwrap();
+            assert!(
+                all.insert(key.into(), ((part == TablePart::Pairs).then(|| value.into()), version)).is_none()
+            );
             cursor.step().unwrap();
         }
     }
@@ -62,22 +64,24 @@ fn lookups_and_cursors_in_both_directions_agree_with_a_plain_map() {
     for seed in 0..40 {
         let (mut random, name) = (Random::new(seed), TableName { after: 3, through: 900 });
         let (dir, records) =
-            (directory([64, 300, BLOCK_BYTES][seed as usize % 3]), random_records(&mut random, name));
+            (directory([64, 300, TABLE_BLOCK_BYTES][seed as usize % 3]), random_records(&mut random, name));
         let table = write(&dir, name, &records);
         table.verify().unwrap();
         assert_eq!(read_all(&table), records, "seed {seed}");
         let pairs: Vec<_> =
             records.iter().filter(|(_, (value, _))| value.is_some()).map(|(key, _)| &key[..]).collect();
         for key in (0..100).map(|_| random_key(&mut random)) {
-            let found = table.get(Part::Pairs, &key, Access::Blocking).unwrap();
-            let found = found
-                .map(|found| (Some(table.value(&found, Access::Blocking).unwrap().into()), found.version));
+            let found = table.get(TablePart::Pairs, &key, BlockAccess::Blocking).unwrap();
+            let found = found.map(|found| {
+                (Some(table.value(&found, BlockAccess::Blocking).unwrap().into()), found.version)
+            });
             assert_eq!(found.as_ref(), records.get(&key).filter(|(value, _)| value.is_some()), "seed {seed}");
             for direction in [Direction::Ascending, Direction::Descending] {
                 let mut expected: Vec<_> =
                     pairs.iter().filter(|other| direction.order(other, &key).is_ge()).collect();
                 expected.sort_by(|one, other| direction.order(one, other));
-                let mut cursor = Cursor::new(table.clone(), Part::Pairs, direction, Access::Blocking);
+                let mut cursor =
+                    TableCursor::new(table.clone(), TablePart::Pairs, direction, BlockAccess::Blocking);
                 cursor.seek(&key).unwrap();
                 for at in 0..=expected.len().min(40) {
                     assert_eq!(cursor.key(), expected.get(at).map(|key| **key), "seed {seed}");
@@ -96,9 +100,11 @@ fn a_merge_keeps_the_newest_record_and_drops_tombstones_only_up_to_the_horizon()
         let records = names.map(|name| random_records(&mut random, name));
         let tables: Vec<_> =
             names.iter().zip(&records).map(|(name, records)| write(&dir, *name, records)).collect();
-        for (from, tombstones, horizon) in
-            [(1, Tombstones::DropAll, 0), (0, Tombstones::KeepRecent, 100), (0, Tombstones::DropAll, 300)]
-        {
+        for (from, tombstones, horizon) in [
+            (1, TombstonePolicy::DropAll, 0),
+            (0, TombstonePolicy::KeepRecent, 100),
+            (0, TombstonePolicy::DropAll, 300),
+        ] {
             let mut expected: Records =
                 records[from..].iter().flatten().map(|(key, it)| (key.clone(), it.clone())).collect();
             expected.retain(|_, (value, version)| value.is_some() || *version > horizon);
@@ -112,9 +118,10 @@ fn a_merge_keeps_the_newest_record_and_drops_tombstones_only_up_to_the_horizon()
 fn a_cache_only_read_fails_until_a_blocking_read_has_filled_the_cache() {
     let records = (0..500_u32).map(|number| (number.to_be_bytes().into(), (Some(vec![1; 20]), 1))).collect();
     let table = write(&directory(64), TableName { after: 0, through: 1 }, &records);
-    let get = |access| table.get(Part::Pairs, &77_u32.to_be_bytes(), access).map(|found| found.is_some());
-    assert!(matches!(get(Access::Cached), Err(TableError::NotCached)));
-    assert!(get(Access::Blocking).unwrap() && get(Access::Cached).unwrap());
+    let get =
+        |access| table.get(TablePart::Pairs, &77_u32.to_be_bytes(), access).map(|found| found.is_some());
+    assert!(matches!(get(BlockAccess::Cached), Err(TableError::NotCached)));
+    assert!(get(BlockAccess::Blocking).unwrap() && get(BlockAccess::Cached).unwrap());
 }
 
 #[test]
@@ -123,7 +130,7 @@ fn the_longest_keys_and_values_fit_and_the_index_stays_small() {
     let records: Records = (0..200)
         .map(|number| (key(number), (Some(vec![number; usize::from(number == 9) << 20]), 1)))
         .collect();
-    let table = write(&directory(BLOCK_BYTES), TableName { after: 0, through: 1 }, &records);
+    let table = write(&directory(TABLE_BLOCK_BYTES), TableName { after: 0, through: 1 }, &records);
     assert!(read_all(&table) == records);
     assert!(table.file_bytes() < table.record_bytes() / 4 * 5, "{table:?}");
 }
@@ -134,12 +141,12 @@ fn table_selection_skips_contained_and_later_tables_and_reports_a_gap() {
         ranges.iter().map(|&(after, through)| TableName { after, through }).collect()
     };
     let all = names(&[(0, 4), (4, 6), (6, 9), (4, 9), (9, 12), (0, 12), (7, 10)]);
-    assert_eq!(cover(&all, 9), Ok(names(&[(0, 4), (4, 9)])));
-    assert_eq!(cover(&all, 10), Ok(names(&[(0, 4), (4, 9), (7, 10)])));
-    assert_eq!(cover(&all, 12), Ok(names(&[(0, 12)])));
-    assert_eq!(cover(&all, 11), Err(TableName { after: 10, through: 11 }));
-    assert_eq!(cover(&all[1..], 9), Err(TableName { after: 0, through: 4 }));
-    assert_eq!(cover(&all, 0), Ok(Vec::new()));
+    assert_eq!(tables_covering_index(&all, 9), Ok(names(&[(0, 4), (4, 9)])));
+    assert_eq!(tables_covering_index(&all, 10), Ok(names(&[(0, 4), (4, 9), (7, 10)])));
+    assert_eq!(tables_covering_index(&all, 12), Ok(names(&[(0, 12)])));
+    assert_eq!(tables_covering_index(&all, 11), Err(TableName { after: 10, through: 11 }));
+    assert_eq!(tables_covering_index(&all[1..], 9), Err(TableName { after: 0, through: 4 }));
+    assert_eq!(tables_covering_index(&all, 0), Ok(Vec::new()));
 }
 
 #[test]
@@ -169,11 +176,11 @@ fn a_table_matches_the_golden_bytes_and_a_later_format_is_unsupported() {
     let (dir, name) = (directory(64), TableName { after: 0, through: 300 });
     let mut writer = dir.create(name, 3).unwrap();
     for (part, key, value, version) in [
-        (Part::Pairs, b"a", &b"1"[..], 4),
-        (Part::Pairs, b"b", &[b'x'; 33], 300),
-        (Part::Tombstones, b"c", b"", 5),
+        (TablePart::Pairs, b"a", &b"1"[..], 4),
+        (TablePart::Pairs, b"b", &[b'x'; 33], 300),
+        (TablePart::Tombstones, b"c", b"", 5),
     ] {
-        writer.add(Record { part, key, value, version }).unwrap();
+        writer.add(TableRecord { part, key, value, version }).unwrap();
     }
     writer.publish().unwrap().verify().unwrap();
     let path = Path::new("/data/table-0000000000000000-000000000000012c");
@@ -190,11 +197,17 @@ fn a_table_matches_the_golden_bytes_and_a_later_format_is_unsupported() {
 
 #[test]
 fn block_cache_hits_and_misses_are_counted_across_threads() {
-    let (dir, name) = (directory(BLOCK_BYTES), TableName { after: 0, through: 1 });
+    let (dir, name) = (directory(TABLE_BLOCK_BYTES), TableName { after: 0, through: 1 });
     let table = write(&dir, name, &[(b"key".to_vec(), (Some(vec![1]), 1))].into());
-    let get = |access| table.get(Part::Pairs, b"key", access).is_ok();
-    assert!(!get(Access::Cached) && dir.cache().lookups() == Lookups::default(), "the read will be repeated");
-    assert!(get(Access::Blocking));
-    std::thread::scope(|scope| (0..20).for_each(|_| _ = scope.spawn(|| assert!(get(Access::Cached)))));
-    assert_eq!(dir.cache().lookups(), Lookups { data_hits: 20, data_misses: 1, ..Lookups::default() });
+    let get = |access| table.get(TablePart::Pairs, b"key", access).is_ok();
+    assert!(
+        !get(BlockAccess::Cached) && dir.cache().lookups() == CacheLookupCounts::default(),
+        "the read will be repeated"
+    );
+    assert!(get(BlockAccess::Blocking));
+    std::thread::scope(|scope| (0..20).for_each(|_| _ = scope.spawn(|| assert!(get(BlockAccess::Cached)))));
+    assert_eq!(
+        dir.cache().lookups(),
+        CacheLookupCounts { data_hits: 20, data_misses: 1, ..CacheLookupCounts::default() }
+    );
 }

@@ -5,37 +5,37 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::block::{self, BlockBuilder, BlockHandle, put_varint};
-use super::directory::{DiskUse, TableDir};
-use super::footer::{Footer, MAGIC, PartFooter};
+use super::directory::{TableDir, TableDiskUsage};
+use super::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 use super::name::TableName;
 use super::read::Table;
-use super::{Part, Record};
+use super::{TablePart, TableRecord};
 use crate::fs::{File, Fs, write_all_at};
-use crate::snapshot::{CREATE_TEMP, SnapshotError};
+use crate::snapshot::{CREATE_TEMP_OPERATION_TEXT, SnapshotError};
 
 const KEY_BYTES_MAX: usize = 64 << 10;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// A block is at least this many times as long as its key in the index, so that long keys do not make the index large.
-const BLOCK_PER_KEY: usize = 8;
+const BLOCK_TO_KEY_SIZE_RATIO: usize = 8;
 /// Index blocks above the lowest level are this many times as long as other blocks.
-const UPPER_BLOCKS: usize = 4;
+const UPPER_INDEX_BLOCK_FACTOR: usize = 4;
 /// Bytes that are written at once.
-const BUFFER_BYTES: usize = 256 << 10;
+const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// Bytes between two syncs, so that the log's next sync does not wait for a whole table.
-const SYNC_BYTES: u64 = 4 << 20;
+const BYTES_BETWEEN_SYNCS: u64 = 4 << 20;
 
 /// Writes one table. Dropped unpublished, it leaves nothing behind.
-pub struct Writer<F: Fs> {
+pub struct TableWriter<F: Fs> {
     dir: TableDir<F>,
-    output: Output<F>,
+    output: TableTempFile<F>,
     name: TableName,
     horizon: u64,
-    /// Indexed by [`Part`].
-    parts: [PartBuilder; 2],
+    /// Indexed by [`TablePart`].
+    parts: [TablePartBuilder; 2],
     has_failed: bool,
 }
 
-struct Output<F: Fs> {
+struct TableTempFile<F: Fs> {
     temp: F::Temp,
     /// The final path.
     path: PathBuf,
@@ -44,11 +44,11 @@ struct Output<F: Fs> {
     buffer: Vec<u8>,
     written: u64,
     synced: u64,
-    disk_use: DiskUse,
+    disk_use: TableDiskUsage,
 }
 
 #[derive(Default)]
-struct PartBuilder {
+struct TablePartBuilder {
     /// The block that is being filled on each level: the data block first, then the index blocks.
     levels: Vec<BlockBuilder>,
     /// Of the keys below the lowest index block, and of those in the data block.
@@ -57,13 +57,23 @@ struct PartBuilder {
     last_key: Vec<u8>,
 }
 
-impl<F: Fs> Writer<F> {
+impl<F: Fs> TableWriter<F> {
     pub(super) fn create(dir: TableDir<F>, name: TableName, horizon: u64) -> Result<Self, SnapshotError> {
         let path = dir.path_of(name);
-        let temp = dir.fs.temp(&dir.path).map_err(|error| SnapshotError::io(CREATE_TEMP, &path, error))?;
+        let temp = dir
+            .fs
+            .temp(&dir.path)
+            .map_err(|error| SnapshotError::io(CREATE_TEMP_OPERATION_TEXT, &path, error))?;
         let (block_bytes, disk_use) = (dir.block_bytes, dir.disk_use());
-        let output =
-            Output { temp, path, block_bytes, buffer: MAGIC.into(), written: 0, synced: 0, disk_use };
+        let output = TableTempFile {
+            temp,
+            path,
+            block_bytes,
+            buffer: TABLE_MAGIC.into(),
+            written: 0,
+            synced: 0,
+            disk_use,
+        };
         Ok(Self { dir, output, name, horizon, parts: Default::default(), has_failed: false })
     }
 
@@ -72,7 +82,7 @@ impl<F: Fs> Writer<F> {
     /// # Errors
     /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`]; [`SnapshotError::Unsupported`] for a record that is out of order or
     /// too long. Every later call returns [`SnapshotError::Failed`].
-    pub fn add(&mut self, record: Record<'_>) -> Result<(), SnapshotError> {
+    pub fn add(&mut self, record: TableRecord<'_>) -> Result<(), SnapshotError> {
         self.check_usable()?;
         self.has_failed = true;
         let part = &mut self.parts[record.part as usize];
@@ -82,7 +92,7 @@ impl<F: Fs> Writer<F> {
             return Err(SnapshotError::Unsupported { path: self.output.path.clone(), what });
         }
         part.add(record, &mut self.output)?;
-        if self.output.buffer.len() >= BUFFER_BYTES {
+        if self.output.buffer.len() >= WRITE_BUFFER_BYTES {
             self.output.write(&[])?;
         }
         self.has_failed = false;
@@ -95,13 +105,13 @@ impl<F: Fs> Writer<F> {
     /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
     pub fn publish(mut self) -> Result<Table, SnapshotError> {
         self.check_usable()?;
-        let parts =
-            [Part::Pairs, Part::Tombstones].map(|part| self.parts[part as usize].finish(&mut self.output));
-        Footer { disk: self.dir.disk, name: self.name, horizon: self.horizon, parts }
+        let parts = [TablePart::Pairs, TablePart::Tombstones]
+            .map(|part| self.parts[part as usize].finish(&mut self.output));
+        TableFooter { disk: self.dir.disk, name: self.name, horizon: self.horizon, parts }
             .put(&mut self.output.buffer);
         self.output.write(&[])?;
         self.output.sync()?;
-        let Output { temp, path, disk_use, .. } = self.output;
+        let TableTempFile { temp, path, disk_use, .. } = self.output;
         let file = self.dir.persist(temp, &path)?;
         Table::open_counted(file, &path, &self.dir.cache, Some(disk_use))
     }
@@ -111,11 +121,11 @@ impl<F: Fs> Writer<F> {
     }
 }
 
-impl PartBuilder {
+impl TablePartBuilder {
     fn add<F: Fs>(
         &mut self,
-        Record { key, value, version, .. }: Record<'_>,
-        output: &mut Output<F>,
+        TableRecord { key, value, version, .. }: TableRecord<'_>,
+        output: &mut TableTempFile<F>,
     ) -> Result<(), SnapshotError> {
         if self.levels.is_empty() {
             self.levels.resize_with(2, BlockBuilder::default);
@@ -126,7 +136,7 @@ impl PartBuilder {
         let (data, room) = (&self.levels[0], output.room());
         if data.count() > 0 && data.length() + length > room {
             let shared = key.iter().zip(&self.last_key).take_while(|(one, other)| one == other).count();
-            if data.length() >= BLOCK_PER_KEY * shared {
+            if data.length() >= BLOCK_TO_KEY_SIZE_RATIO * shared {
                 // A block that ends at a boundary of the disk's pages costs one page to read, and lets the next begin at one.
                 let gap = room.saturating_sub(data.length());
                 self.end_block(0, if gap <= output.block_bytes / 8 { gap } else { 0 }, output);
@@ -141,7 +151,7 @@ impl PartBuilder {
             Some(handle) => handle.put(payload),
             None => payload.extend_from_slice(value),
         }
-        self.hashes.push(block::hash(key));
+        self.hashes.push(block::bloom_hash(key));
         self.footer.records += 1;
         self.footer.bytes += (key.len() + value.len()) as u64;
         key.clone_into(&mut self.last_key);
@@ -149,7 +159,7 @@ impl PartBuilder {
     }
 
     /// Writes the block of one level, and enters it in the level above.
-    fn end_block<F: Fs>(&mut self, level: usize, padding: usize, output: &mut Output<F>) {
+    fn end_block<F: Fs>(&mut self, level: usize, padding: usize, output: &mut TableTempFile<F>) {
         let handle = self.write_block(level, padding, output);
         if self.levels.len() == level + 1 {
             self.levels.push(BlockBuilder::default());
@@ -160,22 +170,27 @@ impl PartBuilder {
         }
         handle.put(parent.begin_entry(&child.separator));
         let (length, enough) = match level {
-            0 => (parent.length() + block::filter_bytes(self.hashes.len()), output.block_bytes),
-            _ => (parent.length(), UPPER_BLOCKS * output.block_bytes),
+            0 => (parent.length() + block::bloom_filter_bytes(self.hashes.len()), output.block_bytes),
+            _ => (parent.length(), UPPER_INDEX_BLOCK_FACTOR * output.block_bytes),
         };
-        if parent.count() >= 2 && length >= enough.max(BLOCK_PER_KEY * child.separator.len()) {
+        if parent.count() >= 2 && length >= enough.max(BLOCK_TO_KEY_SIZE_RATIO * child.separator.len()) {
             self.end_block(level + 1, 0, output);
         }
     }
 
-    fn write_block<F: Fs>(&mut self, level: usize, padding: usize, output: &mut Output<F>) -> BlockHandle {
+    fn write_block<F: Fs>(
+        &mut self,
+        level: usize,
+        padding: usize,
+        output: &mut TableTempFile<F>,
+    ) -> BlockHandle {
         let hashes = if level == 1 { std::mem::take(&mut self.hashes) } else { Vec::new() };
-        let extra = padding + block::filter_bytes(hashes.len());
+        let extra = padding + block::bloom_filter_bytes(hashes.len());
         output.append(|out| self.levels[level].finish(extra, &hashes, out))
     }
 
     /// Writes the blocks that are left. `None`: the part has no records.
-    fn finish<F: Fs>(&mut self, output: &mut Output<F>) -> Option<PartFooter> {
+    fn finish<F: Fs>(&mut self, output: &mut TableTempFile<F>) -> Option<PartFooter> {
         let mut level = 0;
         while level < self.levels.len().checked_sub(1)? {
             if self.levels[level].count() > 0 {
@@ -188,7 +203,7 @@ impl PartBuilder {
     }
 }
 
-impl<F: Fs> Output<F> {
+impl<F: Fs> TableTempFile<F> {
     fn offset(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
@@ -208,7 +223,7 @@ impl<F: Fs> Output<F> {
 
     /// A long value goes past the buffer, which would otherwise stay as long.
     fn append_value(&mut self, value: &[u8]) -> Result<BlockHandle, SnapshotError> {
-        if value.len() < BUFFER_BYTES / 4 {
+        if value.len() < WRITE_BUFFER_BYTES / 4 {
             return Ok(self.append(|out| out.extend_from_slice(value)));
         }
         let handle =
@@ -224,7 +239,7 @@ impl<F: Fs> Output<F> {
         self.written = self.offset() + more.len() as u64;
         self.buffer.clear();
         self.disk_use.grow_to(self.written);
-        if self.written - self.synced >= SYNC_BYTES { self.sync() } else { Ok(()) }
+        if self.written - self.synced >= BYTES_BETWEEN_SYNCS { self.sync() } else { Ok(()) }
     }
 
     fn sync(&mut self) -> Result<(), SnapshotError> {

@@ -56,7 +56,7 @@ fn a_flipped_bit_in_the_log_is_reported_at_its_frame_or_is_harmless() {
                 Ok(log) => {
                     assert_eq!(log.all(), expected, "segment {id} byte {byte}");
                     // The bit is in the last witness, or in space that was never written.
-                    let unused = byte as u64 >= end_of(id) + crate::record::SYNCED_LEN;
+                    let unused = byte as u64 >= end_of(id) + crate::record::SYNCED_FRAME_LEN;
                     assert!(
                         unused || (id, byte as u64) >= (end.0, end.1),
                         "unnoticed in segment {id} byte {byte}"

@@ -6,8 +6,8 @@ use std::sync::Mutex;
 use rustix::io::Errno;
 
 use super::*;
-use crate::fs::{File, LockError, Mapped};
-use crate::model::{ModelFile, ModelLock, ModelTemp};
+use crate::fs::{File, LockError, MappedFile};
+use crate::model::{ModelFile, ModelLock, ModelTempFile};
 
 /// A model disk, or a file of it, on which some opens and reads fail.
 #[derive(Clone)]
@@ -35,14 +35,14 @@ impl<T> Failing<T> {
     }
 }
 
-impl Mapped for Failing<Bytes> {
+impl MappedFile for Failing<Bytes> {
     fn len(&self) -> usize {
         self.inner.len()
     }
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
         // The operating system's map reads the file when populating fails.
         self.fail_if_due().or_else(|_| self.fail_if_due())?;
-        Mapped::read(&self.inner, offset, length)
+        MappedFile::read(&self.inner, offset, length)
     }
 }
 
@@ -63,14 +63,14 @@ impl File for Failing<ModelFile> {
     fn map(&self) -> io::Result<Bytes> {
         self.inner.map()
     }
-    fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
+    fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
         Ok(Arc::new(self.wrap(self.inner.map()?)))
     }
 }
 
 impl Fs for Failing<ModelFs> {
     type File = Failing<ModelFile>;
-    type Temp = ModelTemp;
+    type Temp = ModelTempFile;
     type Lock = ModelLock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -136,7 +136,7 @@ fn a_transient_read_error_is_not_reported_as_damage() {
     let dir = Path::new(DIR);
     let read = |fs: Failing<ModelFs>| -> Result<(), Box<dyn std::error::Error>> {
         let (_wal, recovered) = open(fs.clone(), dir, IDENTITY, options())?;
-        let reader = snapshot::Reader::open_verified(&fs, dir, &recovered.snapshot.unwrap())?;
+        let reader = snapshot::SnapshotFileReader::open_verified(&fs, dir, &recovered.snapshot.unwrap())?;
         reader.content().try_for_each(|chunk| chunk.map(drop))?;
         Ok(recovered.sealed[0].entry(Index(6)).map(drop)?)
     };

@@ -3,8 +3,8 @@
 use super::*;
 use crate::lsn::Lsn;
 use crate::node_file::NodeFile;
-use crate::record::{self, ChecksumSeed, Open, Record};
-use crate::segment::{HEADER_LEN, Header};
+use crate::record::{self, ChecksumSeed, SegmentOpenRecord, WalRecord};
+use crate::segment::{SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::types::DiskId;
 
 const DISK: DiskId = DiskId([7; 16]);
@@ -12,46 +12,46 @@ const CAPACITY: u64 = 8192;
 
 /// A segment written by hand, frame by frame.
 struct ForgedSegment {
-    header: Header,
+    header: SegmentHeader,
     bytes: Vec<u8>,
 }
 
 impl ForgedSegment {
     fn new(id: u64) -> Self {
-        let header = Header { disk: DISK, id: SegmentId(id), salt: 99 + id, capacity: CAPACITY };
+        let header = SegmentHeader { disk: DISK, id: SegmentId(id), salt: 99 + id, capacity: CAPACITY };
         let mut bytes = header.encode().to_vec();
-        bytes.resize(HEADER_LEN as usize, 0);
+        bytes.resize(SEGMENT_HEADER_LEN as usize, 0);
         Self { header, bytes }
     }
 
     /// The first segment of a new directory.
     fn first() -> Self {
-        Self::new(1).frame(&Record::Open(open_record(Lsn(0), Position::ZERO)), Lsn(0))
+        Self::new(1).frame(&WalRecord::Open(open_record(Lsn(0), Position::ZERO)), Lsn(0))
     }
 
     fn end(&self) -> Lsn {
         self.header.id.at(self.bytes.len() as u64)
     }
 
-    fn frame(mut self, record: &Record<'_>, durable: Lsn) -> Self {
+    fn frame(mut self, record: &WalRecord<'_>, durable: Lsn) -> Self {
         let offset = self.bytes.len() as u64;
-        record::encode(record, durable, &ChecksumSeed::new(&self.header), offset, &mut self.bytes);
+        record::encode_wal_frame(record, durable, &ChecksumSeed::new(&self.header), offset, &mut self.bytes);
         self
     }
 
     /// Appends a frame that proves nothing durable.
-    fn then(self, record: &Record<'_>) -> Self {
+    fn then(self, record: &WalRecord<'_>) -> Self {
         self.frame(record, Lsn(0))
     }
 
     fn synced(self) -> Self {
         let end = self.end();
-        self.frame(&Record::Synced, end)
+        self.frame(&WalRecord::Synced, end)
     }
 
     fn entries(mut self, range: std::ops::RangeInclusive<u64>, len: usize) -> Self {
         for made in entries(range, 1, len) {
-            let record = Record::Entry {
+            let record = WalRecord::Entry {
                 earlier: 0,
                 position: made.position,
                 payload: &made.payload,
@@ -63,26 +63,26 @@ impl ForgedSegment {
     }
 }
 
-fn open_record(previous: Lsn, last: Position) -> Open {
-    Open { previous, last, hard_state: HardState::default(), snapshot: None }
+fn open_record(previous: Lsn, last: Position) -> SegmentOpenRecord {
+    SegmentOpenRecord { previous, last, hard_state: HardState::default(), snapshot: None }
 }
 
-const fn state(term: u64, vote: Option<NodeId>) -> Record<'static> {
-    Record::HardState(HardState { term: Term(term), vote })
+const fn state(term: u64, vote: Option<NodeId>) -> WalRecord<'static> {
+    WalRecord::HardState(HardState { term: Term(term), vote })
 }
 
 const fn snapshot_at(index: u64, term: u64) -> SnapshotId {
     SnapshotId { position: Position::new(index, term), length: 1, digest: [1; 32] }
 }
 
-const fn mark(index: u64, term: u64, reset: bool) -> Record<'static> {
-    Record::Snapshot(SnapshotMark { snapshot: snapshot_at(index, term), reset })
+const fn mark(index: u64, term: u64, reset: bool) -> WalRecord<'static> {
+    WalRecord::Snapshot(SnapshotMark { snapshot: snapshot_at(index, term), reset })
 }
 
 fn directory(segments: &[ForgedSegment]) -> ModelFs {
     let fs = ModelFs::new(1);
     fs.create_dir_all(Path::new(DIR)).unwrap();
-    crate::node_file::write(&fs, Path::new(DIR), &NodeFile::new(DISK, IDENTITY)).unwrap();
+    crate::node_file::write_node_file(&fs, Path::new(DIR), &NodeFile::new(DISK, IDENTITY)).unwrap();
     for ForgedSegment { header, bytes } in segments {
         let mut bytes = bytes.clone();
         bytes.resize(CAPACITY as usize, 0);
@@ -117,14 +117,17 @@ fn a_hand_built_valid_segment_opens() {
 
 #[test]
 fn a_misplaced_open_frame_or_a_seal_to_the_wrong_segment_is_refused() {
-    let open = Record::Open(open_record(Lsn(0), Position::ZERO));
+    let open = WalRecord::Open(open_record(Lsn(0), Position::ZERO));
     assert_refused(&[ForgedSegment::first().then(&open)], "OPEN is the first frame of a segment");
     assert_refused(
-        &[ForgedSegment::first().then(&Record::Seal { next: SegmentId(3) })],
+        &[ForgedSegment::first().then(&WalRecord::Seal { next: SegmentId(3) })],
         "SEAL leads from segment 1 to 3",
     );
     assert_refused(
-        &[ForgedSegment::first().then(&Record::Seal { next: SegmentId(2) }), ForgedSegment::new(2).synced()],
+        &[
+            ForgedSegment::first().then(&WalRecord::Seal { next: SegmentId(2) }),
+            ForgedSegment::new(2).synced(),
+        ],
         "OPEN is the first",
     );
 }
@@ -138,19 +141,19 @@ fn a_durable_lsn_that_decreases_or_points_ahead_is_refused() {
         "durable_lsn 0:0 at",
     );
     let begun = ForgedSegment::first();
-    let before = SegmentId(1).at(HEADER_LEN);
-    assert_refused(&[begun.frame(&Record::Synced, before)], "has durable_lsn 1:4096");
+    let before = SegmentId(1).at(SEGMENT_HEADER_LEN);
+    assert_refused(&[begun.frame(&WalRecord::Synced, before)], "has durable_lsn 1:4096");
 }
 
 #[test]
 fn an_entry_in_the_space_reserved_for_synced_and_seal_is_refused() {
     let begun = ForgedSegment::first().then(&state(1, None));
-    let room = (CAPACITY - begun.bytes.len() as u64 - record::RESERVE) as usize;
+    let room = (CAPACITY - begun.bytes.len() as u64 - record::SEGMENT_END_RESERVE_BYTES) as usize;
     let frame = crate::types::frame_len(0) as usize;
     let payload = vec![b'x'; room - frame + 8];
     let position = Position::new(1, 1);
     let made = Entry::new(position, Bytes::from(payload.clone()));
-    let entry = Record::Entry { position, earlier: 0, payload: &payload, payload_crc: made.payload_crc };
+    let entry = WalRecord::Entry { position, earlier: 0, payload: &payload, payload_crc: made.payload_crc };
     assert_refused(&[begun.then(&entry)], "a frame in the space reserved");
 }
 
@@ -160,38 +163,42 @@ fn an_open_frame_that_contradicts_the_previous_segment_is_refused() {
         ForgedSegment::first()
             .then(&state(1, None))
             .entries(1..=2, 60)
-            .then(&Record::Seal { next: SegmentId(2) })
+            .then(&WalRecord::Seal { next: SegmentId(2) })
     };
     let end = sealed().end();
-    let reported =
-        Open { hard_state: HardState { term: Term(1), vote: None }, ..open_record(end, Position::new(2, 1)) };
-    let next = |open: Open, durable| [sealed(), ForgedSegment::new(2).frame(&Record::Open(open), durable)];
+    let reported = SegmentOpenRecord {
+        hard_state: HardState { term: Term(1), vote: None },
+        ..open_record(end, Position::new(2, 1))
+    };
+    let next = |open: SegmentOpenRecord, durable| {
+        [sealed(), ForgedSegment::new(2).frame(&WalRecord::Open(open), durable)]
+    };
     assert!(open_model(&directory(&next(reported, end))).is_ok(), "a matching OPEN is accepted");
 
     let other_vote = HardState { vote: Some(NodeId(3)), ..reported.hard_state };
     assert_refused(
-        &next(Open { hard_state: other_vote, ..reported }, end),
+        &next(SegmentOpenRecord { hard_state: other_vote, ..reported }, end),
         "OPEN differs from the log before it",
     );
     assert_refused(
-        &next(Open { last: Position::new(1, 1), ..reported }, end),
+        &next(SegmentOpenRecord { last: Position::new(1, 1), ..reported }, end),
         "OPEN differs from the log before it",
     );
     let earlier = Lsn(end.0 - 8);
     assert_refused(
-        &next(Open { previous: earlier, ..reported }, earlier),
+        &next(SegmentOpenRecord { previous: earlier, ..reported }, earlier),
         "OPEN differs from the log before it",
     );
-    assert_refused(&next(Open { previous: earlier, ..reported }, end), "OPEN has durable_lsn");
+    assert_refused(&next(SegmentOpenRecord { previous: earlier, ..reported }, end), "OPEN has durable_lsn");
 }
 
 /// A segment is opened only after the SEAL before it was synced. Here only the OPEN shows that, and its durable_lsn is too low.
 #[test]
 fn an_unsealed_segment_is_damage_if_the_next_segment_is_in_use() {
     let cut = || ForgedSegment::first().then(&state(1, None)).entries(1..=3, 60);
-    let early = SegmentId(1).at(HEADER_LEN);
+    let early = SegmentId(1).at(SEGMENT_HEADER_LEN);
     let hard_state = HardState { term: Term(1), vote: None };
-    let open = Record::Open(Open { hard_state, ..open_record(early, Position::new(3, 1)) });
+    let open = WalRecord::Open(SegmentOpenRecord { hard_state, ..open_record(early, Position::new(3, 1)) });
     assert_refused(&[cut(), ForgedSegment::new(2).frame(&open, early)], "(the later segment 2 is in use)");
     assert!(
         open_model(&directory(&[cut(), ForgedSegment::new(2)])).is_ok(),
@@ -203,18 +210,20 @@ fn an_unsealed_segment_is_damage_if_the_next_segment_is_in_use() {
 /// existing id.
 #[test]
 fn a_directory_with_a_spare_and_no_frame_is_created_again() {
-    let salt =
-        |fs: &ModelFs| Header::decode(&fs.peek(&segment(1)).unwrap()[..HEADER_LEN as usize]).unwrap().salt;
+    let salt = |fs: &ModelFs| {
+        SegmentHeader::decode(&fs.peek(&segment(1)).unwrap()[..SEGMENT_HEADER_LEN as usize]).unwrap().salt
+    };
     let fs = directory(&[ForgedSegment::first(), ForgedSegment::new(2)]);
     let log = open_model(&fs).unwrap();
     assert_eq!((log.recovered.last, log.wal.disk_id()), (Position::ZERO, DISK));
     assert_ne!(salt(&fs), ForgedSegment::first().header.salt, "the segment is created again");
 
     // Any bytes in the second segment prove that the first was in use.
-    let promise = SegmentId(1).at(HEADER_LEN + record::OPEN_LEN);
-    let mut torn = ForgedSegment::new(2).frame(&Record::Open(open_record(promise, Position::ZERO)), promise);
-    torn.bytes[(HEADER_LEN + record::OPEN_LEN) as usize - 16] ^= 1;
-    for second in [torn, ForgedSegment::new(2).then(&Record::Synced)] {
+    let promise = SegmentId(1).at(SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN);
+    let mut torn =
+        ForgedSegment::new(2).frame(&WalRecord::Open(open_record(promise, Position::ZERO)), promise);
+    torn.bytes[(SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN) as usize - 16] ^= 1;
+    for second in [torn, ForgedSegment::new(2).then(&WalRecord::Synced)] {
         let used = directory(&[ForgedSegment::first(), second]);
         let _ = open_model(&used);
         assert_eq!(salt(&used), ForgedSegment::first().header.salt, "the segment is unchanged");
@@ -224,12 +233,12 @@ fn a_directory_with_a_spare_and_no_frame_is_created_again() {
 #[test]
 fn a_gap_between_the_snapshot_and_the_log_is_refused() {
     let begins = |last, snapshot| {
-        let open = Open {
+        let open = SegmentOpenRecord {
             hard_state: HardState { term: Term(1), vote: None },
             snapshot,
             ..open_record(Lsn(0), Position::new(last, 1))
         };
-        [ForgedSegment::new(1).then(&Record::Open(open)).synced()]
+        [ForgedSegment::new(1).then(&WalRecord::Open(open)).synced()]
     };
     assert_refused(&begins(10, None), "covers entries up to 0 only");
     assert_refused(&begins(10, Some(snapshot_at(4, 1))), "covers entries up to 4 only");
@@ -250,12 +259,12 @@ fn a_log_with_non_contiguous_entries_or_an_invalid_truncation_is_refused() {
     let three = || ForgedSegment::first().then(&state(1, None)).entries(1..=3, 60);
     assert_refused(&[three().entries(5..=5, 60)], "entry");
     assert_refused(&[three().entries(3..=3, 60)], "entry");
-    assert_refused(&[three().then(&Record::Truncate(Position::new(4, 1)))], "truncation to");
-    assert_refused(&[three().then(&Record::Truncate(Position::new(2, 0)))], "where the log has term 1");
-    assert_refused(&[three().then(&Record::Truncate(Position::new(3, 2)))], "where the log has term 1");
+    assert_refused(&[three().then(&WalRecord::Truncate(Position::new(4, 1)))], "truncation to");
+    assert_refused(&[three().then(&WalRecord::Truncate(Position::new(2, 0)))], "where the log has term 1");
+    assert_refused(&[three().then(&WalRecord::Truncate(Position::new(3, 2)))], "where the log has term 1");
     let above = ForgedSegment::first().then(&state(1, None)).entries(1..=1, 60);
     assert_refused(
-        &[above.then(&state(3, None)).then(&Record::Truncate(Position::new(0, 1)))],
+        &[above.then(&state(3, None)).then(&WalRecord::Truncate(Position::new(0, 1)))],
         "truncation to",
     );
 }
@@ -265,12 +274,15 @@ fn a_log_with_a_misplaced_or_split_span_is_refused() {
     let span = |last, earlier| {
         let Entry { position, payload, payload_crc } = entry(last, 1, 60);
         let three = ForgedSegment::first().then(&state(1, None)).entries(1..=3, 60);
-        three.then(&Record::Entry { position, earlier, payload: &payload, payload_crc })
+        three.then(&WalRecord::Entry { position, earlier, payload: &payload, payload_crc })
     };
     assert_eq!(open_model(&directory(&[span(6, 2).synced()])).unwrap().recovered.last, Position::new(6, 1));
     assert_refused(&[span(6, 1)], "entry 6@1 after 3@1");
     assert_refused(&[span(6, 3)], "entry 6@1 after 3@1");
-    assert_refused(&[span(6, 2).then(&Record::Truncate(Position::new(5, 1)))], "in the middle of an entry");
+    assert_refused(
+        &[span(6, 2).then(&WalRecord::Truncate(Position::new(5, 1)))],
+        "in the middle of an entry",
+    );
     assert_refused(&[span(6, 2).then(&mark(4, 1, false))], "in the middle of an entry");
 }
 
@@ -284,7 +296,7 @@ fn a_snapshot_record_that_contradicts_the_log_is_refused() {
     assert_refused(&[three().then(&mark(2, 1, false)).then(&mark(1, 1, false))], "after the snapshot of");
     assert_refused(&[three().then(&mark(9, 2, true)).then(&mark(10, 1, true))], "after the snapshot of");
     assert_refused(
-        &[three().then(&mark(2, 1, false)).then(&Record::Truncate(Position::new(1, 1)))],
+        &[three().then(&mark(2, 1, false)).then(&WalRecord::Truncate(Position::new(1, 1)))],
         "below the snapshot",
     );
     // After a reset only the snapshot's position is known, and no entry.
@@ -300,7 +312,7 @@ fn a_wrong_offset_in_a_sealed_segment_is_an_error_and_not_another_entry() {
     let first = forged.end().offset();
     let ForgedSegment { header, bytes } = forged.entries(1..=2, 60);
     let sealed = |index: Index, offset| {
-        let mut table = crate::sealed::OffsetTable::default();
+        let mut table = crate::sealed::EntryOffsetTable::default();
         table.push(index.0..=index.0, offset);
         let file = Arc::new(Bytes::from(bytes.clone()));
         SealedSegment::new(segment(1), SegmentId(1), ChecksumSeed::new(&header), table, file).entry(index)
@@ -339,7 +351,7 @@ fn a_segment_header_with_a_valid_checksum_and_invalid_fields_is_refused() {
 fn a_node_file_with_a_wrong_magic_is_damage_and_a_later_version_is_not() {
     let change = |at: usize, value: &[u8]| {
         let fs = directory(&[ForgedSegment::first()]);
-        let path = Path::new(DIR).join(crate::node_file::NAME);
+        let path = Path::new(DIR).join(crate::node_file::NODE_FILE_NAME);
         let mut bytes = fs.peek(&path).unwrap();
         bytes[at..at + value.len()].copy_from_slice(value);
         let crc = crc32fast::hash(&bytes[..60]);
@@ -355,7 +367,7 @@ fn a_node_file_with_a_wrong_magic_is_damage_and_a_later_version_is_not() {
 fn a_used_directory_without_its_node_file_is_damage_and_not_created_again() {
     let missing = |change: &dyn Fn(&ModelFs)| {
         let fs = directory(&[ForgedSegment::first()]);
-        fs.delete(&Path::new(DIR).join(crate::node_file::NAME));
+        fs.delete(&Path::new(DIR).join(crate::node_file::NODE_FILE_NAME));
         change(&fs);
         open_model(&fs).map(|log| log.recovered.last)
     };
@@ -376,14 +388,14 @@ fn a_used_directory_without_its_node_file_is_damage_and_not_created_again() {
 #[test]
 fn a_frame_payload_with_missing_extra_or_reserved_bytes_is_refused() {
     let frame = |kind, position, payload: &[u8]| {
-        let frame = record::Frame { kind, earlier: 0, position, durable: Lsn(0), payload, payload_crc: 0 };
+        let frame = record::WalFrame { kind, earlier: 0, position, durable: Lsn(0), payload, payload_crc: 0 };
         frame
             .record()
             .map(|_| ())
             .map_err(|error| error.contains("never written") || error.contains("unknown"))
     };
     let zeros = [0; 200];
-    let open = record::OPEN_LEN as usize - crate::types::frame_len(0) as usize;
+    let open = record::OPEN_FRAME_LEN as usize - crate::types::frame_len(0) as usize;
     for (kind, payload) in [(1, open), (2, 16), (5, 48), (7, 8)] {
         assert_eq!(frame(kind, Position::ZERO, &zeros[..payload]), Ok(()), "kind {kind}");
         assert_eq!(frame(kind, Position::ZERO, &zeros[..payload + 8]), Err(true), "kind {kind}, too long");
@@ -428,8 +440,10 @@ fn assert_later_format(fs: &ModelFs) {
 fn an_intact_frame_with_unknown_fields_is_reported_as_a_later_format() {
     // A new kind; indexes spanned by a frame that is no entry; a reserved byte.
     for (field, value) in [(0, 8), (1, 1), (2, 1)] {
-        for (at, has_witness) in [(0, true), (record::OPEN_LEN, true), (record::OPEN_LEN, false)] {
-            let (mut forged, at) = (ForgedSegment::first().then(&state(1, None)), (HEADER_LEN + at) as usize);
+        for (at, has_witness) in [(0, true), (record::OPEN_FRAME_LEN, true), (record::OPEN_FRAME_LEN, false)]
+        {
+            let (mut forged, at) =
+                (ForgedSegment::first().then(&state(1, None)), (SEGMENT_HEADER_LEN + at) as usize);
             forged.bytes[at + field] = value;
             let crc = ChecksumSeed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
             forged.bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
@@ -452,7 +466,7 @@ fn an_intact_header_with_unknown_fields_is_reported_as_a_later_format() {
     };
     // The magic's last byte, the header's length, a reserved field.
     [7, 12, 56].into_iter().for_each(|at| assert_later_format(&changed(&segment(1), at, 0)));
-    assert_later_format(&changed(&Path::new(DIR).join(crate::node_file::NAME), 8, 16));
+    assert_later_format(&changed(&Path::new(DIR).join(crate::node_file::NODE_FILE_NAME), 8, 16));
 }
 
 #[test]
@@ -466,7 +480,8 @@ fn a_snapshot_header_whose_count_does_not_fit_its_length_is_damaged() {
     ] {
         let (fs, dir, position) = (directory(&[]), Path::new(DIR), Position::new(1, 1));
         let header = snapshot::Header { position, cluster: CLUSTER, membership: Membership::default() };
-        let writer = snapshot::Writer::with_roster(fs.clone(), dir, header, &vec![1; bytes]).unwrap();
+        let writer =
+            snapshot::SnapshotFileWriter::with_roster(fs.clone(), dir, header, &vec![1; bytes]).unwrap();
         let id = writer.publish().unwrap();
         assert!(fs.damage(&dir.join(snapshot::file_name(position)), |file| {
             (file[8], file[56]) = (version, count);

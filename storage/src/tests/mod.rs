@@ -145,7 +145,7 @@ impl<F: Fs> Log<F> {
 fn publish<F: Fs>(fs: &F, dir: &Path, index: u64, term: u64) -> SnapshotId {
     let membership = Membership { voters: [NodeId(1)].into() };
     let header = snapshot::Header { position: Position::new(index, term), cluster: CLUSTER, membership };
-    let mut writer = snapshot::Writer::create(fs.clone(), dir, header).unwrap();
+    let mut writer = snapshot::SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
     writer.write(format!("everything up to {index}").as_bytes()).unwrap();
     writer.publish().unwrap()
 }

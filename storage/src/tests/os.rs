@@ -4,7 +4,7 @@ use std::error::Error as _;
 use std::io;
 
 use super::*;
-use crate::fs::{Claim, File, LockError};
+use crate::fs::{DirectoryLockMode, File, LockError};
 use crate::os::OsFs;
 
 #[test]
@@ -89,7 +89,7 @@ fn a_write_beyond_the_file_size_limit_is_an_error_instead_of_a_signal() {
         cluster: CLUSTER,
         membership: Membership { voters: [NodeId(1)].into() },
     };
-    let mut writer = snapshot::Writer::create(OsFs, temp.path(), header).unwrap();
+    let mut writer = snapshot::SnapshotFileWriter::create(OsFs, temp.path(), header).unwrap();
     let error = writer.write(&[7; 1 << 20]).unwrap_err();
     assert!(matches!(error, snapshot::SnapshotError::NoSpace { .. }) && !error.is_final(), "{error}");
 }
@@ -102,7 +102,7 @@ fn directories_and_sockets_are_not_listed_as_files() {
     let _socket = std::os::unix::net::UnixListener::bind(temp.path().join("socket")).unwrap();
     std::fs::write(temp.path().join("file"), "").unwrap();
     assert_eq!(OsFs.list(temp.path()).unwrap(), ["file"]);
-    let quota = crate::quota::Quota::new(OsFs, 100);
+    let quota = crate::quota::QuotaFs::new(OsFs, 100);
     assert_eq!(quota.available_space(temp.path()).unwrap(), 100);
 }
 
@@ -112,16 +112,16 @@ fn directories_and_sockets_are_not_listed_as_files() {
 fn a_full_disk_does_not_keep_a_directory_from_being_locked() {
     let temp = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("/dev/full", temp.path().join("LOCK")).unwrap();
-    OsFs.claim(temp.path(), Claim::Write).unwrap();
+    OsFs.claim(temp.path(), DirectoryLockMode::Write).unwrap();
 }
 
 /// An operator may delete a lock file that looks stale, while the directory is still being written.
 #[test]
 fn a_directory_stays_locked_after_its_lock_file_is_deleted() {
     let temp = tempfile::tempdir().unwrap();
-    let held = OsFs.claim(temp.path(), Claim::Write).unwrap();
+    let held = OsFs.claim(temp.path(), DirectoryLockMode::Write).unwrap();
     std::fs::remove_file(temp.path().join("LOCK")).unwrap();
-    for claim in [Claim::Write, Claim::Look] {
+    for claim in [DirectoryLockMode::Write, DirectoryLockMode::Look] {
         assert!(
             matches!(OsFs.claim(temp.path(), claim), Err(LockError::Held { pid }) if pid == Some(std::process::id())),
             "{claim:?}"
@@ -129,17 +129,17 @@ fn a_directory_stays_locked_after_its_lock_file_is_deleted() {
     }
     assert!(!temp.path().join("LOCK").exists(), "no new lock file is created");
     drop(held);
-    OsFs.claim(temp.path(), Claim::Write).unwrap();
+    OsFs.claim(temp.path(), DirectoryLockMode::Write).unwrap();
 }
 
 /// As on a read-only mount: an inspection writes nothing.
 #[test]
 fn a_read_only_claim_neither_creates_nor_changes_the_lock_file() {
     let temp = tempfile::tempdir().unwrap();
-    drop(OsFs.claim(temp.path(), Claim::Look).unwrap());
+    drop(OsFs.claim(temp.path(), DirectoryLockMode::Look).unwrap());
     assert!(!temp.path().join("LOCK").exists());
     std::fs::write(temp.path().join("LOCK"), "17\n").unwrap();
-    drop(OsFs.claim(temp.path(), Claim::Look).unwrap());
+    drop(OsFs.claim(temp.path(), DirectoryLockMode::Look).unwrap());
     assert_eq!(crate::os::lock_holder(temp.path()), Some(17));
 }
 
@@ -147,7 +147,7 @@ fn a_read_only_claim_neither_creates_nor_changes_the_lock_file() {
 fn an_unopenable_lock_file_is_an_io_error_and_not_a_held_lock() {
     let temp = tempfile::tempdir().unwrap();
     std::fs::create_dir(temp.path().join("LOCK")).unwrap();
-    assert!(matches!(OsFs.claim(temp.path(), Claim::Write), Err(LockError::Io(_))));
+    assert!(matches!(OsFs.claim(temp.path(), DirectoryLockMode::Write), Err(LockError::Io(_))));
 }
 
 #[test]
@@ -161,7 +161,9 @@ fn an_empty_file_maps_to_an_empty_slice() {
 fn a_read_only_claim_fails_on_an_unreadable_lock_file() {
     let temp = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("LOCK", temp.path().join("LOCK")).unwrap();
-    let Err(LockError::Io(error)) = OsFs.claim(temp.path(), Claim::Look) else { panic!("no I/O error") };
+    let Err(LockError::Io(error)) = OsFs.claim(temp.path(), DirectoryLockMode::Look) else {
+        panic!("no I/O error")
+    };
     assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::LOOP.raw_os_error()));
 }
 
@@ -182,6 +184,6 @@ fn a_directory_is_removed_only_if_it_is_empty() {
 fn the_free_space_under_a_quota_is_an_error_if_the_quarantine_cannot_be_listed() {
     let temp = tempfile::tempdir().unwrap();
     std::fs::write(temp.path().join(crate::DAMAGED), "").unwrap();
-    let error = crate::quota::Quota::new(OsFs, 100).available_space(temp.path()).unwrap_err();
+    let error = crate::quota::QuotaFs::new(OsFs, 100).available_space(temp.path()).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
 }

@@ -4,7 +4,7 @@ use std::error::Error as _;
 
 use super::*;
 use crate::fs::write_all_at;
-use crate::model::{Effect, Fault, Op};
+use crate::model::{Fault, FaultEffect, FsOperation};
 use crate::os::{OsFs, lock_holder};
 
 #[test]
@@ -28,7 +28,7 @@ fn a_thousand_restarts_do_not_grow_the_directory() {
         drop(log);
         fs = match restart % 2 {
             0 => fs.kill(),
-            _ => fs.cut(crate::model::Cut::Some(restart)),
+            _ => fs.cut(crate::model::PowerCutEffect::Some(restart)),
         };
         let now = (fs.used(), frames(&fs).len());
         assert!(restart < 4 || settled == Some(now), "restart {restart}: {now:?} after {settled:?}");
@@ -46,7 +46,7 @@ fn a_thousand_restarts_with_a_vote_each_stay_within_a_few_segments() {
         log.sync_all();
         log.chores();
         drop(log);
-        fs = fs.cut(crate::model::Cut::Some(term));
+        fs = fs.cut(crate::model::PowerCutEffect::Some(term));
         assert!(fs.used() <= 5 * 8192, "{} bytes after {term} restarts", fs.used());
     }
 }
@@ -150,7 +150,7 @@ fn a_running_log_does_not_change_another_directory_moved_to_its_path() {
     assert!(error.source().unwrap().to_string().contains("put in its place"), "{error}");
     let membership = Membership { voters: [IDENTITY.node].into() };
     let header = snapshot::Header { position: Position::new(101, 1), cluster: IDENTITY.cluster, membership };
-    let writer = snapshot::Writer::create(fs.clone(), Path::new(DIR), header).unwrap();
+    let writer = snapshot::SnapshotFileWriter::create(fs.clone(), Path::new(DIR), header).unwrap();
     let error = writer.guarded(log.wal.guard()).publish().unwrap_err();
     assert!(error.is_final(), "{error}");
     assert_eq!(fs.files(), before.files());
@@ -194,7 +194,7 @@ fn with_unacknowledged_batch() -> (ModelFs, usize, Vec<u8>) {
     log.hard_state(1, None);
     log.entries(3, 1, 33);
     log.sync_all();
-    let begin = log.wal.durable().offset() as usize + crate::record::SYNCED_LEN as usize;
+    let begin = log.wal.durable().offset() as usize + crate::record::SYNCED_FRAME_LEN as usize;
     log.hard_state(2, Some(1));
     log.entries(3, 2, 33);
     log.sync_all();
@@ -296,7 +296,7 @@ fn recovery_deletes_its_temporary_files_and_keeps_unknown_files() {
     log.sync_all();
     drop(log);
     let foreign = ["notes.txt", "seg-1.wal", "seg-0000000000000001.wal.bak", "snap-1.snap", "lost+found"];
-    for name in foreign.iter().chain(&[&*crate::temp_names::name(99)]) {
+    for name in foreign.iter().chain(&[&*crate::temp_names::temp_file_name(99)]) {
         fs.put(&Path::new(DIR).join(name), b"something".to_vec());
     }
     let log = open_model(&fs).unwrap();
@@ -351,7 +351,7 @@ fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
     log.chores();
     drop(log);
     fs.put(&segment(1), old);
-    fs.fail(Fault { on: Some(Op::Remove), after: 0, effect: Effect::Enospc, lasting: false });
+    fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect: FaultEffect::Enospc, lasting: false });
     let mut log = open_model(&fs).unwrap();
     assert!(segments(&fs).contains(&1));
     log.chores();
@@ -362,9 +362,9 @@ fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
 fn a_temporary_file_whose_unlink_finds_no_space_does_not_fail_the_open() {
     let fs = ModelFs::new(1);
     drop(open_model(&fs).unwrap());
-    let unfinished = Path::new(DIR).join(crate::temp_names::name(99));
+    let unfinished = Path::new(DIR).join(crate::temp_names::temp_file_name(99));
     fs.put(&unfinished, b"something".to_vec());
-    fs.fail(Fault { on: Some(Op::Remove), after: 0, effect: Effect::Enospc, lasting: false });
+    fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect: FaultEffect::Enospc, lasting: false });
     drop(open_model(&fs).unwrap());
     assert!(fs.peek(&unfinished).is_some());
     drop(open_model(&fs).unwrap());
@@ -483,7 +483,8 @@ fn the_directory_format_is_upgraded_before_a_snapshot_with_a_configuration_is_pu
         cluster: IDENTITY.cluster,
         membership: Membership::default(),
     };
-    let writer = snapshot::Writer::with_roster(fs.clone(), Path::new(DIR), header, b"roster").unwrap();
+    let writer =
+        snapshot::SnapshotFileWriter::with_roster(fs.clone(), Path::new(DIR), header, b"roster").unwrap();
     writer.guarded(log.wal.guard()).publish().unwrap();
     assert_eq!(version(&fs), 2);
     for (call, disk_state) in fs.take_recorded_states() {
@@ -497,7 +498,7 @@ fn the_directory_format_is_upgraded_before_a_snapshot_with_a_configuration_is_pu
 /// Only lack of space is a reason to leave such a file.
 #[test]
 fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
-    for name in [crate::temp_names::name(99), snapshot::file_name(Position::new(2, 1))] {
+    for name in [crate::temp_names::temp_file_name(99), snapshot::file_name(Position::new(2, 1))] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
@@ -506,7 +507,7 @@ fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
         drop(log);
         let leftover = Path::new(DIR).join(name);
         fs.put(&leftover, b"something".to_vec());
-        fs.fail(Fault { on: Some(Op::Remove), after: 0, effect: Effect::Eio, lasting: false });
+        fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect: FaultEffect::Eio, lasting: false });
         let error = open_model(&fs).err().unwrap();
         assert!(matches!(&error, OpenError::Io { op: "unlink", path, .. } if *path == leftover), "{error}");
         assert_eq!(open_model(&fs).unwrap().all(), entries(1..=3, 1, 20));
@@ -524,7 +525,8 @@ fn an_open_upgrades_the_format_for_a_snapshot_with_a_configuration() {
         let (position, membership) = (Position::new(3, 1), Membership::default());
         let header = snapshot::Header { position, cluster: CLUSTER, membership };
         // A writer without a guard leaves NODE as it is, like one whose upgrade found no space.
-        let writer = snapshot::Writer::with_roster(fs.clone(), dir, header, roster.as_bytes()).unwrap();
+        let writer =
+            snapshot::SnapshotFileWriter::with_roster(fs.clone(), dir, header, roster.as_bytes()).unwrap();
         let snapshot = writer.publish().unwrap();
         log.push(Batch { snapshot: Some(SnapshotMark { snapshot, reset: true }), ..Batch::default() });
         log.sync_all();

@@ -1,10 +1,10 @@
 //! Recycling of purged segments: when they are kept, and that their old frames are ignored.
 
 use super::*;
-use crate::model::{Cut, Op};
+use crate::model::{FsOperation, PowerCutEffect};
 use crate::os::OsFs;
 use crate::record::{self, ChecksumSeed};
-use crate::segment::{Header, RECYCLED};
+use crate::segment::{RECYCLED_SEGMENT_MARK, SegmentHeader};
 use crate::{DumpLine, dump, salvage, verify};
 
 const SEGMENT: u64 = 16384;
@@ -66,13 +66,13 @@ fn a_log_in_steady_state_recycles_segments_instead_of_creating_files() {
     let fs = ModelFs::new(1);
     let mut log = recycling(&fs, Path::new(DIR), 100);
     log.cycle();
-    let salts = fs.count(Op::Entropy);
+    let salts = fs.count(FsOperation::Entropy);
     for cycle in 1..=5 {
         log.cycle();
         assert_eq!((log.recycled(), log.files("tmp-"), log.files("seg-")), (3 * cycle, 3, 2));
         assert_eq!(log.wal.disk_bytes() / SEGMENT, 5);
     }
-    assert_eq!(fs.count(Op::Entropy), salts);
+    assert_eq!(fs.count(FsOperation::Entropy), salts);
 }
 
 #[test]
@@ -147,7 +147,8 @@ fn segments_kept_for_recycling_are_deleted_when_space_is_short() {
 #[test]
 fn no_two_segment_ids_give_a_frame_header_the_same_checksum() {
     let crc = |id| {
-        let header = Header { disk: Default::default(), id: SegmentId(id), salt: 7, capacity: SEGMENT };
+        let header =
+            SegmentHeader { disk: Default::default(), id: SegmentId(id), salt: 7, capacity: SEGMENT };
         ChecksumSeed::new(&header).header_crc(4096, &[1; 36])
     };
     let mut basis: Vec<u32> = Vec::new();
@@ -162,14 +163,14 @@ fn no_two_segment_ids_give_a_frame_header_the_same_checksum() {
 fn a_recycled_segment_keeps_its_salt_and_its_old_frames_do_not_verify() {
     let fs = ModelFs::new(1);
     let mut log = recycling(&fs, Path::new(DIR), 3);
-    let old = Header::decode(&fs.peek(&segment(1)).unwrap()[..4096]).unwrap();
+    let old = SegmentHeader::decode(&fs.peek(&segment(1)).unwrap()[..4096]).unwrap();
     log.cycle();
     log.rotate(1);
     let bytes = fs.peek(&segment(6)).unwrap();
-    let new = Header::decode(&bytes[..4096]).unwrap();
-    assert_eq!(new, Header { id: SegmentId(6), ..old });
+    let new = SegmentHeader::decode(&bytes[..4096]).unwrap();
+    assert_eq!(new, SegmentHeader { id: SegmentId(6), ..old });
     assert!(
-        bytes.ends_with(&RECYCLED)
+        bytes.ends_with(&RECYCLED_SEGMENT_MARK)
             && record::highest_durable_lsn(&ChecksumSeed::new(&old), &bytes, 4096).is_some()
     );
     assert_eq!(record::highest_durable_lsn(&ChecksumSeed::new(&new), &bytes, 4096), None);
@@ -188,8 +189,8 @@ fn old_frames_in_a_recycled_segment_are_never_reported_as_a_torn_tail() {
             log.push(Batch::default());
             log.sync_all();
         }
-        ends.push(SEGMENT - record::RESERVE - log.wal.room());
-        for disk in [fs.kill(), fs.cut(Cut::LoseAll)] {
+        ends.push(SEGMENT - record::SEGMENT_END_RESERVE_BYTES - log.wal.room());
+        for disk in [fs.kill(), fs.cut(PowerCutEffect::LoseAll)] {
             assert_eq!(verify(disk.kill(), dir, |_| ()).unwrap().tail_bytes, 0, "step {step}");
             let show = |line| assert!(!matches!(line, DumpLine::End { what: Some(_), .. }), "{line:?}");
             dump(disk.kill(), dir, show).unwrap();
@@ -204,7 +205,7 @@ fn old_frames_in_a_recycled_segment_are_never_reported_as_a_torn_tail() {
 fn a_torn_tail_in_a_recycled_segment_is_reported() {
     let fs = ModelFs::new(1);
     let mut log = in_recycled_segment(&fs);
-    let (last, end) = (log.last, (SEGMENT - record::RESERVE - log.wal.room()) as usize);
+    let (last, end) = (log.last, (SEGMENT - record::SEGMENT_END_RESERVE_BYTES - log.wal.room()) as usize);
     let before = fs.peek(&segment(6)).unwrap();
     log.entries(3, 1, 1000);
     log.sync_all();

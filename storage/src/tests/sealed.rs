@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
-use crate::fs::Mapped;
+use crate::fs::MappedFile;
 
 #[test]
 fn an_overwritten_entry_is_read_from_the_newest_sealed_segment() {
@@ -47,8 +47,8 @@ fn reading_an_absent_or_corrupted_entry_from_a_sealed_segment_is_an_error() {
     let at = file.windows(3).position(|bytes| bytes == b"7@1").unwrap();
     let mut damaged = file;
     damaged[at] ^= 1;
-    let header = crate::segment::Header::decode(&damaged[..4096]).unwrap();
-    let mut table = crate::sealed::OffsetTable::default();
+    let header = crate::segment::SegmentHeader::decode(&damaged[..4096]).unwrap();
+    let mut table = crate::sealed::EntryOffsetTable::default();
     table.push(7..=7, at as u64 - 40);
     let seed = crate::record::ChecksumSeed::new(&header);
     let segment = SealedSegment::new(segment(1), SegmentId(1), seed, table, Arc::new(Bytes::from(damaged)));
@@ -68,7 +68,7 @@ struct BadSectorFile {
     failed: AtomicUsize,
 }
 
-impl Mapped for BadSectorFile {
+impl MappedFile for BadSectorFile {
     fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -95,12 +95,12 @@ fn consecutive_entries_are_read_ahead_and_a_bad_sector_fails_only_its_entry() {
         log.sync_all();
     }
     let (all, bytes) = (log.sealed[0].last(), Bytes::from(fs.peek(&segment(1)).unwrap()));
-    let header = crate::segment::Header::decode(&bytes[..4096]).unwrap();
+    let header = crate::segment::SegmentHeader::decode(&bytes[..4096]).unwrap();
     let offset = |index: u64| {
         let payload = format!("{index}@1 ");
         bytes.windows(payload.len()).position(|found| found == payload.as_bytes()).unwrap()
     };
-    let mut table = crate::sealed::OffsetTable::default();
+    let mut table = crate::sealed::EntryOffsetTable::default();
     let places = frames(&fs).into_iter().filter(|(segment, _, kind, _)| (*segment, *kind) == (1, "ENTRY"));
     places.zip(1..).for_each(|((_, offset, ..), index)| table.push(index..=index, offset));
     let read = |bad| {

@@ -7,7 +7,7 @@ use rustix::io::Errno;
 
 use super::*;
 use crate::fs::LockError;
-use crate::model::{ModelFile, ModelLock, ModelTemp};
+use crate::model::{ModelFile, ModelLock, ModelTempFile};
 
 /// A model disk that refuses one call with an error of the operating system. The refused call has no effect.
 #[derive(Clone)]
@@ -30,7 +30,7 @@ impl RefusingFs {
 
 impl Fs for RefusingFs {
     type File = ModelFile;
-    type Temp = ModelTemp;
+    type Temp = ModelTempFile;
     type Lock = ModelLock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {

@@ -1,8 +1,8 @@
 //! Entries that span several indexes.
 
 use super::*;
-use crate::record::{self, Record};
-use crate::segment::Header;
+use crate::record::{self, WalRecord};
+use crate::segment::SegmentHeader;
 
 /// A payload's first byte is its span, less one.
 fn open_with_spans(fs: &ModelFs) -> Log<ModelFs> {
@@ -41,10 +41,12 @@ fn entries_of(log: &Log<ModelFs>) -> Vec<Entry> {
 
 #[test]
 fn a_span_frame_stores_its_count_of_earlier_indexes_in_its_second_byte() {
-    let header = Header { disk: crate::types::DiskId([1; 16]), id: SegmentId(1), salt: 2, capacity: 8192 };
-    let span = Record::Entry { position: Position::new(300, 2), earlier: 255, payload: b"p", payload_crc: 9 };
+    let header =
+        SegmentHeader { disk: crate::types::DiskId([1; 16]), id: SegmentId(1), salt: 2, capacity: 8192 };
+    let span =
+        WalRecord::Entry { position: Position::new(300, 2), earlier: 255, payload: b"p", payload_crc: 9 };
     let mut bytes = Vec::new();
-    record::encode(&span, crate::Lsn(0), &record::ChecksumSeed::new(&header), 4096, &mut bytes);
+    record::encode_wal_frame(&span, crate::Lsn(0), &record::ChecksumSeed::new(&header), 4096, &mut bytes);
     assert_eq!(bytes[..18], [4, 255, 0, 0, 1, 0, 0, 0, 44, 1, 0, 0, 0, 0, 0, 0, 2, 0]);
 }
 

@@ -1,7 +1,7 @@
 //! Spare segments on a disk that is full or nearly so, and the pace at which they are written.
 
 use super::*;
-use crate::model::{Effect, Fault, Op};
+use crate::model::{Fault, FaultEffect, FsOperation};
 
 /// Writes entries, without chores, until the active segment is sealed.
 fn seal(log: &mut Log<ModelFs>) {
@@ -46,18 +46,18 @@ fn a_disk_is_not_full_while_one_of_two_spares_is_left() {
 }
 
 /// A log on a full disk with the spare of an earlier run, whose first unlink fails with `effect`.
-fn with_a_stale_spare(effect: Effect) -> Log<ModelFs> {
+fn with_a_stale_spare(effect: FaultEffect) -> Log<ModelFs> {
     let fs = ModelFs::new(1);
     open_model(&fs).unwrap().chores();
     let log = open_model(&fs).unwrap();
     fs.set_quota(Some(fs.used()));
-    fs.fail(Fault { on: Some(Op::Remove), after: 0, effect, lasting: false });
+    fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false });
     log
 }
 
 #[test]
 fn a_stale_spare_whose_unlink_finds_no_space_is_replaced_at_the_retry() {
-    let mut log = with_a_stale_spare(Effect::Enospc);
+    let mut log = with_a_stale_spare(FaultEffect::Enospc);
     let stale = log.fs.peek(&segment(2)).unwrap();
     log.chores();
     assert!(log.wal.no_space());
@@ -71,7 +71,7 @@ fn a_stale_spare_whose_unlink_finds_no_space_is_replaced_at_the_retry() {
 
 #[test]
 fn an_io_error_at_the_unlink_of_a_stale_spare_fails_the_log() {
-    let mut log = with_a_stale_spare(Effect::Eio);
+    let mut log = with_a_stale_spare(FaultEffect::Eio);
     let error = log.wal.next_chore().unwrap().run().err().unwrap();
     assert!(matches!(&error, StoreError::Io { op: "unlink", path, .. } if *path == segment(2)), "{error}");
     assert!(matches!(log.sync(), Err(StoreError::Failed { .. })));
@@ -87,8 +87,8 @@ fn a_spare_segment_that_blocks_the_writer_is_filled_with_fewer_syncs() {
         log.hard_state(1, None);
         log.entries(count, 1, 60);
         assert_eq!(log.sync().unwrap().waiting_for_spare, waits);
-        let before = fs.count(Op::SyncData);
+        let before = fs.count(FsOperation::SyncData);
         log.chores();
-        assert_eq!((segments(&fs), fs.count(Op::SyncData) - before), (vec![1, 2], syncs));
+        assert_eq!((segments(&fs), fs.count(FsOperation::SyncData) - before), (vec![1, 2], syncs));
     }
 }

@@ -1,7 +1,7 @@
 //! The writer: batches, rotation, purge, the latch, and a disk without space.
 
 use super::*;
-use crate::model::{Cut, Effect, Fault, Op};
+use crate::model::{Fault, FaultEffect, FsOperation, PowerCutEffect};
 use crate::types::frame_len;
 
 #[test]
@@ -101,7 +101,7 @@ fn an_empty_batch_syncs_the_disk_and_uses_no_space() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     let mut term = 0;
-    while log.wal.room() >= crate::record::HARD_STATE_LEN {
+    while log.wal.room() >= crate::record::HARD_STATE_FRAME_LEN {
         term += 1;
         log.hard_state(term, None);
         assert!(!log.sync().unwrap().waiting_for_spare);
@@ -110,8 +110,13 @@ fn an_empty_batch_syncs_the_disk_and_uses_no_space() {
     log.push(Batch::default());
     assert_eq!(log.sync().unwrap().through, Some(term + 1));
     assert_eq!((log.wal.room(), log.wal.stats().syncs), (room, syncs + 1));
-    assert_eq!(open_model(&fs.cut(Cut::LoseAll)).unwrap().recovered.hard_state.term, Term(term));
-    fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncKept, lasting: false });
+    assert_eq!(open_model(&fs.cut(PowerCutEffect::LoseAll)).unwrap().recovered.hard_state.term, Term(term));
+    fs.fail(Fault {
+        on: Some(FsOperation::SyncData),
+        after: 0,
+        effect: FaultEffect::SyncKept,
+        lasting: false,
+    });
     log.push(Batch::default());
     assert!(matches!(log.sync(), Err(StoreError::Io { .. })));
     assert!(matches!(log.sync(), Err(StoreError::Failed { .. })));
@@ -145,7 +150,7 @@ fn a_write_retried_after_enospc_uses_a_spare_created_meanwhile() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(60, 1, 60);
-    fs.fail(Fault { on: Some(Op::WriteAt), after: 0, effect: Effect::Enospc, lasting: false });
+    fs.fail(Fault { on: Some(FsOperation::WriteAt), after: 0, effect: FaultEffect::Enospc, lasting: false });
     assert!(log.sync().unwrap().waiting_for_spare && log.wal.no_space());
     log.chores();
     assert!(!log.sync().unwrap().waiting_for_spare && log.wal.queued());
@@ -296,10 +301,10 @@ fn an_out_of_order_batch_is_refused_entirely() {
 #[test]
 fn the_log_refuses_all_calls_after_a_failed_write_or_sync() {
     for (on, effect) in [
-        (Op::SyncData, Effect::SyncDropped),
-        (Op::SyncData, Effect::SyncKept),
-        (Op::SyncData, Effect::Enospc),
-        (Op::WriteAt, Effect::Eio),
+        (FsOperation::SyncData, FaultEffect::SyncDropped),
+        (FsOperation::SyncData, FaultEffect::SyncKept),
+        (FsOperation::SyncData, FaultEffect::Enospc),
+        (FsOperation::WriteAt, FaultEffect::Eio),
     ] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
@@ -318,9 +323,11 @@ fn the_log_refuses_all_calls_after_a_failed_write_or_sync() {
 
 #[test]
 fn an_io_error_in_segment_maintenance_fails_the_log() {
-    for (on, effect) in
-        [(Op::SyncDir, Effect::Eio), (Op::SyncDir, Effect::Enospc), (Op::Persist, Effect::Eio)]
-    {
+    for (on, effect) in [
+        (FsOperation::SyncDir, FaultEffect::Eio),
+        (FsOperation::SyncDir, FaultEffect::Enospc),
+        (FsOperation::Persist, FaultEffect::Eio),
+    ] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
@@ -398,10 +405,10 @@ fn the_space_reported_on_a_nearly_full_disk_fits_and_leaves_room_for_a_vote() {
 #[test]
 fn running_out_of_space_while_creating_a_spare_does_not_fail_the_log() {
     // While the spare is filled, and at its rename: a lack of space changes nothing in either case.
-    for (op, after) in [(Op::WriteAt, 1), (Op::Persist, 0)] {
+    for (op, after) in [(FsOperation::WriteAt, 1), (FsOperation::Persist, 0)] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
-        fs.fail(Fault { on: Some(op), after, effect: Effect::Enospc, lasting: false });
+        fs.fail(Fault { on: Some(op), after, effect: FaultEffect::Enospc, lasting: false });
         log.chores();
         assert!(log.wal.no_space(), "{op:?}");
         let files = fs.list(Path::new(DIR)).unwrap();
@@ -424,7 +431,7 @@ fn an_idle_log_syncs_its_last_synced_marker_once() {
     log.wal.idle().unwrap();
     log.wal.idle().unwrap();
     assert_eq!(log.wal.stats().idle_syncs, 1);
-    let disk = fs.cut(crate::model::Cut::LoseAll);
+    let disk = fs.cut(crate::model::PowerCutEffect::LoseAll);
     assert_eq!(frames(&disk), frames(&fs));
 }
 
@@ -491,7 +498,7 @@ fn larger_entries_are_accepted_after_the_payload_limit_is_raised() {
 fn the_largest_entry_fits_into_the_smallest_segment() {
     for len in PAYLOAD_MAX as usize - 16..=PAYLOAD_MAX as usize {
         let fs = ModelFs::new(1);
-        let bytes = crate::segment::capacity_for(PAYLOAD_MAX);
+        let bytes = crate::segment::segment_capacity_for(PAYLOAD_MAX);
         let mut log = Log::open(&fs, Path::new(DIR), Options { segment_bytes: bytes, ..options() }).unwrap();
         log.hard_state(1, None);
         for _ in 0..12 {
@@ -545,7 +552,7 @@ fn with_a_purge_due(fs: &ModelFs) -> Log<ModelFs> {
 fn a_purge_whose_unlink_finds_no_space_is_retried_later() {
     let fs = ModelFs::new(1);
     let mut log = with_a_purge_due(&fs);
-    fs.fail(Fault { on: Some(Op::Remove), after: 1, effect: Effect::Enospc, lasting: false });
+    fs.fail(Fault { on: Some(FsOperation::Remove), after: 1, effect: FaultEffect::Enospc, lasting: false });
     let done = log.wal.next_chore().unwrap().run().unwrap();
     assert!(done.no_space());
     log.wal.chore_done(done).unwrap();
@@ -559,14 +566,16 @@ fn a_purge_whose_unlink_finds_no_space_is_retried_later() {
 
 #[test]
 fn a_purge_tolerates_a_missing_segment_but_fails_on_an_io_error() {
-    for (effect, fails) in [(None, false), (Some(Effect::Eio), true)] {
+    for (effect, fails) in [(None, false), (Some(FaultEffect::Eio), true)] {
         let fs = ModelFs::new(1);
         let mut log = with_a_purge_due(&fs);
         let chore = log.wal.next_chore().unwrap();
         match effect {
             // Another process has removed the file already.
             None => fs.delete(&segment(1)),
-            Some(effect) => fs.fail(Fault { on: Some(Op::Remove), after: 0, effect, lasting: false }),
+            Some(effect) => {
+                fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false })
+            }
         }
         assert_eq!(chore.run().is_err(), fails, "{effect:?}");
         assert_eq!(segments(&fs).contains(&2), fails, "{effect:?}");

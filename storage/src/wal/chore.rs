@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use super::growth::capacity_within;
-use super::recycle::{KeepPlan, KeptSegment, SpareSource, UsedSegment};
-use super::{ChoreProgress, FailureLatch, NoSpace, Spare, Wal};
-use crate::error::{StoreError, is_no_space, lacks_descriptors};
+use super::recycle::{RecyclableSegment, RecyclePlan, SpareSegmentSource, UsedSegment};
+use super::{ChoreProgress, FailureLatch, NoSpaceState, SpareSegment, Wal};
+use crate::error::{StoreError, is_no_space, is_out_of_file_descriptors};
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
 use crate::node_file;
-use crate::segment::{self, Header, ID_END, IoFailure};
+use crate::segment::{self, IoFailure, SEGMENT_ID_LIMIT, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, Position};
 
@@ -41,29 +41,29 @@ struct ChoreContext<F: Fs> {
 
 enum ChoreWork<F: Fs> {
     /// Create the segment `id`, replacing any file that an earlier run left under its name.
-    Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: SpareSource<F> },
+    Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: SpareSegmentSource<F> },
     /// Unlink or keep the segments before `start`, oldest first, and unlink the snapshot files below `base`.
-    Purge { start: SegmentId, base: Position, keep: KeepPlan },
+    Purge { start: SegmentId, base: Position, keep: RecyclePlan },
     /// Unlink segments that were kept for reuse.
-    Release(VecDeque<KeptSegment<F>>),
+    Release(VecDeque<RecyclableSegment<F>>),
     /// Unlink a stale spare.
     Discard(SegmentId),
 }
 
 /// What the outstanding chore does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum WalChoreKind {
     Creating,
     Deleting,
 }
 
 /// The outcome of a [`Chore`].
 #[must_use]
-pub struct ChoreDone<F: Fs>(Done<F>);
+pub struct ChoreDone<F: Fs>(WalChoreOutcome<F>);
 
-enum Done<F: Fs> {
+enum WalChoreOutcome<F: Fs> {
     Spare {
-        spare: Spare<F>,
+        spare: SpareSegment<F>,
         /// Free bytes on the disk afterwards.
         free: u64,
         recycled: bool,
@@ -77,7 +77,7 @@ enum Done<F: Fs> {
         start: SegmentId,
         /// No snapshot file below this position remains; `None` if the purge was interrupted.
         base: Option<Position>,
-        kept: Vec<KeptSegment<F>>,
+        kept: Vec<RecyclableSegment<F>>,
     },
     Released,
     Discarded(SegmentId),
@@ -90,12 +90,12 @@ enum Done<F: Fs> {
 impl<F: Fs> ChoreDone<F> {
     /// Whether the chore failed for lack of disk space: call [`Wal::retry_chores`] after a while.
     pub fn no_space(&self) -> bool {
-        matches!(self.0, Done::NoRoom { .. } | Done::NotPurged)
+        matches!(self.0, WalChoreOutcome::NoRoom { .. } | WalChoreOutcome::NotPurged)
     }
 
     /// Whether the chore was postponed by a transient shortage, such as of file descriptors: call [`Wal::retry_chores`] soon.
     pub fn is_put_off(&self) -> bool {
-        matches!(self.0, Done::PutOff)
+        matches!(self.0, WalChoreOutcome::PutOff)
     }
 }
 
@@ -112,8 +112,8 @@ impl<F: Fs> Wal<F> {
         };
         let work = work.or_else(|| self.release()).or_else(|| self.discard())?;
         self.running_chore = Some(match work {
-            ChoreWork::Spare { .. } => Kind::Creating,
-            ChoreWork::Purge { .. } | ChoreWork::Release(_) | ChoreWork::Discard(_) => Kind::Deleting,
+            ChoreWork::Spare { .. } => WalChoreKind::Creating,
+            ChoreWork::Purge { .. } | ChoreWork::Release(_) | ChoreWork::Discard(_) => WalChoreKind::Deleting,
         });
         let lock = Arc::clone(&self.lock);
         let context = ChoreContext {
@@ -135,25 +135,25 @@ impl<F: Fs> Wal<F> {
         self.latch.check()?;
         self.running_chore = None;
         match done.0 {
-            Done::Spare { spare, free, recycled } => {
+            WalChoreOutcome::Spare { spare, free, recycled } => {
                 self.stale.retain(|&(id, _)| id != spare.header.id);
                 self.spares.push_back(spare);
-                (self.no_space, self.free) = (NoSpace::Fine, free.saturating_add(self.pool.bytes()));
+                (self.no_space, self.free) = (NoSpaceState::Fine, free.saturating_add(self.pool.bytes()));
                 self.counters.segments_recycled += u64::from(recycled);
-                if free < self.free_min() {
+                if free < self.free_bytes_needed_to_recycle() {
                     self.release_kept_segments();
                 }
             }
-            Done::NoRoom { unlinked } => {
+            WalChoreOutcome::NoRoom { unlinked } => {
                 self.stale.retain(|&(id, _)| Some(id) != unlinked);
-                (self.no_space, self.free) = (NoSpace::Wait, 0);
+                (self.no_space, self.free) = (NoSpaceState::Wait, 0);
                 self.release_kept_segments();
             }
-            Done::NotPurged => self.purge_waits = true,
-            Done::PutOff => self.chores_wait = true,
-            Done::Released => self.on_space_freed(),
-            Done::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
-            Done::Purged { start, base, kept } => {
+            WalChoreOutcome::NotPurged => self.purge_waits = true,
+            WalChoreOutcome::PutOff => self.chores_wait = true,
+            WalChoreOutcome::Released => self.on_space_freed(),
+            WalChoreOutcome::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
+            WalChoreOutcome::Purged { start, base, kept } => {
                 self.live.retain(|segment| segment.id >= start);
                 self.swept = base.unwrap_or(self.swept);
                 self.pool.on_purged(start, kept);
@@ -164,9 +164,9 @@ impl<F: Fs> Wal<F> {
     }
 
     fn on_space_freed(&mut self) {
-        if self.no_space == NoSpace::Wait {
+        if self.no_space == NoSpaceState::Wait {
             sometimes!("a purge made room for a spare");
-            self.no_space = NoSpace::Retry;
+            self.no_space = NoSpaceState::Retry;
         }
     }
 
@@ -176,7 +176,9 @@ impl<F: Fs> Wal<F> {
 
     fn spare(&mut self) -> Option<ChoreWork<F>> {
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
-        let wanted = self.spares.len() < self.options.spares && self.no_space != NoSpace::Wait && id < ID_END;
+        let wanted = self.spares.len() < self.options.spares
+            && self.no_space != NoSpaceState::Wait
+            && id < SEGMENT_ID_LIMIT;
         (wanted && self.wants_spare()).then(|| {
             let sizes = self.next_capacity();
             ChoreWork::Spare { id, source: self.pool.source(*sizes.end()), sizes }
@@ -230,7 +232,7 @@ impl<F: Fs> ChoreContext<F> {
             Err(failed) if is_transient_shortage(&failed) => {
                 let IoFailure { op, path, source, .. } = failed;
                 tracing::warn!(path = %path.display(), error = %source, "cannot {op} this path; retrying soon");
-                Ok(ChoreDone(Done::PutOff))
+                Ok(ChoreDone(WalChoreOutcome::PutOff))
             }
             Err(failed) => Err(self.latch.fail(failed.op, &failed.path, 0, failed.source)),
             Ok(done) => Ok(ChoreDone(done)),
@@ -243,12 +245,12 @@ impl<F: Fs> ChoreContext<F> {
         &self,
         id: SegmentId,
         sizes: &RangeInclusive<u64>,
-        source: SpareSource<F>,
-    ) -> Result<Done<F>, IoFailure> {
+        source: SpareSegmentSource<F>,
+    ) -> Result<WalChoreOutcome<F>, IoFailure> {
         match source {
-            SpareSource::New => {}
-            SpareSource::Replacing(kept) => drop(kept),
-            SpareSource::Recycled(kept) => match self.recycle(id, kept) {
+            SpareSegmentSource::New => {}
+            SpareSegmentSource::Replacing(kept) => drop(kept),
+            SpareSegmentSource::Recycled(kept) => match self.recycle(id, kept) {
                 // The file is unlinked now, which may be the space for a new one.
                 Err(failed) if failed.lacks_space() => {}
                 // An operator has deleted what looked like a leftover.
@@ -262,7 +264,7 @@ impl<F: Fs> ChoreContext<F> {
                 Ok(done) => return Ok(done),
                 Err(failed) if !failed.lacks_space() => return Err(failed),
                 Err(_) if unlinked.is_none() && self.unlink_leftover(id)? => unlinked = Some(id),
-                Err(_) => return Ok(Done::NoRoom { unlinked }),
+                Err(_) => return Ok(WalChoreOutcome::NoRoom { unlinked }),
             }
         }
     }
@@ -279,38 +281,42 @@ impl<F: Fs> ChoreContext<F> {
         Ok(true)
     }
 
-    fn discard(&self, id: SegmentId) -> Result<Done<F>, IoFailure> {
+    fn discard(&self, id: SegmentId) -> Result<WalChoreOutcome<F>, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
-            Err(failed) if failed.lacks_space() => return Ok(Done::NotPurged),
+            Err(failed) if failed.lacks_space() => return Ok(WalChoreOutcome::NotPurged),
             gone => gone?,
         };
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(Done::Discarded(id))
+        Ok(WalChoreOutcome::Discarded(id))
     }
 
-    fn make_spare(&self, id: SegmentId, sizes: &RangeInclusive<u64>) -> Result<Done<F>, IoFailure> {
+    fn make_spare(
+        &self,
+        id: SegmentId,
+        sizes: &RangeInclusive<u64>,
+    ) -> Result<WalChoreOutcome<F>, IoFailure> {
         let failed = |op| IoFailure::without_effect(op, &self.dir);
         let free = self.free_bytes()?;
         let capacity = capacity_within(sizes, free);
         let Some(free) = free.checked_sub(capacity) else {
             return Err(failed("make a segment in")(io::ErrorKind::StorageFull.into()));
         };
-        let salt = segment::salt(&self.fs).map_err(failed("generate a salt for"))?;
-        let header = Header { disk: self.disk, id, salt, capacity };
+        let salt = segment::random_checksum_salt(&self.fs).map_err(failed("generate a salt for"))?;
+        let header = SegmentHeader { disk: self.disk, id, salt, capacity };
         let file = segment::create_segment(&self.fs, &self.dir, &header, &[], &self.progress)?;
-        Ok(Done::Spare { spare: Spare { header, file }, free, recycled: false })
+        Ok(WalChoreOutcome::Spare { spare: SpareSegment { header, file }, free, recycled: false })
     }
 
     fn recycle(
         &self,
         id: SegmentId,
-        KeptSegment { used, file }: KeptSegment<F>,
-    ) -> Result<Done<F>, IoFailure> {
+        RecyclableSegment { used, file }: RecyclableSegment<F>,
+    ) -> Result<WalChoreOutcome<F>, IoFailure> {
         let free = self.free_bytes()?;
-        let header = Header { id, ..used.header };
-        let file = segment::recycle(&self.fs, &self.dir, &header, file)?;
+        let header = SegmentHeader { id, ..used.header };
+        let file = segment::recycle_segment(&self.fs, &self.dir, &header, file)?;
         sometimes!("a purged segment was recycled");
-        Ok(Done::Spare { spare: Spare { header, file }, free, recycled: true })
+        Ok(WalChoreOutcome::Spare { spare: SpareSegment { header, file }, free, recycled: true })
     }
 
     fn free_bytes(&self) -> Result<u64, IoFailure> {
@@ -319,18 +325,23 @@ impl<F: Fs> ChoreContext<F> {
             .map_err(IoFailure::without_effect("get the free space of", &self.dir))
     }
 
-    fn release(&self, kept: VecDeque<KeptSegment<F>>) -> Result<Done<F>, IoFailure> {
+    fn release(&self, kept: VecDeque<RecyclableSegment<F>>) -> Result<WalChoreOutcome<F>, IoFailure> {
         for file in kept {
             drop(file);
             self.progress.record_step();
         }
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(Done::Released)
+        Ok(WalChoreOutcome::Released)
     }
 
     /// Unlinks or keeps the files one by one. Stops early, after at least one, if the writer is waiting for a spare. Kept files
     /// reach the pool only after the directory sync: a crash must not bring back the old name of a file with a new header.
-    fn purge(&self, start: SegmentId, base: Position, mut keep: KeepPlan) -> Result<Done<F>, IoFailure> {
+    fn purge(
+        &self,
+        start: SegmentId,
+        base: Position,
+        mut keep: RecyclePlan,
+    ) -> Result<WalChoreOutcome<F>, IoFailure> {
         if !keep.segments.is_empty() && self.free_bytes()? < keep.free_min {
             keep.segments.clear();
         }
@@ -347,13 +358,13 @@ impl<F: Fs> ChoreContext<F> {
             }
             let used = keep.segments.iter().find(|used| Some(used.header.id) == id);
             match self.keep_or_unlink(&self.dir.join(name), used) {
-                Err(failed) if failed.lacks_space() => return Ok(Done::NotPurged),
+                Err(failed) if failed.lacks_space() => return Ok(WalChoreOutcome::NotPurged),
                 file => kept.extend(file?),
             }
             self.progress.record_step();
         }
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(Done::Purged { start: reached, base: swept, kept })
+        Ok(WalChoreOutcome::Purged { start: reached, base: swept, kept })
     }
 
     /// Keeps the file if it is `used` and can be renamed.
@@ -361,12 +372,12 @@ impl<F: Fs> ChoreContext<F> {
         &self,
         path: &Path,
         used: Option<&UsedSegment>,
-    ) -> Result<Option<KeptSegment<F>>, IoFailure> {
+    ) -> Result<Option<RecyclableSegment<F>>, IoFailure> {
         if let Some(used) = used {
             match self.fs.retire(path) {
-                Ok(file) => return Ok(Some(KeptSegment { used: used.clone(), file })),
+                Ok(file) => return Ok(Some(RecyclableSegment { used: used.clone(), file })),
                 // These failures have renamed nothing.
-                Err(error) if is_no_space(&error) || lacks_descriptors(&error) => {}
+                Err(error) if is_no_space(&error) || is_out_of_file_descriptors(&error) => {}
                 Err(error)
                     if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::NotFound) => {}
                 Err(error) => return Err(IoFailure::on_directory_change("rename", path)(error)),
@@ -391,5 +402,6 @@ impl<F: Fs> ChoreContext<F> {
 /// opened, before anything is changed. The effect of a sync or rename that failed on any other shortage is unknown.
 fn is_transient_shortage(failed: &IoFailure) -> bool {
     let passing = [io::ErrorKind::OutOfMemory, io::ErrorKind::Interrupted, io::ErrorKind::WouldBlock];
-    lacks_descriptors(&failed.source) || !failed.directory_unknown && passing.contains(&failed.source.kind())
+    is_out_of_file_descriptors(&failed.source)
+        || !failed.directory_unknown && passing.contains(&failed.source.kind())
 }

@@ -6,20 +6,20 @@
 
 use std::ops::RangeInclusive;
 
-use super::{NoSpace, VOTE_RESERVE_BYTES, Wal};
+use super::{NoSpaceState, VOTE_RESERVE_BYTES, Wal};
 use crate::error::OpenError;
 use crate::fs::Fs;
 use crate::options::Options;
-use crate::segment::{CAPACITY_MIN, HEADER_LEN};
+use crate::segment::{SEGMENT_CAPACITY_MIN, SEGMENT_HEADER_LEN};
 
 /// A growing log wants a spare at the latest when its active segment has this little room.
-const ROOM_MIN: u64 = 2 * VOTE_RESERVE_BYTES;
+const SEGMENT_ROOM_BYTES_MIN: u64 = 2 * VOTE_RESERVE_BYTES;
 
 /// A hard state, a no-op and a configuration of one member, each with its witness, take less than this.
-const ELECTION_BYTES: u64 = 1_024;
+const ELECTION_RESERVE_BYTES: u64 = 1_024;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Growth {
+pub(super) struct SegmentGrowth {
     /// The size of the smallest segment.
     pub(super) least: u64,
     /// The bytes that the log had written when it last shrank. What it has written since predicts what it will write.
@@ -35,7 +35,7 @@ impl<F: Fs> Wal<F> {
     pub fn grow_to(&mut self, options: Options) -> Result<(), OpenError> {
         options.validate()?;
         let least = self.options.segment_bytes.min(options.segment_bytes);
-        self.growth = Some(Growth { least, since: self.counters.bytes });
+        self.growth = Some(SegmentGrowth { least, since: self.counters.bytes });
         self.options = options;
         self.free =
             self.fs.available_space(&self.dir).map_err(OpenError::io("get the free space of", &self.dir))?;
@@ -44,25 +44,26 @@ impl<F: Fs> Wal<F> {
 
     /// Whether the frames of an election fit the files that the log has now.
     pub fn has_room_for_election(&self) -> bool {
-        self.room() >= ELECTION_BYTES || !self.spares.is_empty()
+        self.room() >= ELECTION_RESERVE_BYTES || !self.spares.is_empty()
     }
 
     /// Whether the log is to have its spares now.
     pub(super) fn wants_spare(&self) -> bool {
-        let Some(Growth { since, .. }) = self.growth else { return true };
-        let expected = 2 * (self.counters.bytes - since) + self.queue.bytes() + ROOM_MIN;
+        let Some(SegmentGrowth { since, .. }) = self.growth else { return true };
+        let expected = 2 * (self.counters.bytes - since) + self.queue.bytes() + SEGMENT_ROOM_BYTES_MIN;
         // Only a new spare shows that a full disk has room again.
-        self.room() < expected || self.no_space != NoSpace::Fine || self.is_rotating()
+        self.room() < expected || self.no_space != NoSpaceState::Fine || self.is_rotating()
     }
 
     /// The sizes that the next spare may have: the end of the range, or less if the disk is short of space.
     pub(super) fn next_capacity(&self) -> RangeInclusive<u64> {
         let most = self.options.segment_bytes;
-        let Some(Growth { least, .. }) = self.growth else { return most..=most };
+        let Some(SegmentGrowth { least, .. }) = self.growth else { return most..=most };
         let waiting = if self.queue.bytes() > self.room() { self.queue.bytes() } else { 0 };
-        let needed = (CAPACITY_MIN + waiting).next_multiple_of(HEADER_LEN).clamp(least, most);
+        let needed = (SEGMENT_CAPACITY_MIN + waiting).next_multiple_of(SEGMENT_HEADER_LEN).clamp(least, most);
         let last = self.spares.back().map_or(self.active.header.capacity, |spare| spare.header.capacity);
-        let doubled = if self.is_rotating() { least } else { (2 * last).next_multiple_of(HEADER_LEN) };
+        let doubled =
+            if self.is_rotating() { least } else { (2 * last).next_multiple_of(SEGMENT_HEADER_LEN) };
         needed..=doubled.clamp(needed, most)
     }
 
@@ -75,5 +76,5 @@ impl<F: Fs> Wal<F> {
 /// The size of a new spare on a disk with `free` bytes. It takes more than a quarter of them only if it must: a snapshot needs
 /// space too.
 pub(super) fn capacity_within(sizes: &RangeInclusive<u64>, free: u64) -> u64 {
-    (free / 4 / HEADER_LEN * HEADER_LEN).clamp(*sizes.start(), *sizes.end())
+    (free / 4 / SEGMENT_HEADER_LEN * SEGMENT_HEADER_LEN).clamp(*sizes.start(), *sizes.end())
 }

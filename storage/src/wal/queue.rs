@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 use crate::error::StoreError;
-use crate::record::{HARD_STATE_LEN, Record, SNAPSHOT_LEN, TRUNCATE_LEN};
+use crate::record::{HARD_STATE_FRAME_LEN, SNAPSHOT_MARK_FRAME_LEN, TRUNCATE_FRAME_LEN, WalRecord};
 use crate::state::LogState;
 use crate::types::{Batch, Entry, HardState, Position, SnapshotMark};
 
 /// One frame to be written. `Nothing` is an empty batch, which has no frame but still causes a sync.
 #[derive(Debug)]
-pub(super) enum QueuedOp {
+pub(super) enum QueuedWalOp {
     HardState(HardState),
     Truncate(Position),
     /// With the number of earlier indexes that it spans.
@@ -18,44 +18,44 @@ pub(super) enum QueuedOp {
     Nothing,
 }
 
-impl QueuedOp {
-    pub(super) fn record(&self) -> Option<Record<'_>> {
+impl QueuedWalOp {
+    pub(super) fn record(&self) -> Option<WalRecord<'_>> {
         match self {
-            QueuedOp::HardState(hard_state) => Some(Record::HardState(*hard_state)),
-            QueuedOp::Truncate(to) => Some(Record::Truncate(*to)),
-            &QueuedOp::Entry(Entry { position, ref payload, payload_crc }, earlier) => {
-                Some(Record::Entry { position, earlier, payload, payload_crc })
+            QueuedWalOp::HardState(hard_state) => Some(WalRecord::HardState(*hard_state)),
+            QueuedWalOp::Truncate(to) => Some(WalRecord::Truncate(*to)),
+            &QueuedWalOp::Entry(Entry { position, ref payload, payload_crc }, earlier) => {
+                Some(WalRecord::Entry { position, earlier, payload, payload_crc })
             }
-            QueuedOp::Snapshot(mark) => Some(Record::Snapshot(*mark)),
-            QueuedOp::Nothing => None,
+            QueuedWalOp::Snapshot(mark) => Some(WalRecord::Snapshot(*mark)),
+            QueuedWalOp::Nothing => None,
         }
     }
 
     pub(super) fn frame_len(&self) -> u64 {
         match self {
-            QueuedOp::HardState(_) => HARD_STATE_LEN,
-            QueuedOp::Truncate(_) => TRUNCATE_LEN,
-            QueuedOp::Entry(entry, _) => entry.frame_len(),
-            QueuedOp::Snapshot(_) => SNAPSHOT_LEN,
-            QueuedOp::Nothing => 0,
+            QueuedWalOp::HardState(_) => HARD_STATE_FRAME_LEN,
+            QueuedWalOp::Truncate(_) => TRUNCATE_FRAME_LEN,
+            QueuedWalOp::Entry(entry, _) => entry.frame_len(),
+            QueuedWalOp::Snapshot(_) => SNAPSHOT_MARK_FRAME_LEN,
+            QueuedWalOp::Nothing => 0,
         }
     }
 
     pub(super) fn apply(&self, state: &mut LogState) -> Result<(), String> {
         match self {
-            QueuedOp::HardState(hard_state) => state.set_hard_state(*hard_state),
-            QueuedOp::Truncate(to) => state.truncate(*to),
-            QueuedOp::Entry(entry, earlier) => state.append(entry.position, *earlier),
-            QueuedOp::Snapshot(mark) => state.mark(mark),
-            QueuedOp::Nothing => Ok(()),
+            QueuedWalOp::HardState(hard_state) => state.set_hard_state(*hard_state),
+            QueuedWalOp::Truncate(to) => state.truncate(*to),
+            QueuedWalOp::Entry(entry, earlier) => state.append(entry.position, *earlier),
+            QueuedWalOp::Snapshot(mark) => state.mark(mark),
+            QueuedWalOp::Nothing => Ok(()),
         }
     }
 }
 
 /// Frames in write order.
-pub(super) struct Queue {
+pub(super) struct WalWriteQueue {
     /// The last frame of each batch carries the batch number.
-    ops: VecDeque<(QueuedOp, Option<u64>)>,
+    ops: VecDeque<(QueuedWalOp, Option<u64>)>,
     /// The length of all queued frames.
     bytes: u64,
     /// The log's state after the last queued frame.
@@ -64,7 +64,7 @@ pub(super) struct Queue {
     pub(super) span_of: fn(&[u8]) -> u64,
 }
 
-impl Queue {
+impl WalWriteQueue {
     pub(super) fn new(state: LogState) -> Self {
         Self { ops: VecDeque::new(), bytes: 0, planned: state, span_of: |_| 1 }
     }
@@ -90,7 +90,7 @@ impl Queue {
         }
         self.bytes += self.ops.range(before..).map(|(op, _)| op.frame_len()).sum::<u64>();
         if self.ops.len() == before {
-            self.ops.push_back((QueuedOp::Nothing, Some(number)));
+            self.ops.push_back((QueuedWalOp::Nothing, Some(number)));
         }
         Ok(())
     }
@@ -103,23 +103,23 @@ impl Queue {
         self.bytes
     }
 
-    pub(super) fn front(&self) -> Option<&QueuedOp> {
+    pub(super) fn front(&self) -> Option<&QueuedWalOp> {
         self.ops.front().map(|(op, _)| op)
     }
 
-    pub(super) fn pop(&mut self) -> Option<(QueuedOp, Option<u64>)> {
+    pub(super) fn pop(&mut self) -> Option<(QueuedWalOp, Option<u64>)> {
         self.ops.pop_front().inspect(|(op, _)| self.bytes -= op.frame_len())
     }
 }
 
 /// A batch's frames. In this order every prefix is a valid Raft state.
-fn batch_to_ops(batch: Batch, span_of: fn(&[u8]) -> u64) -> impl Iterator<Item = QueuedOp> {
+fn batch_to_ops(batch: Batch, span_of: fn(&[u8]) -> u64) -> impl Iterator<Item = QueuedWalOp> {
     let Batch { hard_state, truncate, entries, snapshot } = batch;
-    let head = hard_state.map(QueuedOp::HardState).into_iter().chain(truncate.map(QueuedOp::Truncate));
+    let head = hard_state.map(QueuedWalOp::HardState).into_iter().chain(truncate.map(QueuedWalOp::Truncate));
     let entries = entries.into_iter().map(move |entry| {
         // With a span out of range the entry does not follow the one before it, and is refused for that.
         let earlier = u8::try_from(span_of(&entry.payload).wrapping_sub(1)).unwrap_or(0);
-        QueuedOp::Entry(entry, earlier)
+        QueuedWalOp::Entry(entry, earlier)
     });
-    head.chain(entries).chain(snapshot.map(QueuedOp::Snapshot))
+    head.chain(entries).chain(snapshot.map(QueuedWalOp::Snapshot))
 }

@@ -1,7 +1,7 @@
 //! Giving disk space back on request. A purge deletes only whole segments, and never the active one. So the owner first has the
 //! log rotate, then records a snapshot of all entries before the new segment, and then waits for the purge.
 
-use super::{NoSpace, Wal};
+use super::{NoSpaceState, Wal};
 use crate::fs::Fs;
 
 /// A step of giving disk space back: see [`Wal::reclaim`].
@@ -29,7 +29,7 @@ pub enum Reclaimed {
 
 /// How far the requested step has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reclaiming {
+pub(super) enum SpaceReclaimState {
     /// Spares above the smallest size are to be given up, as soon as no chore or write uses them.
     Clearing,
     /// The next write seals the active segment, once there is a spare.
@@ -46,33 +46,35 @@ impl<F: Fs> Wal<F> {
         let is_fresh = self.active.header.capacity <= self.capacity_min()
             && self.live.back().is_some_and(|active| active.before == self.written.last.index);
         self.reclaiming = Some(match step {
-            Reclaim::Rotate if is_fresh => Reclaiming::Rotated,
-            Reclaim::Rotate => Reclaiming::Clearing,
-            Reclaim::Purge => Reclaiming::Purging,
+            Reclaim::Rotate if is_fresh => SpaceReclaimState::Rotated,
+            Reclaim::Rotate => SpaceReclaimState::Clearing,
+            Reclaim::Purge => SpaceReclaimState::Purging,
         });
     }
 
     /// `Some`, once, when the step has ended. It does not wait for a shortage to pass.
     pub fn reclaimed(&mut self) -> Option<Reclaimed> {
         let outcome = match self.reclaiming? {
-            Reclaiming::Rotated => Reclaimed::Done,
-            Reclaiming::Purging if !self.has_surplus() => Reclaimed::Done,
+            SpaceReclaimState::Rotated => Reclaimed::Done,
+            SpaceReclaimState::Purging if !self.has_files_to_delete() => Reclaimed::Done,
             _ if self.unfinished.is_some() => Reclaimed::NoSpace,
             _ if self.chores_wait => Reclaimed::PutOff,
-            Reclaiming::Purging if self.purge_waits => Reclaimed::NoSpace,
-            Reclaiming::Sealing if self.spares.is_empty() && self.no_space == NoSpace::Wait => {
+            SpaceReclaimState::Purging if self.purge_waits => Reclaimed::NoSpace,
+            SpaceReclaimState::Sealing if self.spares.is_empty() && self.no_space == NoSpaceState::Wait => {
                 Reclaimed::NoSpace
             }
-            Reclaiming::Clearing | Reclaiming::Sealing | Reclaiming::Purging => return None,
+            SpaceReclaimState::Clearing | SpaceReclaimState::Sealing | SpaceReclaimState::Purging => {
+                return None;
+            }
         };
         self.reclaiming = None;
         Some(outcome)
     }
 
     /// Whether there are files to delete, now or once the active segment's OPEN is durable.
-    fn has_surplus(&self) -> bool {
+    fn has_files_to_delete(&self) -> bool {
         let has_spares = self.running_chore.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
-        self.running_chore == Some(super::chore::Kind::Deleting)
+        self.running_chore == Some(super::chore::WalChoreKind::Deleting)
             || self.purge_start(self.active.header.id.at(self.active.offset)).is_some()
             || self.pool.bytes() > 0
             || has_spares && !self.wants_spare()
@@ -80,7 +82,7 @@ impl<F: Fs> Wal<F> {
 
     /// Whether the next spare is for a requested rotation.
     pub(super) fn is_rotating(&self) -> bool {
-        self.reclaiming == Some(Reclaiming::Sealing)
+        self.reclaiming == Some(SpaceReclaimState::Sealing)
     }
 
     /// Whether a requested rotation waits only for a write.
@@ -95,16 +97,16 @@ impl<F: Fs> Wal<F> {
             return;
         }
         let gives_up_spares = match self.reclaiming {
-            Some(Reclaiming::Clearing) => {
-                self.reclaiming = Some(Reclaiming::Sealing);
+            Some(SpaceReclaimState::Clearing) => {
+                self.reclaiming = Some(SpaceReclaimState::Sealing);
                 self.spares.iter().any(|spare| spare.header.capacity > self.capacity_min())
                     && self.growth.is_some()
             }
-            Some(Reclaiming::Purging) => {
+            Some(SpaceReclaimState::Purging) => {
                 self.release_kept_segments();
                 !self.wants_spare()
             }
-            Some(Reclaiming::Sealing | Reclaiming::Rotated) | None => false,
+            Some(SpaceReclaimState::Sealing | SpaceReclaimState::Rotated) | None => false,
         };
         if gives_up_spares {
             self.stale.extend(self.spares.drain(..).map(|spare| (spare.header.id, spare.header.capacity)));

@@ -9,19 +9,19 @@ use std::collections::VecDeque;
 use std::sync::Weak;
 use std::sync::atomic::{Ordering, fence};
 
-use super::{ROOMY_SEGMENTS, Wal};
+use super::{AMPLE_SPACE_SEGMENTS, Wal};
 use crate::fs::Fs;
 use crate::lsn::SegmentId;
 use crate::sealed::SealedSegment;
-use crate::segment::Header;
+use crate::segment::SegmentHeader;
 
 /// Each kept file holds a descriptor. Purged segments beyond this number are unlinked.
-const KEPT_MAX: u64 = 64;
+const RECYCLABLE_SEGMENTS_MAX: u64 = 64;
 
 /// A segment that this writer sealed.
 #[derive(Clone)]
 pub(super) struct UsedSegment {
-    pub(super) header: Header,
+    pub(super) header: SegmentHeader,
     mapping: Weak<()>,
 }
 
@@ -35,39 +35,39 @@ impl UsedSegment {
 }
 
 /// A purged segment whose old name is durably gone.
-pub(super) struct KeptSegment<F: Fs> {
+pub(super) struct RecyclableSegment<F: Fs> {
     pub(super) used: UsedSegment,
     pub(super) file: F::Temp,
 }
 
 /// Where the file of the next spare comes from.
-pub(super) enum SpareSource<F: Fs> {
+pub(super) enum SpareSegmentSource<F: Fs> {
     /// A new file, filled with zeros.
     New,
     /// A kept file that nothing maps.
-    Recycled(KeptSegment<F>),
+    Recycled(RecyclableSegment<F>),
     /// A new file, in place of a kept one that cannot be used. That one is unlinked first, so keeping never adds a file.
-    Replacing(KeptSegment<F>),
+    Replacing(RecyclableSegment<F>),
 }
 
 /// The segments that a purge keeps, if the disk has `free_min` bytes free.
-pub(super) struct KeepPlan {
+pub(super) struct RecyclePlan {
     pub(super) segments: Vec<UsedSegment>,
     pub(super) free_min: u64,
 }
 
-pub(super) struct RecyclePool<F: Fs> {
+pub(super) struct SegmentRecyclePool<F: Fs> {
     /// 0 turns recycling off.
     bytes_max: u64,
     /// Sealed and not purged yet, oldest first.
     sealed: Vec<UsedSegment>,
     /// Oldest first.
-    kept: VecDeque<KeptSegment<F>>,
+    kept: VecDeque<RecyclableSegment<F>>,
     /// Space is short: all kept files are to be unlinked.
     releasing: bool,
 }
 
-impl<F: Fs> RecyclePool<F> {
+impl<F: Fs> SegmentRecyclePool<F> {
     pub(super) fn new() -> Self {
         Self { bytes_max: 0, sealed: Vec::new(), kept: VecDeque::new(), releasing: false }
     }
@@ -77,27 +77,28 @@ impl<F: Fs> RecyclePool<F> {
         self.kept.iter().map(|kept| kept.used.header.capacity).sum()
     }
 
-    pub(super) fn on_sealed(&mut self, header: Header, segment: &SealedSegment) {
+    pub(super) fn on_sealed(&mut self, header: SegmentHeader, segment: &SealedSegment) {
         self.sealed.push(UsedSegment { header, mapping: segment.mapping() });
     }
 
     /// Records a purge that left no segment before `start`.
-    pub(super) fn on_purged(&mut self, start: SegmentId, kept: Vec<KeptSegment<F>>) {
+    pub(super) fn on_purged(&mut self, start: SegmentId, kept: Vec<RecyclableSegment<F>>) {
         self.sealed.retain(|used| used.header.id >= start);
         self.kept.extend(kept);
     }
 
     /// Takes the source of a spare of `capacity` bytes.
-    pub(super) fn source(&mut self, capacity: u64) -> SpareSource<F> {
-        let usable = |kept: &KeptSegment<F>| kept.used.header.capacity == capacity && kept.used.is_unmapped();
+    pub(super) fn source(&mut self, capacity: u64) -> SpareSegmentSource<F> {
+        let usable =
+            |kept: &RecyclableSegment<F>| kept.used.header.capacity == capacity && kept.used.is_unmapped();
         match self.kept.iter().position(usable).and_then(|at| self.kept.remove(at)) {
-            Some(kept) => SpareSource::Recycled(kept),
-            None => self.kept.pop_front().map_or(SpareSource::New, SpareSource::Replacing),
+            Some(kept) => SpareSegmentSource::Recycled(kept),
+            None => self.kept.pop_front().map_or(SpareSegmentSource::New, SpareSegmentSource::Replacing),
         }
     }
 
     /// Takes the files that are to be unlinked now, if there are any.
-    pub(super) fn take_surplus(&mut self) -> Option<VecDeque<KeptSegment<F>>> {
+    pub(super) fn take_surplus(&mut self) -> Option<VecDeque<RecyclableSegment<F>>> {
         let all = std::mem::take(&mut self.releasing) || self.bytes() > self.bytes_max;
         (all && !self.kept.is_empty()).then(|| std::mem::take(&mut self.kept))
     }
@@ -121,17 +122,20 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Free bytes below which no segment is kept: plenty for the log, and room for a snapshot of twice the current size.
-    pub(super) fn free_min(&self) -> u64 {
+    pub(super) fn free_bytes_needed_to_recycle(&self) -> u64 {
         let snapshot = self.written.snapshot.map_or(0, |snapshot| snapshot.length);
-        (ROOMY_SEGMENTS * self.options.segment_bytes).saturating_add(snapshot.saturating_mul(2))
+        (AMPLE_SPACE_SEGMENTS * self.options.segment_bytes).saturating_add(snapshot.saturating_mul(2))
     }
 
     /// What a purge of the segments before `start` keeps.
-    pub(super) fn keep(&self, start: SegmentId) -> KeepPlan {
-        let RecyclePool { bytes_max, sealed, kept, .. } = &self.pool;
+    pub(super) fn keep(&self, start: SegmentId) -> RecyclePlan {
+        let SegmentRecyclePool { bytes_max, sealed, kept, .. } = &self.pool;
         let capacity = self.options.segment_bytes;
-        let room = (bytes_max / capacity).min(KEPT_MAX).saturating_sub(kept.len() as u64);
+        let room = (bytes_max / capacity).min(RECYCLABLE_SEGMENTS_MAX).saturating_sub(kept.len() as u64);
         let fit = sealed.iter().filter(|used| used.header.id < start && used.header.capacity == capacity);
-        KeepPlan { segments: fit.take(room as usize).cloned().collect(), free_min: self.free_min() }
+        RecyclePlan {
+            segments: fit.take(room as usize).cloned().collect(),
+            free_min: self.free_bytes_needed_to_recycle(),
+        }
     }
 }

@@ -3,22 +3,22 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::queue::QueuedOp;
-use super::reclaim::Reclaiming;
-use super::{ActiveSegment, FailureLatch, LiveSegment, Spare, Synced, Wal};
+use super::queue::QueuedWalOp;
+use super::reclaim::SpaceReclaimState;
+use super::{ActiveSegment, FailureLatch, LiveSegment, SpareSegment, Synced, Wal};
 use crate::error::{StoreError, is_no_space};
 use crate::fs::{File, Fs, write_all_at};
-use crate::record::{self, ChecksumSeed, Open, Record};
-use crate::sealed::{OffsetTable, SealedSegment};
-use crate::segment::{self, HEADER_LEN, Header};
+use crate::record::{self, ChecksumSeed, SegmentOpenRecord, WalRecord};
+use crate::sealed::{EntryOffsetTable, SealedSegment};
+use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::types::FRAME_ALIGN;
 
 /// The page cache's unit of I/O. A segment's length is a multiple of it.
-const PAGE: u64 = HEADER_LEN;
+const PAGE_BYTES: u64 = SEGMENT_HEADER_LEN;
 
 /// What [`Wal::fill_buffer`] put into the buffer, and how far the write has progressed.
 #[derive(Default)]
-pub(super) struct Write {
+pub(super) struct PendingWalWrite {
     through: Option<u64>,
     /// The queue's next frame does not fit into this segment.
     blocked: bool,
@@ -85,9 +85,9 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Encodes as much of the queue as fits into the buffer, followed by SEAL if the segment should end there.
-    fn fill_buffer(&mut self) -> Write {
+    fn fill_buffer(&mut self) -> PendingWalWrite {
         self.buffer.clear();
-        let mut filled = Write::default();
+        let mut filled = PendingWalWrite::default();
         while let Some(op) = self.queue.front() {
             let len = op.frame_len();
             // The segment is full. The space after `frames_end` is reserved for SYNCED and SEAL.
@@ -109,8 +109,8 @@ impl<F: Fs> Wal<F> {
             && let Some(spare) = self.spares.front()
         {
             let end = self.end();
-            let seal = Record::Seal { next: spare.header.id };
-            record::encode(&seal, self.durable, &self.active.seed, end, &mut self.buffer);
+            let seal = WalRecord::Seal { next: spare.header.id };
+            record::encode_wal_frame(&seal, self.durable, &self.active.seed, end, &mut self.buffer);
             filled.seals = true;
         }
         filled
@@ -127,22 +127,22 @@ impl<F: Fs> Wal<F> {
         let offset = self.end();
         let active = &mut self.active;
         if let Some(record) = op.record() {
-            record::encode(&record, self.durable, &active.seed, offset, &mut self.buffer);
+            record::encode_wal_frame(&record, self.durable, &active.seed, offset, &mut self.buffer);
         }
         let followed = op.apply(&mut self.written);
         assert!(followed.is_ok(), "checked when it was queued: {followed:?}");
         match op {
-            QueuedOp::Entry(entry, earlier) => {
-                active.table.push(record::indexes(entry.position, earlier), offset)
+            QueuedWalOp::Entry(entry, earlier) => {
+                active.table.push(record::indexes_of_entry(entry.position, earlier), offset)
             }
-            QueuedOp::Truncate(to) => active.table.truncate(to.index),
-            QueuedOp::Snapshot(mark) => {
+            QueuedWalOp::Truncate(to) => active.table.truncate(to.index),
+            QueuedWalOp::Snapshot(mark) => {
                 active.holds_snapshot = true;
                 if mark.reset {
                     active.table.clear();
                 }
             }
-            QueuedOp::HardState(_) | QueuedOp::Nothing => {}
+            QueuedWalOp::HardState(_) | QueuedWalOp::Nothing => {}
         }
         *through = ends.or(*through);
     }
@@ -151,16 +151,16 @@ impl<F: Fs> Wal<F> {
     /// that out, SEAL would need a sync of its own. The other: the segment has a SNAPSHOT record and is half full, so rotating
     /// lets the compacted segments be purged.
     fn wants_rotation(&self) -> bool {
-        let Header { capacity, .. } = self.active.header;
+        let SegmentHeader { capacity, .. } = self.active.header;
         let likely = self.active.largest.min(capacity / 8);
-        let nearly_full = self.end() + record::SYNCED_LEN + likely > self.active.header.frames_end();
+        let nearly_full = self.end() + record::SYNCED_FRAME_LEN + likely > self.active.header.frames_end();
         let half_used = self.active.holds_snapshot && self.end() >= capacity / 2;
         !self.buffer.is_empty() && (nearly_full || half_used)
     }
 
     /// Performs the write, the sync and the witness. Returns `false` if the file system has no space; the next call resumes
     /// there.
-    fn perform_write(&mut self, write: &mut Write) -> Result<bool, StoreError> {
+    fn perform_write(&mut self, write: &mut PendingWalWrite) -> Result<bool, StoreError> {
         // A write that is retried after a full disk may be durable already and lack only its witness.
         if !write.durable {
             if !self.write_active()? {
@@ -221,30 +221,37 @@ impl<F: Fs> Wal<F> {
         self.buffer.clear();
         let (durable, state) = (self.durable, &self.written);
         match self.spares.front().filter(|_| sealed) {
-            Some(Spare { header, .. }) => {
+            Some(SpareSegment { header, .. }) => {
                 let (last, hard_state, snapshot) = (state.last, state.hard_state, state.snapshot);
-                let open = Record::Open(Open { previous: durable, last, hard_state, snapshot });
-                record::encode(&open, durable, &ChecksumSeed::new(header), HEADER_LEN, &mut self.buffer);
+                let open =
+                    WalRecord::Open(SegmentOpenRecord { previous: durable, last, hard_state, snapshot });
+                record::encode_wal_frame(
+                    &open,
+                    durable,
+                    &ChecksumSeed::new(header),
+                    SEGMENT_HEADER_LEN,
+                    &mut self.buffer,
+                );
             }
             None => {
                 let ActiveSegment { seed, offset, .. } = &self.active;
-                record::encode(&Record::Synced, durable, seed, *offset, &mut self.buffer);
+                record::encode_wal_frame(&WalRecord::Synced, durable, seed, *offset, &mut self.buffer);
             }
         }
     }
 
     /// Writes OPEN into the next spare and makes that the active segment. `None` if there is no space for the OPEN.
     fn rotate(&mut self) -> Result<Option<Arc<SealedSegment>>, StoreError> {
-        let Some(Spare { header, file }) = self.spares.front() else { return Ok(None) };
+        let Some(SpareSegment { header, file }) = self.spares.front() else { return Ok(None) };
         let path = self.dir.join(segment::file_name(header.id));
-        if !write_unless_full(file, &path, &mut self.buffer, HEADER_LEN, &self.latch)? {
+        if !write_unless_full(file, &path, &mut self.buffer, SEGMENT_HEADER_LEN, &self.latch)? {
             return Ok(None);
         }
-        let Some(Spare { header, file }) = self.spares.pop_front() else { return Ok(None) };
+        let Some(SpareSegment { header, file }) = self.spares.pop_front() else { return Ok(None) };
         self.counters.bytes += self.buffer.len() as u64;
         self.counters.rotations += 1;
         if self.is_rotating() {
-            self.reclaiming = Some(Reclaiming::Rotated);
+            self.reclaiming = Some(SpaceReclaimState::Rotated);
         }
         self.live.push_back(LiveSegment {
             id: header.id,
@@ -256,8 +263,8 @@ impl<F: Fs> Wal<F> {
             file,
             seed: ChecksumSeed::new(&header),
             header,
-            offset: HEADER_LEN + self.buffer.len() as u64,
-            table: OffsetTable::default(),
+            offset: SEGMENT_HEADER_LEN + self.buffer.len() as u64,
+            table: EntryOffsetTable::default(),
             largest: 0,
             holds_snapshot: false,
         };
@@ -284,7 +291,7 @@ fn write_unless_full(
     let length = bytes.len();
     let end = offset + length as u64;
     // Not `resize`, which an unoptimised build does byte by byte.
-    bytes.extend_from_slice(&[0; PAGE as usize][..(end.next_multiple_of(PAGE) - end) as usize]);
+    bytes.extend_from_slice(&[0; PAGE_BYTES as usize][..(end.next_multiple_of(PAGE_BYTES) - end) as usize]);
     let written = write_all_at(file, bytes, offset);
     bytes.truncate(length);
     match written {

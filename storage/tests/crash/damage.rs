@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use raftmap_storage::model::{Cut, ModelFs};
+use raftmap_storage::model::{ModelFs, PowerCutEffect};
 use raftmap_storage::types::frame_len;
 use raftmap_storage::{OpenError, verify};
 
@@ -95,7 +95,7 @@ impl SmallLog {
         world.run(&SCRIPT[..steps]).unwrap();
         world.run(&[Idle]).unwrap();
         let (disk, history, _) = world.finish();
-        Self::new(&disk.cut(Cut::LoseAll), &history)
+        Self::new(&disk.cut(PowerCutEffect::LoseAll), &history)
     }
 
     /// Every file, with its bytes.

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use raftmap_storage::model::{Cut, ModelFs};
+use raftmap_storage::model::{ModelFs, PowerCutEffect};
 use raftmap_storage::{OpenError, verify};
 
 use crate::history::{State, find_state};
@@ -15,7 +15,7 @@ use LogStep::*;
 /// The possible disks after a crash of `disk`: power cuts, also with torn sectors, and a killed process with and without its page
 /// cache.
 pub(crate) fn outcomes(disk: &ModelFs, bound: u64, seed: u64) -> impl Iterator<Item = ModelFs> {
-    let torn = [disk.cut(Cut::Torn(seed)), disk.cut(Cut::Torn(seed + 1))];
+    let torn = [disk.cut(PowerCutEffect::Torn(seed)), disk.cut(PowerCutEffect::Torn(seed + 1))];
     disk.cuts(bound, seed).chain(torn).chain([disk.kill(), disk.kill_and_evict()])
 }
 
@@ -94,7 +94,7 @@ impl Explorer {
             World::take_over(disk.clone(), state).unwrap_or_else(|error| panic!("{}: {error}", self.name));
         let used = world.run(&[Append(2, 50), Vote, Sync]);
         used.unwrap_or_else(|error| panic!("{} after call {}: {error}", self.name, moment.call));
-        for cut in [Cut::LoseAll, Cut::KeepAll, Cut::Some(moment.call)] {
+        for cut in [PowerCutEffect::LoseAll, PowerCutEffect::KeepAll, PowerCutEffect::Some(moment.call)] {
             let found = open_and_read(&world.fs.cut(cut)).map(|(_, found)| found);
             let found =
                 found.unwrap_or_else(|error| panic!("{} after call {}: {error}", self.name, moment.call));

@@ -1,7 +1,7 @@
 //! Every call of a script fails once, in every possible way. The log fails permanently or continues, nothing panics, and no
 //! acknowledged state is missing after a crash.
 
-use raftmap_storage::model::{Cut, Effect, ModelFs};
+use raftmap_storage::model::{FaultEffect, ModelFs, PowerCutEffect};
 use raftmap_storage::types::Batch;
 
 use crate::explore::outcomes;
@@ -32,17 +32,17 @@ const SCRIPT: &[LogStep] = &[
     Chores,
 ];
 
-const EFFECTS: [Effect; 6] = [
-    Effect::Eio,
-    Effect::Enospc,
-    Effect::Short,
-    Effect::SyncDropped,
-    Effect::SyncDroppedSome(9),
-    Effect::SyncKept,
+const EFFECTS: [FaultEffect; 6] = [
+    FaultEffect::Eio,
+    FaultEffect::Enospc,
+    FaultEffect::Short,
+    FaultEffect::SyncDropped,
+    FaultEffect::SyncDroppedSome(9),
+    FaultEffect::SyncKept,
 ];
 
 /// Runs the script with the `nth` call failing. `None` if the script has fewer calls.
-fn run(nth: u64, effect: Effect) -> Option<(ModelFs, World)> {
+fn run(nth: u64, effect: FaultEffect) -> Option<(ModelFs, World)> {
     let fs = ModelFs::new(1);
     fs.fail_nth(nth, effect);
     let mut world = match World::on(fs.clone(), false) {
@@ -64,7 +64,7 @@ fn run(nth: u64, effect: Effect) -> Option<(ModelFs, World)> {
 }
 
 /// After a failed sync or chore, every call on the log must fail.
-fn check_failure_is_permanent(world: &mut World, act: LogStep, nth: u64, effect: Effect) {
+fn check_failure_is_permanent(world: &mut World, act: LogStep, nth: u64, effect: FaultEffect) {
     world.fs.heal();
     match act {
         Sync | SyncOnce | Chores | RunChore | Idle | GiveBack(_) => {
@@ -86,13 +86,15 @@ fn open_and_check_history(disk: &ModelFs, history: &StateHistory, when: &str) ->
     placed.unwrap_or_else(|error| panic!("{when}: {error}\nacknowledged: {}", history.acked))
 }
 
-fn check(nth: u64, effect: Effect) -> bool {
+fn check(nth: u64, effect: FaultEffect) -> bool {
     let Some((_, world)) = run(nth, effect) else { return false };
     let (history, disk) = (world.history, world.fs);
     for after in outcomes(&disk, sample(6, 256), nth) {
         let when = format!("{effect:?} at call {nth}, then a crash");
         let state = open_and_check_history(&after, &history, &when);
-        for again in [after.cut(Cut::LoseAll), after.cut(Cut::KeepAll), after.kill_and_evict()] {
+        for again in
+            [after.cut(PowerCutEffect::LoseAll), after.cut(PowerCutEffect::KeepAll), after.kill_and_evict()]
+        {
             let later = open_and_check_history(&again, &history, &when);
             assert_eq!(later, state, "{when}: the recovered state did not persist");
         }
@@ -100,7 +102,7 @@ fn check(nth: u64, effect: Effect) -> bool {
     true
 }
 
-fn check_every_call(effects: &[Effect]) {
+fn check_every_call(effects: &[FaultEffect]) {
     for effect in effects {
         let injected = (0..).take_while(|nth| check(*nth, *effect)).count();
         assert!(injected > 60, "{effect:?} was injected into only {injected} calls");
@@ -135,7 +137,12 @@ fn an_open_that_fails_at_any_call_can_be_repeated_without_loss() {
         .run(&[Append(6, 600), Sync, Snapshot(2), Sync, Chores, Append(5, 600), Sync, Append(1, 30)])
         .unwrap();
     let (history, disk) = (world.history, world.fs);
-    for start in [disk.kill(), disk.cut(Cut::LoseAll), disk.cut(Cut::KeepAll), disk.cut(Cut::Some(1))] {
+    for start in [
+        disk.kill(),
+        disk.cut(PowerCutEffect::LoseAll),
+        disk.cut(PowerCutEffect::KeepAll),
+        disk.cut(PowerCutEffect::Some(1)),
+    ] {
         for effect in EFFECTS {
             for nth in 0.. {
                 let fs = start.kill();
@@ -145,7 +152,12 @@ fn an_open_that_fails_at_any_call_can_be_repeated_without_loss() {
                     break;
                 }
                 fs.heal();
-                for after in [fs.kill(), fs.kill_and_evict(), fs.cut(Cut::LoseAll), fs.cut(Cut::Some(nth))] {
+                for after in [
+                    fs.kill(),
+                    fs.kill_and_evict(),
+                    fs.cut(PowerCutEffect::LoseAll),
+                    fs.cut(PowerCutEffect::Some(nth)),
+                ] {
                     let when = format!("{effect:?} at call {nth} of opening ({opened:?}), opened again");
                     open_and_check_history(&after, &history, &when);
                 }
@@ -173,7 +185,7 @@ fn the_log_resumes_after_the_disk_fills_up_at_any_size() {
             }
         }
         assert!(full, "quota {quota} was never reached");
-        let after = world.fs.cut(Cut::Some(quota));
+        let after = world.fs.cut(PowerCutEffect::Some(quota));
         let (_, state) = open_and_read(&after).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
         world.history.find_state(&state).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
         fs.set_quota(None);

@@ -1,7 +1,7 @@
 //! Syncs that fail, in both ways that were measured on real file systems, then crashes, also during recovery. The hard case: the
 //! cache shows clean bytes that the disk does not hold. A recovery that trusts them lets them vanish, or reappear, later.
 
-use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
+use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
 
 use crate::explore::Explorer;
 use crate::sample;
@@ -37,7 +37,7 @@ const SCRIPT: &[LogStep] = &[
 ];
 
 /// Runs the script until the `nth` call of this kind fails; `None` if there is no such call.
-fn run(on: Op, nth: u64, effect: Effect) -> Option<Moment> {
+fn run(on: FsOperation, nth: u64, effect: FaultEffect) -> Option<Moment> {
     let fs = ModelFs::new(5);
     fs.fail(Fault { on: Some(on), after: nth, effect, lasting: false });
     let history = match World::on(fs.clone(), false) {
@@ -50,7 +50,7 @@ fn run(on: Op, nth: u64, effect: Effect) -> Option<Moment> {
     (fs.count(on) > nth).then_some(Moment { disk: fs, call: nth, history, act: None })
 }
 
-fn explore(name: &'static str, on: Op, effect: impl Fn(u64) -> Effect) {
+fn explore(name: &'static str, on: FsOperation, effect: impl Fn(u64) -> FaultEffect) {
     let mut explorer = Explorer::new(name);
     let mut injected = 0;
     while let Some(moment) = run(on, injected, effect(injected)) {
@@ -64,9 +64,11 @@ fn explore(name: &'static str, on: Op, effect: impl Fn(u64) -> Effect) {
 
 #[test]
 fn a_failed_file_sync_that_drops_all_writes_loses_no_acknowledged_state() {
-    explore("a_failed_file_sync_that_drops_all_writes_loses_no_acknowledged_state", Op::SyncData, |_| {
-        Effect::SyncDropped
-    });
+    explore(
+        "a_failed_file_sync_that_drops_all_writes_loses_no_acknowledged_state",
+        FsOperation::SyncData,
+        |_| FaultEffect::SyncDropped,
+    );
 }
 
 #[test]
@@ -74,25 +76,27 @@ fn a_failed_file_sync_that_drops_some_writes_loses_no_acknowledged_state() {
     for seed in 0..sample(3, 40) {
         explore(
             "a_failed_file_sync_that_drops_some_writes_loses_no_acknowledged_state",
-            Op::SyncData,
-            |nth| Effect::SyncDroppedSome(seed * 1000 + nth),
+            FsOperation::SyncData,
+            |nth| FaultEffect::SyncDroppedSome(seed * 1000 + nth),
         );
     }
 }
 
 #[test]
 fn a_failed_file_sync_that_kept_all_writes_loses_no_acknowledged_state() {
-    explore("a_failed_file_sync_that_kept_all_writes_loses_no_acknowledged_state", Op::SyncData, |_| {
-        Effect::SyncKept
-    });
+    explore(
+        "a_failed_file_sync_that_kept_all_writes_loses_no_acknowledged_state",
+        FsOperation::SyncData,
+        |_| FaultEffect::SyncKept,
+    );
 }
 
 #[test]
 fn a_failed_directory_sync_that_drops_all_renames_loses_no_acknowledged_state() {
     explore(
         "a_failed_directory_sync_that_drops_all_renames_loses_no_acknowledged_state",
-        Op::SyncDir,
-        |_| Effect::SyncDropped,
+        FsOperation::SyncDir,
+        |_| FaultEffect::SyncDropped,
     );
 }
 
@@ -101,15 +105,17 @@ fn a_failed_directory_sync_that_drops_some_renames_loses_no_acknowledged_state()
     for seed in 0..sample(3, 40) {
         explore(
             "a_failed_directory_sync_that_drops_some_renames_loses_no_acknowledged_state",
-            Op::SyncDir,
-            |nth| Effect::SyncDroppedSome(seed * 1000 + nth),
+            FsOperation::SyncDir,
+            |nth| FaultEffect::SyncDroppedSome(seed * 1000 + nth),
         );
     }
 }
 
 #[test]
 fn a_failed_directory_sync_that_kept_all_renames_loses_no_acknowledged_state() {
-    explore("a_failed_directory_sync_that_kept_all_renames_loses_no_acknowledged_state", Op::SyncDir, |_| {
-        Effect::SyncKept
-    });
+    explore(
+        "a_failed_directory_sync_that_kept_all_renames_loses_no_acknowledged_state",
+        FsOperation::SyncDir,
+        |_| FaultEffect::SyncKept,
+    );
 }

@@ -1,7 +1,7 @@
 //! Every bit of a small log flipped, one at a time. The result is the same state, a refusal with the location, or the loss of
 //! unacknowledged state.
 
-use raftmap_storage::model::Cut;
+use raftmap_storage::model::PowerCutEffect;
 
 use crate::damage::{DamageOutcome, SCRIPT, SmallLog};
 use crate::exhaustive;
@@ -70,6 +70,6 @@ fn a_bit_flipped_in_an_unsynced_tail_loses_only_unacknowledged_state() {
     let in_flight =
         moments.iter().rev().find(|moment| moment.history.acked + 3 == moment.history.states.len() - 1);
     let moment = in_flight.expect("the last write before its sync");
-    let tally = flip_all(&SmallLog::new(&moment.disk.cut(Cut::KeepAll), &moment.history));
+    let tally = flip_all(&SmallLog::new(&moment.disk.cut(PowerCutEffect::KeepAll), &moment.history));
     assert!(tally.lost_unacknowledged > 50, "{tally:?}");
 }

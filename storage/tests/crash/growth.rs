@@ -1,6 +1,6 @@
 //! Segments that grow, and shrink again on request: their sizes, a crash after every call, and every call failing.
 
-use raftmap_storage::model::{Effect, Fault, ModelFs};
+use raftmap_storage::model::{Fault, FaultEffect, ModelFs};
 use raftmap_storage::{Options, Reclaim, Reclaimed};
 
 use crate::explore::Explorer;
@@ -90,7 +90,8 @@ fn crashes_while_segments_grow_and_shrink_lose_no_acknowledged_state() {
 fn io_errors_while_segments_grow_and_shrink_lose_no_acknowledged_state() {
     let mut explorer = Explorer::new("io_errors_while_segments_grow_and_shrink_lose_no_acknowledged_state");
     let every = crate::sample(3, 1) as usize;
-    for (first, effect) in (0..).zip([Effect::Eio, Effect::Enospc, Effect::SyncDroppedSome(3)]) {
+    for (first, effect) in (0..).zip([FaultEffect::Eio, FaultEffect::Enospc, FaultEffect::SyncDroppedSome(3)])
+    {
         for nth in (first % every as u64..).step_by(every) {
             let mut world = world(6, false);
             world.fs.fail(Fault { on: None, after: nth, effect, lasting: false });

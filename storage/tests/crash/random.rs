@@ -1,6 +1,6 @@
 //! Random steps, faults and crashes, checked against the history of the log's states. Every failure prints its seed.
 
-use raftmap_storage::model::{Cut, Effect, Fault, ModelFs, Op, Random};
+use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs, PowerCutEffect, Random};
 use raftmap_storage::{Options, marks};
 
 use crate::sample;
@@ -41,17 +41,17 @@ fn pick_act(random: &mut Random, payload_max: u32) -> LogStep {
 
 fn pick_fault(random: &mut Random) -> Fault {
     let effect = match random.below(6) {
-        0 => Effect::Eio,
-        1 => Effect::Enospc,
-        2 => Effect::Short,
-        3 => Effect::SyncDropped,
-        4 => Effect::SyncDroppedSome(random.next_u64()),
-        _ => Effect::SyncKept,
+        0 => FaultEffect::Eio,
+        1 => FaultEffect::Enospc,
+        2 => FaultEffect::Short,
+        3 => FaultEffect::SyncDropped,
+        4 => FaultEffect::SyncDroppedSome(random.next_u64()),
+        _ => FaultEffect::SyncKept,
     };
     let on = match random.below(4) {
         0 => None,
-        1 => Some(Op::SyncDir),
-        _ => Some(Op::SyncData),
+        1 => Some(FsOperation::SyncDir),
+        _ => Some(FsOperation::SyncData),
     };
     Fault { on, after: random.below(12), effect, lasting: false }
 }
@@ -60,10 +60,10 @@ fn pick_crash(random: &mut Random, fs: &ModelFs) -> ModelFs {
     match random.below(7) {
         0 => fs.kill(),
         1 => fs.kill_and_evict(),
-        2 => fs.cut(Cut::LoseAll),
-        3 => fs.cut(Cut::KeepAll),
-        4 => fs.cut(Cut::Torn(random.next_u64())),
-        _ => fs.cut(Cut::Some(random.next_u64())),
+        2 => fs.cut(PowerCutEffect::LoseAll),
+        3 => fs.cut(PowerCutEffect::KeepAll),
+        4 => fs.cut(PowerCutEffect::Torn(random.next_u64())),
+        _ => fs.cut(PowerCutEffect::Some(random.next_u64())),
     }
 }
 

@@ -2,7 +2,7 @@
 //! loses its start, a recovery whose sync fails after writing zeros, a second recovery that reads zeros where the disk holds the
 //! frame, and a page boundary between the two frames, beyond which the clean page is not written again.
 
-use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
+use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
 use raftmap_storage::types::{Batch, Entry, FRAME_HEADER, HardState, Position, Term};
 use raftmap_storage::{OpenError, Options, Recovered, Wal, open};
 
@@ -56,8 +56,12 @@ fn a_truncated_frame_does_not_reappear_after_a_failed_sync_during_recovery() {
     for torn in written.cuts(sample(60, 1 << 12), 1) {
         for nth in 0.. {
             let failing = torn.kill();
-            let sync =
-                Fault { on: Some(Op::SyncData), after: nth, effect: Effect::SyncDropped, lasting: false };
+            let sync = Fault {
+                on: Some(FsOperation::SyncData),
+                after: nth,
+                effect: FaultEffect::SyncDropped,
+                lasting: false,
+            };
             failing.fail(sync);
             if open_wide(&failing).is_ok() {
                 break;

@@ -1,7 +1,7 @@
 //! Segments that are recycled more than once: crashed after every call, with every call failing, and damaged.
 
 use raftmap_storage::Options;
-use raftmap_storage::model::{Cut, Effect, Fault, ModelFs};
+use raftmap_storage::model::{Fault, FaultEffect, ModelFs, PowerCutEffect};
 
 use crate::damage::{DamageOutcome, SmallLog, frames};
 use crate::explore::Explorer;
@@ -64,7 +64,7 @@ fn crashes_while_segments_are_recycled_lose_no_acknowledged_state() {
 #[test]
 fn io_errors_while_segments_are_recycled_lose_no_acknowledged_state() {
     let mut explorer = Explorer::new("io_errors_while_segments_are_recycled_lose_no_acknowledged_state");
-    for effect in [Effect::Eio, Effect::Enospc, Effect::SyncDroppedSome(3)] {
+    for effect in [FaultEffect::Eio, FaultEffect::Enospc, FaultEffect::SyncDroppedSome(3)] {
         for nth in 0.. {
             let mut world = world(32, false);
             world.run(&ROUND.repeat(2)).unwrap();
@@ -98,7 +98,7 @@ fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
     let earlier = world.fs.kill();
     world.run(&[TO_PAGE_END, Sync, Chores, Append(2, 600), Sync, Idle]).unwrap();
     let (disk, history, _) = world.finish();
-    let small = SmallLog::new(&disk.cut(Cut::LoseAll), &history);
+    let small = SmallLog::new(&disk.cut(PowerCutEffect::LoseAll), &history);
     let in_use = |(_, bytes): &(_, Vec<u8>)| bytes.ends_with(b"RECYCLED") && bytes[4096] != 0;
     let mut named = small.files().into_iter().filter(|(path, _)| path.extension().is_some());
     let (path, bytes) = named.rfind(in_use).expect("the log ends in a recycled segment");

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raftmap_storage::model::SECTOR;
+use raftmap_storage::model::SECTOR_BYTES;
 
 use crate::damage::{DamageOutcome, SCRIPT, SmallLog};
 use crate::sample;
@@ -18,8 +18,8 @@ fn replace(
     by: &[u8],
     how: &str,
 ) -> Option<DamageOutcome> {
-    let start = sector * SECTOR;
-    let old = &bytes[start..bytes.len().min(start + SECTOR)];
+    let start = sector * SECTOR_BYTES;
+    let old = &bytes[start..bytes.len().min(start + SECTOR_BYTES)];
     let first = old.iter().zip(by).position(|(old, new)| old != new)?;
     let damaged = small.disk.kill();
     damaged.damage(path, |bytes| {
@@ -37,7 +37,7 @@ fn last_sector(files: &[(PathBuf, Vec<u8>)]) -> (PathBuf, usize) {
     let written = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte != 0).filter(|last| *last >= 4096);
     let last = segments.filter_map(|(path, bytes)| Some((path, written(bytes)?))).next_back();
     let (path, last) = last.expect("a log with frames");
-    (path.clone(), last / SECTOR)
+    (path.clone(), last / SECTOR_BYTES)
 }
 
 /// Counts the refusals when each sector is replaced with the versions that `by` gives.
@@ -46,7 +46,7 @@ fn refused(small: &SmallLog, by: impl Fn(&Path, usize) -> Vec<Vec<u8>>, how: &st
     let end = last_sector(&files);
     let mut refused = 0;
     for (path, bytes) in &files {
-        for sector in 0..bytes.len().div_ceil(SECTOR) {
+        for sector in 0..bytes.len().div_ceil(SECTOR_BYTES) {
             for new in by(path, sector) {
                 match replace(small, path, bytes, sector, &new, how) {
                     Some(DamageOutcome::Refused) => refused += 1,
@@ -64,7 +64,7 @@ fn refused(small: &SmallLog, by: impl Fn(&Path, usize) -> Vec<Vec<u8>>, how: &st
 #[test]
 fn a_zeroed_sector_is_refused_or_harmless() {
     let small = SmallLog::cleanly_stopped(14);
-    assert!(refused(&small, |_, _| vec![vec![0; SECTOR]], "a lost write") > 10);
+    assert!(refused(&small, |_, _| vec![vec![0; SECTOR_BYTES]], "a lost write") > 10);
 }
 
 /// The sector has its content of an earlier sync: complete, valid frames.
@@ -76,7 +76,7 @@ fn a_sector_with_its_older_content_is_refused_or_harmless() {
     let versions = |path: &Path, sector: usize| {
         let then = earlier.iter().filter_map(|files| files.iter().find(|(then, _)| then == path));
         let mut versions: Vec<Vec<u8>> = then
-            .filter_map(|(_, bytes)| bytes.chunks(SECTOR).nth(sector))
+            .filter_map(|(_, bytes)| bytes.chunks(SECTOR_BYTES).nth(sector))
             .filter(|bytes| bytes.iter().any(|byte| *byte != 0))
             .map(<[u8]>::to_vec)
             .collect();
@@ -90,7 +90,7 @@ fn a_sector_with_its_older_content_is_refused_or_harmless() {
 fn a_misdirected_sector_is_refused_or_harmless() {
     let small = SmallLog::cleanly_stopped(15);
     let files = small.files();
-    let sectors: Vec<&[u8]> = files.iter().flat_map(|(_, bytes)| bytes.chunks(SECTOR)).collect();
+    let sectors: Vec<&[u8]> = files.iter().flat_map(|(_, bytes)| bytes.chunks(SECTOR_BYTES)).collect();
     let step = sample(5, 1) as usize;
     let others = |_: &Path, sector: usize| {
         sectors.iter().skip(sector % step).step_by(step).map(|other| other.to_vec()).collect()

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use raftmap_storage::model::{Cut, ModelFs};
-use raftmap_storage::snapshot::{Header, Writer};
+use raftmap_storage::model::{ModelFs, PowerCutEffect};
+use raftmap_storage::snapshot::{Header, SnapshotFileWriter};
 use raftmap_storage::types::{
     Batch, ClusterId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, SnapshotId,
     SnapshotMark, Term,
@@ -317,7 +317,7 @@ impl World {
                 self.wal().idle().map_err(text).and_then(|()| self.recover_on(self.fs.clone()))
             }
             LogStep::Kill => self.recover_on(self.fs.kill()),
-            LogStep::PowerCut(seed) => self.recover_on(self.fs.cut(Cut::Some(seed))),
+            LogStep::PowerCut(seed) => self.recover_on(self.fs.cut(PowerCutEffect::Some(seed))),
         }
     }
 
@@ -398,7 +398,7 @@ impl World {
     fn publish(&self, position: Position) -> Result<SnapshotId, String> {
         let membership = Membership { voters: [NodeId(1)].into() };
         let header = Header { position, cluster: identity().cluster, membership };
-        let mut writer = Writer::create(self.fs.clone(), dir(), header).map_err(text)?;
+        let mut writer = SnapshotFileWriter::create(self.fs.clone(), dir(), header).map_err(text)?;
         writer.write(position.to_string().as_bytes()).map_err(text)?;
         writer.publish().map_err(text)
     }

@@ -9,7 +9,7 @@ use raftmap::kv::StateMachine;
 use raftmap::net::{Identity as Certificate, Role};
 use raftmap::node::snapshot::load;
 use raftmap::storage::os::OsFs;
-use raftmap::storage::snapshot::Reader;
+use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::types::{ClusterId, HardState, Index, NodeId, Position};
 use raftmap::storage::{self, Identity, OpenError, Options, Recovered};
 
@@ -99,7 +99,7 @@ fn recover(dir: &Path, node: u64) -> Result<RecoveredNode, String> {
     }
     let snapshot = recovered.snapshot.as_ref();
     let map = snapshot
-        .map(|snapshot| load::read_map_from_snapshot(&Reader::open(&OsFs, &dir, snapshot)?))
+        .map(|snapshot| load::read_map_from_snapshot(&SnapshotFileReader::open(&OsFs, &dir, snapshot)?))
         .transpose();
     let map = map.map_err(|error| raftmap::chain(&error))?;
     Ok(RecoveredNode { node, recovered, map })

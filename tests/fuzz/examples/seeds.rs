@@ -12,8 +12,8 @@ use raftmap::kv::{
     SelectedKey, SessionId, SessionOwner, Versioned, Write,
 };
 use raftmap::raft::Version;
-use raftmap::raft::entry::{LIMITS_BYTES_MAX, VOTERS_MAX};
-use raftmap::raft::{Append, AppendOutcome, Body, Message, entry};
+use raftmap::raft::entry::{ENCODED_LIMITS_BYTES_MAX, VOTERS_MAX};
+use raftmap::raft::{Append, AppendOutcome, Message, MessageBody, entry};
 use raftmap::wire::client::{
     ClientHello, Query, Refusal, RequestBody, Response, ResponseBody, ServerHello, encode_request,
     encode_response,
@@ -23,8 +23,8 @@ use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
 use raftmap_net::frame::header;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
-use raftmap_storage::snapshot::{Header, Writer, file_name};
-use raftmap_storage::table::{BlockCache, Part, Record, TableDir, TableName};
+use raftmap_storage::snapshot::{Header, SnapshotFileWriter, file_name};
+use raftmap_storage::table::{BlockCache, TableDir, TableName, TablePart, TableRecord};
 use raftmap_storage::types::{
     ClusterId, DiskId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term,
 };
@@ -59,9 +59,9 @@ fn tables() {
         let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
         let mut writer = tables.with_block_bytes(block_bytes).create(name, 0).unwrap();
         for number in 1..=count {
-            let part = if number % 3 == 0 { Part::Tombstones } else { Part::Pairs };
+            let part = if number % 3 == 0 { TablePart::Tombstones } else { TablePart::Pairs };
             let value = vec![number; usize::from(number % 3) * 5];
-            writer.add(Record { part, key: &[number], value: &value, version: number.into() }).unwrap();
+            writer.add(TableRecord { part, key: &[number], value: &value, version: number.into() }).unwrap();
         }
         writer.publish().unwrap();
         save("table", &format!("file_{count:02}"), &[&[0], &fs.peek(&dir.join(name.to_string())).unwrap()]);
@@ -140,27 +140,35 @@ fn frames() {
 /// Kind, then its bytes.
 fn messages() {
     let entries = vec![
-        Entry::new(Position::new(8, 2), entry::command(b"old")),
-        Entry::new(Position::new(9, 3), entry::no_op()),
+        Entry::new(Position::new(8, 2), entry::command_payload(b"old")),
+        Entry::new(Position::new(9, 3), entry::no_op_payload()),
     ];
     let (matched, last) = (Index(9), Index(5));
     let rejected =
         AppendOutcome::Rejected { number: 1, prev: Index(7), last, conflict: Some(Position::new(4, 1)) };
     let bodies = [
-        ("pre_vote", Body::PreVote { last: Position::new(9, 2) }),
-        ("pre_vote_reply", Body::PreVoteReply { granted: true }),
-        ("vote", Body::Vote { last: Position::new(900, 70_000), transfer: true }),
-        ("vote_reply", Body::VoteReply { granted: false }),
-        ("append", Body::Append(Append { number: 1, prev: Position::new(7, 2), commit: Index(6), entries })),
+        ("pre_vote", MessageBody::PreVote { last: Position::new(9, 2) }),
+        ("pre_vote_reply", MessageBody::PreVoteReply { granted: true }),
+        ("vote", MessageBody::Vote { last: Position::new(900, 70_000), transfer: true }),
+        ("vote_reply", MessageBody::VoteReply { granted: false }),
+        (
+            "append",
+            MessageBody::Append(Append { number: 1, prev: Position::new(7, 2), commit: Index(6), entries }),
+        ),
         (
             "probe",
-            Body::Append(Append { number: 1, prev: Position::new(7, 2), commit: Index(6), entries: vec![] }),
+            MessageBody::Append(Append {
+                number: 1,
+                prev: Position::new(7, 2),
+                commit: Index(6),
+                entries: vec![],
+            }),
         ),
-        ("accepted", Body::AppendReply(AppendOutcome::Accepted { matched, full: true })),
-        ("rejected", Body::AppendReply(rejected)),
-        ("heartbeat", Body::Heartbeat { commit: Index(300), round: 70_000 }),
-        ("heartbeat_reply", Body::HeartbeatReply { round: 1 << 40, stuck: true }),
-        ("timeout_now", Body::TimeoutNow),
+        ("accepted", MessageBody::AppendReply(AppendOutcome::Accepted { matched, full: true })),
+        ("rejected", MessageBody::AppendReply(rejected)),
+        ("heartbeat", MessageBody::Heartbeat { commit: Index(300), round: 70_000 }),
+        ("heartbeat_reply", MessageBody::HeartbeatReply { round: 1 << 40, stuck: true }),
+        ("timeout_now", MessageBody::TimeoutNow),
     ];
     for (name, body) in bodies {
         let bytes = peer::encode(&Message { term: Term(3), body }).unwrap().unwrap();
@@ -187,7 +195,7 @@ fn messages() {
     save("message", "server_hello", &[&[4], &ServerHello { protocol: 1, node: NodeId(7) }.encode().unwrap()]);
     save("message", "limits", &[&[7], &Limits::default().encode().unwrap()]);
     let limits = Bytes::from(Limits::default().encode().unwrap());
-    let bootstrap = entry::Bootstrap { cluster: ClusterId([1; 16]), voters: membership.voters, limits };
+    let bootstrap = entry::BootstrapEntry { cluster: ClusterId([1; 16]), voters: membership.voters, limits };
     save("message", "bootstrap", &[&[8], &bootstrap.encode().unwrap()]);
     (0..8_u8).for_each(|seed| {
         save("message", &format!("made_{seed}"), &[&[200, seed * 30, seed * 31, 70, 90, 3, 200, 9]])
@@ -200,7 +208,7 @@ fn longest_messages() {
     for count in [ENTRIES_PER_MESSAGE_MAX, ENTRIES_PER_MESSAGE_MAX + 1] {
         let entries =
             (1..=count as u64).map(|index| Entry::new(Position::new(index, 1), Bytes::new())).collect();
-        let body = Body::Append(Append { number: 1, prev: Position::ZERO, commit: Index(0), entries });
+        let body = MessageBody::Append(Append { number: 1, prev: Position::ZERO, commit: Index(0), entries });
         let bytes = peer::encode(&Message { term: Term(1), body }).unwrap().unwrap();
         save("message", &format!("entries_{count}"), &[&[0], &bytes]);
     }
@@ -214,14 +222,15 @@ fn longest_messages() {
         );
     }
 
-    let (voters, limits) = ((1..=VOTERS_MAX as u64).map(NodeId).collect(), vec![0; LIMITS_BYTES_MAX].into());
-    let bootstrap = entry::Bootstrap { cluster: ClusterId([1; 16]), voters, limits }.encode().unwrap();
+    let (voters, limits) =
+        ((1..=VOTERS_MAX as u64).map(NodeId).collect(), vec![0; ENCODED_LIMITS_BYTES_MAX].into());
+    let bootstrap = entry::BootstrapEntry { cluster: ClusterId([1; 16]), voters, limits }.encode().unwrap();
     save("message", "bootstrap_longest", &[&[8], &bootstrap]);
     let (head, ids) = (&bootstrap[..18], &bootstrap[20..20 + 8 * VOTERS_MAX]);
     let (count, id) = ((VOTERS_MAX as u16 + 1).to_le_bytes(), (VOTERS_MAX as u64 + 1).to_le_bytes());
     let behind = &bootstrap[20 + 8 * VOTERS_MAX..];
     save("message", "bootstrap_voters_above", &[&[8], head, &count, ids, &id, behind]);
-    let length = (LIMITS_BYTES_MAX as u32 + 1).to_le_bytes();
+    let length = (ENCODED_LIMITS_BYTES_MAX as u32 + 1).to_le_bytes();
     save("message", "bootstrap_limits_above", &[&[8], &bootstrap[..20], ids, &length, &behind[4..], &[0]]);
 
     let announced = |count: u64| {
@@ -331,7 +340,7 @@ fn snapshots() {
     fs.create_dir_all(dir).unwrap();
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let header = Header { position: Position::new(8, 2), cluster: ClusterId([7; 16]), membership };
-    let mut writer = Writer::create(fs.clone(), dir, header).unwrap();
+    let mut writer = SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
     writer.write(b"some content").unwrap();
     let _id = writer.publish().unwrap();
     let file = fs.peek(&dir.join(file_name(Position::new(8, 2)))).unwrap();

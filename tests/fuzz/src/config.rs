@@ -11,10 +11,10 @@ use raftmap::node::membership::{
     LocalNodeFacts, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
 };
 use raftmap::raft::Version;
-use raftmap::raft::entry::Bootstrap;
+use raftmap::raft::entry::BootstrapEntry;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
 use raftmap::raft::membership::request::WantedRole;
-use raftmap::raft::{Raft, Restored};
+use raftmap::raft::{PersistedRaftState, Raft};
 use raftmap::wire::handshake::{Handshake, NodeProcessInfo};
 use raftmap::wire::hello::MemberHello;
 use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
@@ -238,7 +238,10 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
             }),
         )
     });
-    let restored = Restored { configurations: configuration.into_iter().collect(), ..Restored::default() };
+    let restored = PersistedRaftState {
+        configurations: configuration.into_iter().collect(),
+        ..PersistedRaftState::default()
+    };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
     let process = NodeProcessInfo { id: 1, address: "a:1".parse().unwrap() };
     let settings = MembershipSettings {
@@ -246,7 +249,7 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
         local: LocalNodeFacts { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
         dir: String::new(),
         wanted_role: WantedRole::Copy,
-        bootstrap: Bootstrap {
+        bootstrap: BootstrapEntry {
             cluster: hello.cluster,
             voters: [hello.node].into(),
             limits: Default::default(),

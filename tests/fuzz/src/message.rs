@@ -8,9 +8,9 @@ use raftmap::kv::{
     Limits, LogTime, Proposal, SCAN_PAGE_PAIRS_MAX, SessionOwner, StateMachine, WRITES_PER_BATCH_MAX,
 };
 use raftmap::node::membership::files::{self, ClusterRecord};
-use raftmap::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, VOTERS_MAX};
+use raftmap::raft::entry::{BootstrapEntry, ENCODED_LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::membership::configuration::MEMBERS_MAX;
-use raftmap::raft::{Append, Body, Message};
+use raftmap::raft::{Append, Message, MessageBody};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{
     ClientHello, RequestBody, ResponseBody, ServerHello, ServerWelcome, decode_request, decode_response,
@@ -124,9 +124,9 @@ fn read(kind: u8, bytes: &[u8]) {
             }
         }),
         7 => check(bytes, 2, Limits::decode, Limits::encode, |_| ()),
-        8 => check(bytes, 2, Bootstrap::decode, Bootstrap::encode, |bootstrap| {
+        8 => check(bytes, 2, BootstrapEntry::decode, BootstrapEntry::encode, |bootstrap| {
             assert!((1..=VOTERS_MAX).contains(&bootstrap.voters.len()));
-            assert!(bootstrap.limits.len() <= LIMITS_BYTES_MAX);
+            assert!(bootstrap.limits.len() <= ENCODED_LIMITS_BYTES_MAX);
         }),
         _ => proposal(bytes),
     }
@@ -197,7 +197,7 @@ fn check_peer_message(bytes: &[u8]) {
     let decode = |_: &[u8]| peer::decode(&bytes);
     let encode = |message: &Message| peer::encode(message).map(|sent| sent.expect("it was sent"));
     check(&bytes, 40, decode, encode, |message| {
-        if let Body::Append(Append { entries, .. }) = &message.body {
+        if let MessageBody::Append(Append { entries, .. }) = &message.body {
             assert!(entries.len() <= ENTRIES_PER_MESSAGE_MAX, "{} entries", entries.len());
             assert!(entries.iter().all(|entry| entry.is_intact()));
         }
@@ -230,17 +230,17 @@ fn proposal(bytes: &[u8]) {
 fn check_generated_peer_message(numbers: &[u8]) {
     let mut input = Input::new(numbers);
     let mut sent = messages::message(&mut input, Term(3));
-    if let Body::Append(Append { prev, entries, .. }) = &mut sent.body {
+    if let MessageBody::Append(Append { prev, entries, .. }) = &mut sent.body {
         let mut index = prev.index;
         for entry in entries {
-            index.0 = index.0.saturating_add(raftmap::raft::entry::span(&entry.payload));
+            index.0 = index.0.saturating_add(raftmap::raft::entry::index_count(&entry.payload));
             entry.position.index = index;
             *entry = raftmap_storage::types::Entry::new(entry.position, entry.payload.clone());
         }
     }
     match peer::encode(&sent) {
         Ok(Some(bytes)) => assert_eq!(peer::decode(&bytes).as_ref(), Ok(&sent)),
-        Ok(None) => assert!(matches!(sent.body, Body::InstallSnapshot { .. }), "{sent:?} is not sent"),
+        Ok(None) => assert!(matches!(sent.body, MessageBody::InstallSnapshot { .. }), "{sent:?} is not sent"),
         Err(error) => panic!("{sent:?}: {error}"),
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Start, entry};
+use raftmap::raft::{Append, AppendOutcome, Greeting, Known, Message, MessageBody, Start, entry};
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 use crate::input::Input;
@@ -18,50 +18,51 @@ pub(crate) fn message(input: &mut Input<'_>, term: Term) -> Message {
     Message { term, body: body(input, term) }
 }
 
-fn body(input: &mut Input<'_>, term: Term) -> Body {
+fn body(input: &mut Input<'_>, term: Term) -> MessageBody {
     match input.below(15) {
-        0 => Body::PreVote { last: position(input) },
-        1 => Body::PreVoteReply { granted: input.coin() },
-        2 => Body::Vote { last: position(input), transfer: input.coin() },
-        3 => Body::VoteReply { granted: input.coin() },
+        0 => MessageBody::PreVote { last: position(input) },
+        1 => MessageBody::PreVoteReply { granted: input.coin() },
+        2 => MessageBody::Vote { last: position(input), transfer: input.coin() },
+        3 => MessageBody::VoteReply { granted: input.coin() },
         4..=6 => {
             let prev = position(input);
-            Body::Append(Append {
+            MessageBody::Append(Append {
                 number: 1,
                 prev,
                 commit: Index(input.number()),
                 entries: entries(input, prev, term),
             })
         }
-        7 => {
-            Body::AppendReply(AppendOutcome::Accepted { matched: Index(input.number()), full: input.coin() })
-        }
-        8 => Body::AppendReply(AppendOutcome::Rejected {
+        7 => MessageBody::AppendReply(AppendOutcome::Accepted {
+            matched: Index(input.number()),
+            full: input.coin(),
+        }),
+        8 => MessageBody::AppendReply(AppendOutcome::Rejected {
             prev: Index(input.number()),
             last: Index(input.number()),
             conflict: input.coin().then(|| position(input)),
             number: input.number(),
         }),
-        9 => Body::Heartbeat { commit: Index(input.number()), round: input.number() },
-        10 => Body::HeartbeatReply { round: input.number(), stuck: input.coin() },
+        9 => MessageBody::Heartbeat { commit: Index(input.number()), round: input.number() },
+        10 => MessageBody::HeartbeatReply { round: input.number(), stuck: input.coin() },
         11 => installed(input),
-        12 => Body::Call { start: Start { count: input.number(), mark: 0 } },
+        12 => MessageBody::Call { start: Start { count: input.number(), mark: 0 } },
         13 => {
             let (to, last) = (Start { count: input.below(3) as u64, mark: 0 }, position(input));
             let [term, voted, held] = [(); 3].map(|()| input.number());
             let known =
                 Known { followed: input.coin(), term: Term(term), voted: Term(voted), held: Index(held) };
             let known = input.coin().then_some(known);
-            Body::Greeting(Box::new(Greeting { to, last, voters: Vec::new(), known }))
+            MessageBody::Greeting(Box::new(Greeting { to, last, voters: Vec::new(), known }))
         }
-        _ => Body::TimeoutNow,
+        _ => MessageBody::TimeoutNow,
     }
 }
 
-fn installed(input: &mut Input<'_>) -> Body {
+fn installed(input: &mut Input<'_>) -> MessageBody {
     let snapshot = SnapshotId { position: position(input), length: input.number(), digest: [0; 32] };
     let voters = (0..input.below(4)).map(|_| NodeId(input.number())).chain([NodeId(1)]).collect();
-    Body::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&voters)) }
+    MessageBody::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&voters)) }
 }
 
 pub(crate) fn position(input: &mut Input<'_>) -> Position {
@@ -81,12 +82,12 @@ fn entries(input: &mut Input<'_>, prev: Position, term: Term) -> Vec<Entry> {
                 128.. => Position { index: at.index.next(), ..at },
             };
             let payload = match shape % 8 {
-                0 => entry::no_op(),
+                0 => entry::no_op_payload(),
                 1 => bytes::Bytes::copy_from_slice(input.take(usize::from(shape / 8))),
-                2 => entry::span_of(2 + usize::from(shape / 8 % 3), &[shape]),
-                _ => entry::command(&[shape; 40][..usize::from(shape % 41)]),
+                2 => entry::multi_write_payload(2 + usize::from(shape / 8 % 3), &[shape]),
+                _ => entry::command_payload(&[shape; 40][..usize::from(shape % 41)]),
             };
-            at.index.0 = at.index.0.saturating_add(entry::span(&payload) - 1);
+            at.index.0 = at.index.0.saturating_add(entry::index_count(&payload) - 1);
             Entry::new(at, payload)
         })
         .collect()

@@ -8,8 +8,8 @@ use raftmap::raft::Version;
 use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::raft::message::{INDEX_MAX, TERM_JUMP_MAX, TERM_MAX};
 use raftmap::raft::{
-    Append, AppendOutcome, BatchNumber, Body, Config, Incarnation, Message, Outbound, Raft, ReadId, Ready,
-    Restored, entry,
+    Append, AppendOutcome, BatchNumber, Incarnation, Message, MessageBody, Outbound, PersistedRaftState,
+    Raft, RaftConfig, ReadId, Ready, entry,
 };
 use raftmap_storage::types::{HardState, Index, Membership, NodeId, Position, SnapshotId, Term};
 
@@ -50,8 +50,8 @@ fn incarnation(id: NodeId) -> Incarnation {
     Incarnation { id, disk: ANY_DISK }
 }
 
-pub(crate) fn config(input: &mut Input<'_>) -> Config {
-    Config {
+pub(crate) fn config(input: &mut Input<'_>) -> RaftConfig {
+    RaftConfig {
         id: ME,
         disk: ANY_DISK,
         start: raftmap::raft::Start { count: 1, mark: 0 },
@@ -75,7 +75,7 @@ pub(crate) fn config(input: &mut Input<'_>) -> Config {
 }
 
 struct Member {
-    config: Config,
+    config: RaftConfig,
     raft: Raft,
     disk: Disk,
     queue: Queue,
@@ -92,9 +92,9 @@ struct Member {
 }
 
 /// Starts a core of three voters from its disk.
-fn start(config: &Config, disk: &Disk) -> Raft {
+fn start(config: &RaftConfig, disk: &Disk) -> Raft {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
-    let restored = Restored {
+    let restored = PersistedRaftState {
         hard_state: disk.hard_state,
         snapshot: disk.snapshot,
         membership,
@@ -107,7 +107,7 @@ fn start(config: &Config, disk: &Disk) -> Raft {
 }
 
 impl Member {
-    fn new(config: Config) -> Self {
+    fn new(config: RaftConfig) -> Self {
         let disk = Disk::default();
         let raft = start(&config, &disk);
         Self {
@@ -158,28 +158,34 @@ impl Member {
     fn plausible_message(&self, input: &mut Input<'_>) -> Message {
         let status = self.raft.status();
         let body = match input.below(6) {
-            0 => Body::PreVoteReply { granted: true },
-            1 => Body::VoteReply { granted: true },
+            0 => MessageBody::PreVoteReply { granted: true },
+            1 => MessageBody::VoteReply { granted: true },
             2 => {
                 let behind = Index(status.last.index.0.saturating_sub(input.below(3) as u64));
-                Body::AppendReply(AppendOutcome::Accepted { matched: behind, full: input.coin() })
+                MessageBody::AppendReply(AppendOutcome::Accepted { matched: behind, full: input.coin() })
             }
-            3 => Body::HeartbeatReply { round: input.number(), stuck: false },
-            4 => Body::Heartbeat { commit: status.last.index, round: 1 },
+            3 => MessageBody::HeartbeatReply { round: input.number(), stuck: false },
+            4 => MessageBody::Heartbeat { commit: status.last.index, round: 1 },
             _ => {
                 let position = Position { index: status.last.index.next(), term: status.term };
-                let entries = vec![raftmap_storage::types::Entry::new(position, entry::command(&[7; 50]))];
-                Body::Append(Append { number: 1, prev: status.last, commit: status.last.index, entries })
+                let entries =
+                    vec![raftmap_storage::types::Entry::new(position, entry::command_payload(&[7; 50]))];
+                MessageBody::Append(Append {
+                    number: 1,
+                    prev: status.last,
+                    commit: status.last.index,
+                    entries,
+                })
             }
         };
-        let asked = matches!(body, Body::PreVoteReply { .. });
+        let asked = matches!(body, MessageBody::PreVoteReply { .. });
         Message { term: if asked { status.term.next() } else { status.term }, body }
     }
 
     fn propose(&mut self, input: &mut Input<'_>) {
         let payload = match input.byte() {
             0..=31 => bytes::Bytes::copy_from_slice(input.take(3)),
-            size => entry::command(&[size; 190][..usize::from(size) % 190]),
+            size => entry::command_payload(&[size; 190][..usize::from(size) % 190]),
         };
         let _position_or_why_not = self.raft.propose(payload);
     }
@@ -286,18 +292,19 @@ impl Member {
     /// Checks that a message claims only state that is durable now.
     fn check_durable(&mut self, Outbound { to, message }: &Outbound) {
         let HardState { term, vote } = self.disk.hard_state;
-        let asks = matches!(message.body, Body::PreVote { .. } | Body::PreVoteReply { granted: true });
+        let asks =
+            matches!(message.body, MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true });
         assert!(asks || message.term <= term, "{message:?} leaves, but only term {term} is durable");
         match &message.body {
-            Body::Vote { .. } if message.term == term => assert_eq!(vote, Some(ME), "{message:?}"),
-            Body::VoteReply { granted: true } => {
+            MessageBody::Vote { .. } if message.term == term => assert_eq!(vote, Some(ME), "{message:?}"),
+            MessageBody::VoteReply { granted: true } => {
                 if message.term == term {
                     assert_eq!(vote, Some(*to), "{message:?}");
                 }
                 let before = *self.votes.entry(message.term).or_insert(*to);
                 assert_eq!(before, *to, "two votes in term {}", message.term);
             }
-            Body::AppendReply(AppendOutcome::Accepted { matched, .. }) if message.term == term => {
+            MessageBody::AppendReply(AppendOutcome::Accepted { matched, .. }) if message.term == term => {
                 assert!(*matched <= self.disk.last().index, "{matched} is not on the disk");
             }
             _ => {}

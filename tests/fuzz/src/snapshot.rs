@@ -9,8 +9,10 @@ use raftmap::kv::{
     StateMachine, Write,
 };
 use raftmap_storage::fs::Fs;
-use raftmap_storage::model::{ModelFs, SECTOR};
-use raftmap_storage::snapshot::{CHUNK, Header, Reader, Receiver, Writer, file_name, verify_file};
+use raftmap_storage::model::{ModelFs, SECTOR_BYTES};
+use raftmap_storage::snapshot::{
+    CHUNK, Header, SnapshotFileReader, SnapshotFileReceiver, SnapshotFileWriter, file_name, verify_file,
+};
 use raftmap_storage::types::{ClusterId, Membership, NodeId, Position, SnapshotId};
 
 use crate::input::Input;
@@ -63,8 +65,8 @@ fn check_file(file: &[u8]) {
         "the position differs from the file's name"
     );
     assert_eq!(id.length, file.len() as u64);
-    let reader = Reader::open(&fs, dir(), &id).expect("the file was verified");
-    let writer = Writer::with_roster(empty_disk(), dir(), header, reader.roster());
+    let reader = SnapshotFileReader::open(&fs, dir(), &id).expect("the file was verified");
+    let writer = SnapshotFileWriter::with_roster(empty_disk(), dir(), header, reader.roster());
     let mut writer = writer.expect("the header was verified");
     let mut content = 0;
     for chunk in reader.content() {
@@ -87,7 +89,7 @@ fn receive(mut input: Input<'_>) {
         2 => announced.position = crate::messages::position(&mut input),
         _ => {}
     }
-    let piece = SECTOR + usize::from(input.u16());
+    let piece = SECTOR_BYTES + usize::from(input.u16());
     let sent = edited(file, &mut input);
     let fs = empty_disk();
     // The model disk keeps every version of a sector that is not synced.
@@ -108,7 +110,7 @@ fn receive_in_pieces(
     piece: usize,
 ) -> Result<Header, String> {
     let text = |error: raftmap_storage::snapshot::SnapshotError| error.to_string();
-    let mut receiver = Receiver::create(fs.clone(), dir(), announced, 1 << 20).map_err(text)?;
+    let mut receiver = SnapshotFileReceiver::create(fs.clone(), dir(), announced, 1 << 20).map_err(text)?;
     for bytes in sent.chunks(piece) {
         receiver.write(bytes).map_err(text)?;
     }
@@ -230,8 +232,8 @@ fn file(content: &[u8], voters: u64, configuration: &[u8]) -> (SnapshotId, Vec<u
     let fs = empty_disk();
     let membership = Membership { voters: (1..=voters).map(NodeId).collect() };
     let header = Header { position: position(), cluster: ClusterId([7; 16]), membership };
-    let mut writer =
-        Writer::with_roster(fs.clone(), dir(), header, configuration).expect("a disk without faults");
+    let mut writer = SnapshotFileWriter::with_roster(fs.clone(), dir(), header, configuration)
+        .expect("a disk without faults");
     writer.write(content).expect("a disk without faults");
     let id = writer.publish().expect("a disk without faults");
     (id, fs.peek(&path()).expect("it was published"))

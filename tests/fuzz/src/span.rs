@@ -1,7 +1,7 @@
 //! The payload of a span entry: refused, or applied exactly as an entry for each of its writes would be.
 
 use raftmap::kv::{Limits, LogTime, MultiWriteSpan, Proposal, Request, StateMachine};
-use raftmap::raft::entry::{self, Kind};
+use raftmap::raft::entry::{self, EntryKind};
 use raftmap_storage::types::Position;
 
 use crate::memory;
@@ -9,9 +9,9 @@ use crate::memory;
 /// Input: a payload without its kind and its padding.
 pub(crate) fn span(data: &[u8]) {
     let Some((&earlier, body)) = data.split_first() else { return };
-    let payload = entry::span_of(usize::from(earlier) + 1, body);
-    assert_eq!(entry::kind(&payload) == Ok(Kind::Span), earlier > 0);
-    let (count, body) = entry::span_body(&payload);
+    let payload = entry::multi_write_payload(usize::from(earlier) + 1, body);
+    assert_eq!(entry::entry_kind(&payload) == Ok(EntryKind::Span), earlier > 0);
+    let (count, body) = entry::split_multi_write_payload(&payload);
     let decoded =
         memory::within(8 * payload.len() + memory::SLACK, "a span", || MultiWriteSpan::decode(count, body));
     let Ok(span) = decoded else { return };

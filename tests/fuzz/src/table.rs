@@ -8,8 +8,8 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::table::{
-    Access, BlockCache, Changes, Cursor, Direction, Part, Record, Table, TableDir, TableError, TableName,
-    Tombstones,
+    BlockAccess, BlockCache, Direction, MergedTableView, Table, TableCursor, TableDir, TableError, TableName,
+    TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -63,9 +63,9 @@ fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
         parts[usize::from(!is_tombstone)].remove(&key);
         parts[usize::from(is_tombstone)].insert(key, (input.number().max(1), value));
     }
-    for (part, records) in [Part::Pairs, Part::Tombstones].into_iter().zip(&parts) {
+    for (part, records) in [TablePart::Pairs, TablePart::Tombstones].into_iter().zip(&parts) {
         for (key, (version, value)) in records {
-            writer.add(Record { part, key, value, version: *version }).expect("a disk without faults");
+            writer.add(TableRecord { part, key, value, version: *version }).expect("a disk without faults");
         }
     }
     writer.publish().expect("a disk without faults");
@@ -181,7 +181,7 @@ fn read(file: Vec<u8>, parts: Option<&[Records; 2]>) -> bool {
     memory::within(HEAP_PER_BYTE * length + CACHE_BYTES + memory::SLACK, "a table", || {
         let Ok(table) = Table::open(file, path, &BlockCache::new(CACHE_BYTES as u64)) else { return false };
         let is_sound = unless_damaged(table.verify().map_err(TableError::from)).is_some();
-        for part in [Part::Pairs, Part::Tombstones] {
+        for part in [TablePart::Pairs, TablePart::Tombstones] {
             let expected = parts.map(|parts| &parts[part as usize]);
             for direction in [Direction::Ascending, Direction::Descending] {
                 let is_whole = unless_damaged(scan(&table, part, direction, expected)).is_some();
@@ -195,28 +195,30 @@ fn read(file: Vec<u8>, parts: Option<&[Records; 2]>) -> bool {
                 );
             }
         }
-        let merged = Changes::merged(&[table.clone(), table], Tombstones::KeepRecent).expect("two tables");
+        let merged = MergedTableView::merged(&[table.clone(), table], TombstonePolicy::KeepRecent)
+            .expect("two tables");
         unless_damaged(merged.for_each(|| false, |_| Ok(())));
         is_sound
     })
 }
 
-fn get(table: &Table, part: Part, key: &[u8]) -> Result<Option<(u64, Vec<u8>)>, TableError> {
-    let Some(found) = table.get(part, key, Access::Blocking)? else { return Ok(None) };
-    Ok(Some((found.version, table.value(&found, Access::Blocking)?.into())))
+fn get(table: &Table, part: TablePart, key: &[u8]) -> Result<Option<(u64, Vec<u8>)>, TableError> {
+    let Some(found) = table.get(part, key, BlockAccess::Blocking)? else { return Ok(None) };
+    Ok(Some((found.version, table.value(&found, BlockAccess::Blocking)?.into())))
 }
 
 /// Walks a part. Each of its first keys is also looked up, and sought with and without the disk.
 fn scan(
     table: &Table,
-    part: Part,
+    part: TablePart,
     direction: Direction,
     expected: Option<&Records>,
 ) -> Result<(), TableError> {
-    let cursor = |access| Cursor::new(table.clone(), part, direction, access);
-    let (mut walking, mut seeking, mut count) = (cursor(Access::Blocking), cursor(Access::Blocking), 0);
+    let cursor = |access| TableCursor::new(table.clone(), part, direction, access);
+    let (mut walking, mut seeking, mut count) =
+        (cursor(BlockAccess::Blocking), cursor(BlockAccess::Blocking), 0);
     while walking.key().is_some() {
-        let Record { key, value, version, .. } = walking.record()?;
+        let TableRecord { key, value, version, .. } = walking.record()?;
         assert!(
             expected.is_none_or(|all| all.get(key) == Some(&(version, value.into()))),
             "{key:?} is wrong"
@@ -225,7 +227,7 @@ fn scan(
             get(table, part, key)?;
             seeking.seek(key)?;
             assert!(expected.is_none() || seeking.key() == Some(key), "a seek misses {key:?}");
-            let mut cached = cursor(Access::Cached);
+            let mut cached = cursor(BlockAccess::Cached);
             let _may_miss = cached.seek(&[key, b"\0"].concat()).and_then(|()| cached.shared());
         }
         count += 1;

@@ -2,7 +2,7 @@
 
 use raftmap_storage::Options;
 use raftmap_storage::fuzz_targets;
-use raftmap_storage::model::{Cut, Effect, Fault, ModelFs, Op};
+use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs, PowerCutEffect};
 
 use crate::input::Input;
 use crate::memory;
@@ -86,14 +86,15 @@ fn draw_size(input: &mut Input<'_>, payload_max: u32) -> usize {
 
 fn draw_fault(input: &mut Input<'_>) -> Fault {
     let effect = match input.below(6) {
-        0 => Effect::Eio,
-        1 => Effect::Enospc,
-        2 => Effect::Short,
-        3 => Effect::SyncDropped,
-        4 => Effect::SyncDroppedSome(u64::from(input.byte())),
-        _ => Effect::SyncKept,
+        0 => FaultEffect::Eio,
+        1 => FaultEffect::Enospc,
+        2 => FaultEffect::Short,
+        3 => FaultEffect::SyncDropped,
+        4 => FaultEffect::SyncDroppedSome(u64::from(input.byte())),
+        _ => FaultEffect::SyncKept,
     };
-    let on = [None, Some(Op::SyncDir), Some(Op::SyncData), Some(Op::SyncData)][input.below(4)];
+    let on = [None, Some(FsOperation::SyncDir), Some(FsOperation::SyncData), Some(FsOperation::SyncData)]
+        [input.below(4)];
     Fault { on, after: input.below(12) as u64, effect, lasting: false }
 }
 
@@ -122,9 +123,9 @@ fn crashed_disk(fs: &ModelFs, input: &mut Input<'_>) -> ModelFs {
     match input.below(8) {
         0 => fs.kill(),
         1 => fs.kill_and_evict(),
-        2 => fs.cut(Cut::LoseAll),
-        3 => fs.cut(Cut::KeepAll),
-        4 => fs.cut(Cut::Torn(u64::from(input.u16()))),
-        _ => fs.cut(Cut::Some(u64::from(input.u16()))),
+        2 => fs.cut(PowerCutEffect::LoseAll),
+        3 => fs.cut(PowerCutEffect::KeepAll),
+        4 => fs.cut(PowerCutEffect::Torn(u64::from(input.u16()))),
+        _ => fs.cut(PowerCutEffect::Some(u64::from(input.u16()))),
     }
 }

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::raft::entry::{Kind, kind};
+use raftmap::raft::entry::{EntryKind, entry_kind};
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::raft::{Append, AppendOutcome, Body, Incarnation, Outbound, RoleKind, SoftState};
+use raftmap::raft::{Append, AppendOutcome, Incarnation, MessageBody, Outbound, RoleKind, SoftState};
 use raftmap::storage::types::{Batch, Index, NodeId, SnapshotId, Term, frame_len};
 use raftmap::wire::client::{Response, ResponseBody};
 
@@ -59,7 +59,9 @@ impl InvariantChecker {
         let id = node.id();
         let largest = batch.entries.iter().map(|entry| frame_len(entry.payload.len() as u64)).max();
         self.largest_entry_bytes = self.largest_entry_bytes.max(largest.unwrap_or(0));
-        for entry in batch.entries.iter().filter(|entry| kind(&entry.payload) == Ok(Kind::Configuration)) {
+        for entry in
+            batch.entries.iter().filter(|entry| entry_kind(&entry.payload) == Ok(EntryKind::Configuration))
+        {
             let bytes = frame_len(entry.payload.len() as u64);
             let most = self.configurations_written.entry(entry.position.index).or_default();
             *most = bytes.max(*most);
@@ -126,14 +128,16 @@ impl InvariantChecker {
         let node = &mut nodes[node_index];
         let (id, term) = (node.id(), outbound.message.term);
         let named = |error| format!("{id} {error}");
-        let asks_ahead = matches!(outbound.message.body, Body::PreVote { .. } | Body::PreVoteReply { .. });
+        let asks_ahead =
+            matches!(outbound.message.body, MessageBody::PreVote { .. } | MessageBody::PreVoteReply { .. });
         if term > node.shadow.durable.hard_state.term && !asks_ahead {
             return Err(format!(
                 "{id} speaks in term {term}, its disk says {:?}",
                 node.shadow.durable.hard_state
             ));
         }
-        if let Body::Append(Append { commit, .. }) | Body::Heartbeat { commit, .. } = &outbound.message.body
+        if let MessageBody::Append(Append { commit, .. }) | MessageBody::Heartbeat { commit, .. } =
+            &outbound.message.body
             && commit.0 as usize > self.committed.len()
         {
             return Err(format!(
@@ -141,31 +145,31 @@ impl InvariantChecker {
                 self.committed.len()
             ));
         }
-        if let Body::Append(Append { entries, .. }) = &outbound.message.body
+        if let MessageBody::Append(Append { entries, .. }) = &outbound.message.body
             && node.configuration.as_ref().is_some_and(|it| it.cluster_version.0 < 4)
             && entries.iter().any(crate::shadow::is_span_with_transaction)
         {
             return Err(format!("{id} sends a transaction in a span, at which a member of 0.3.0 would stop"));
         }
         match &outbound.message.body {
-            Body::Vote { .. } => node.shadow.check_vote_is_durable(term, id).map_err(named),
-            Body::VoteReply { granted: true } => {
+            MessageBody::Vote { .. } => node.shadow.check_vote_is_durable(term, id).map_err(named),
+            MessageBody::VoteReply { granted: true } => {
                 node.shadow.check_vote_is_durable(term, outbound.to).map_err(named)
             }
-            Body::AppendReply(AppendOutcome::Accepted { matched, .. }) => {
+            MessageBody::AppendReply(AppendOutcome::Accepted { matched, .. }) => {
                 node.shadow.check_acknowledgement_is_durable(*matched, term).map_err(named)
             }
-            Body::VoteReply { granted: false }
-            | Body::AppendReply(AppendOutcome::Rejected { .. })
-            | Body::PreVote { .. }
-            | Body::PreVoteReply { .. }
-            | Body::Append(_)
-            | Body::Heartbeat { .. }
-            | Body::HeartbeatReply { .. }
-            | Body::InstallSnapshot { .. }
-            | Body::TimeoutNow
-            | Body::Call { .. }
-            | Body::Greeting(_) => Ok(()),
+            MessageBody::VoteReply { granted: false }
+            | MessageBody::AppendReply(AppendOutcome::Rejected { .. })
+            | MessageBody::PreVote { .. }
+            | MessageBody::PreVoteReply { .. }
+            | MessageBody::Append(_)
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::InstallSnapshot { .. }
+            | MessageBody::TimeoutNow
+            | MessageBody::Call { .. }
+            | MessageBody::Greeting(_) => Ok(()),
         }
     }
 
@@ -404,7 +408,7 @@ fn check_acknowledged_entry_matches_leader(
     to: usize,
     outbound: &Outbound,
 ) -> CheckResult {
-    let Body::AppendReply(AppendOutcome::Accepted { matched, .. }) = &outbound.message.body else {
+    let MessageBody::AppendReply(AppendOutcome::Accepted { matched, .. }) = &outbound.message.body else {
         return Ok(());
     };
     if nodes[node_index]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap::node::replica::ReplicaInput;
 use raftmap::node::start::open;
 use raftmap::raft::ReadError;
-use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
+use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
 
 use crate::atlas::{
     DiskDamage, RecoveryOutcome, check_one_copy_left, is_damage_survivable, majority_size, recovery_outcome,
@@ -53,13 +53,13 @@ impl World {
         let seed = self.fault_rng.next_u64();
         let effect = match self.fault_rng.below(4) {
             0 => return self.inject_misread(at, seed),
-            1 => Effect::SyncLied(seed),
-            2 => Effect::SyncStrayed(seed),
+            1 => FaultEffect::SyncLied(seed),
+            2 => FaultEffect::SyncStrayed(seed),
             _ => {
                 let Some((path, byte, bit)) = draw_bit_position(&node.disk, &mut self.fault_rng) else {
                     return;
                 };
-                if node.disk.rot(&path, byte, bit) {
+                if node.disk.flip_bit_behind_cache(&path, byte, bit) {
                     (node.damage, node.allowance.is_disk_damaged) = (DiskDamage::Latent, true);
                     self.trace.sometimes("bits rotted under a running node");
                 }
@@ -68,14 +68,19 @@ impl World {
         };
         (node.damage, node.allowance.is_disk_damaged) = (DiskDamage::Latent, true);
         let after = self.fault_rng.below(4);
-        node.disk.fail(Fault { on: Some(Op::SyncData), after, effect, lasting: false });
+        node.disk.fail(Fault { on: Some(FsOperation::SyncData), after, effect, lasting: false });
     }
 
     /// The next mapped segments show a flipped bit. A node that reads that entry stops, and finds it intact after a restart.
     fn inject_misread(&mut self, node_index: usize, seed: u64) {
         // Seen when the entry is read back, perhaps much later.
         self.nodes[node_index].allowance.is_disk_damaged = true;
-        let misread = Fault { on: Some(Op::Map), after: 0, effect: Effect::Misread(seed), lasting: false };
+        let misread = Fault {
+            on: Some(FsOperation::Map),
+            after: 0,
+            effect: FaultEffect::Misread(seed),
+            lasting: false,
+        };
         self.nodes[node_index].disk.fail(misread);
     }
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::raft::{Body, RoleKind};
+use raftmap::raft::{MessageBody, RoleKind};
 use raftmap::storage::fs::Fs;
-use raftmap::storage::model::{Cut, ModelFs};
+use raftmap::storage::model::{ModelFs, PowerCutEffect};
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{clear_aside, forgot, set_aside};
 
@@ -51,8 +51,8 @@ impl DirectoryFaults {
     }
 
     /// A clone never takes part.
-    pub fn check_may_send(&self, body: &Body) -> Result<(), String> {
-        match !self.is_clone() || matches!(body, Body::Call { .. } | Body::Greeting(_)) {
+    pub fn check_may_send(&self, body: &MessageBody) -> Result<(), String> {
+        match !self.is_clone() || matches!(body, MessageBody::Call { .. } | MessageBody::Greeting(_)) {
             true => Ok(()),
             false => Err(format!("an older copy beside its original says {body:?}")),
         }
@@ -262,7 +262,8 @@ impl World {
         // An unlink that a failed sync has dropped comes undone at a power cut. That is new damage, at a time when the
         // cluster may have no failure to spare.
         disk.sync_dir(node.dir()).expect("the disk is well");
-        let unseen = disk.cut(Cut::LoseAll).files().into_iter().filter(|path| !disk.files().contains(path));
+        let unseen =
+            disk.cut(PowerCutEffect::LoseAll).files().into_iter().filter(|path| !disk.files().contains(path));
         unseen.for_each(|path| disk.delete(&path));
         set_aside(&disk, node.dir()).and_then(|()| clear_aside(&disk, node.dir())).expect("the disk is well");
         self.wipe_disk(node_index);

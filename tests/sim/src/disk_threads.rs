@@ -7,7 +7,7 @@ use raftmap::node::log::evicted::SegmentJob;
 use raftmap::node::replica::{BackgroundJob, LogSyncReport, ReplicaInput};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::Recovered;
-use raftmap::storage::model::Cut;
+use raftmap::storage::model::PowerCutEffect;
 use raftmap::storage::snapshot::SnapshotError;
 use raftmap::storage::types::frame_len;
 use raftmap::wire::client::{Refusal, Response, ResponseBody};
@@ -195,7 +195,7 @@ impl World {
             return;
         }
         self.trace.sometimes("a disk was looked at while its node ran");
-        let kept = node.recover_copy(&node.disk.cut(Cut::LoseAll)).and_then(|recovered| {
+        let kept = node.recover_copy(&node.disk.cut(PowerCutEffect::LoseAll)).and_then(|recovered| {
             node.shadow.check_durable_state_kept(&ModelLog::from_recovered(&recovered)?)?;
             self.checker.check_log_size(node, log_frame_bytes(&recovered))
         });
@@ -231,7 +231,7 @@ impl World {
             return;
         }
         let left = node
-            .recover_copy(&node.disk.cut(Cut::LoseAll))
+            .recover_copy(&node.disk.cut(PowerCutEffect::LoseAll))
             .and_then(|recovered| ModelLog::from_recovered(&recovered));
         let kept = left.and_then(|left| node.shadow.check_durable_state_kept(&left));
         self.expect_check(kept.map_err(|error| format!("{} after a purge: {error}", node.id())));

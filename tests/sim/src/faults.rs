@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::RoleKind;
-use raftmap::storage::model::{Cut, Effect, Fault, Op};
+use raftmap::storage::model::{Fault, FaultEffect, FsOperation, PowerCutEffect};
 
 use crate::atlas::DiskDamage;
 use crate::lifecycle::Crash;
@@ -331,19 +331,28 @@ impl World {
         // Each effect where it makes a difference.
         let seed = self.fault_rng.next_u64();
         let (on, effect) = match self.fault_rng.below(8) {
-            0 => (None, Effect::Eio),
-            1 => (None, Effect::Enospc),
-            2 => (Some(Op::WriteAt), Effect::Short),
-            3 => (Some(self.fault_rng.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncDropped),
-            4 => (Some(self.fault_rng.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncDroppedSome(seed)),
-            5 => (Some(self.fault_rng.pick(&[Op::SyncData, Op::SyncDir])), Effect::SyncKept),
-            6 => (Some(Op::WriteAt), self.fault_rng.pick(&[Effect::Eio, Effect::Enospc])),
-            _ => (Some(Op::ReadAt), Effect::Eio),
+            0 => (None, FaultEffect::Eio),
+            1 => (None, FaultEffect::Enospc),
+            2 => (Some(FsOperation::WriteAt), FaultEffect::Short),
+            3 => (
+                Some(self.fault_rng.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
+                FaultEffect::SyncDropped,
+            ),
+            4 => (
+                Some(self.fault_rng.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
+                FaultEffect::SyncDroppedSome(seed),
+            ),
+            5 => (
+                Some(self.fault_rng.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
+                FaultEffect::SyncKept,
+            ),
+            6 => (Some(FsOperation::WriteAt), self.fault_rng.pick(&[FaultEffect::Eio, FaultEffect::Enospc])),
+            _ => (Some(FsOperation::ReadAt), FaultEffect::Eio),
         };
         let after = self.fault_rng.below(12);
         let lasting = self.fault_rng.below(4) == 0;
         self.allow_disk_failures(at);
-        self.nodes[at].was_full |= matches!(effect, Effect::Enospc);
+        self.nodes[at].was_full |= matches!(effect, FaultEffect::Enospc);
         self.nodes[at].disk.fail(Fault { on, after, effect, lasting });
         self.trace.sometimes("a disk call was made to fail");
         if lasting {
@@ -382,9 +391,9 @@ fn draw_crash(faults: &EnabledFaults, rng: &mut SimRng) -> Crash {
     match rng.below(5) {
         0 | 1 if !power => Crash::Kill,
         _ if !power => Crash::Evict,
-        0 => Crash::Power(Cut::LoseAll),
-        1 => Crash::Power(Cut::KeepAll),
-        2 | 3 if faults.torn_writes => Crash::Power(Cut::Torn(rng.next_u64())),
-        _ => Crash::Power(Cut::Some(rng.next_u64())),
+        0 => Crash::Power(PowerCutEffect::LoseAll),
+        1 => Crash::Power(PowerCutEffect::KeepAll),
+        2 | 3 if faults.torn_writes => Crash::Power(PowerCutEffect::Torn(rng.next_u64())),
+        _ => Crash::Power(PowerCutEffect::Some(rng.next_u64())),
     }
 }

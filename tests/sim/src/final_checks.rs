@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap::raft::RoleKind;
 use raftmap::raft::membership::request::AdminRequest;
-use raftmap::storage::model::Cut;
+use raftmap::storage::model::PowerCutEffect;
 use raftmap::storage::types::NodeId;
 
 use crate::atlas::{DiskDamage, unopenable_nodes};
@@ -330,7 +330,7 @@ impl World {
             self.expect_check(checked);
             // The disk after a power cut at the very end.
             let latent = matches!(node.damage, DiskDamage::Latent);
-            let disk = if latent { node.disk.kill() } else { node.disk.cut(Cut::LoseAll) };
+            let disk = if latent { node.disk.kill() } else { node.disk.cut(PowerCutEffect::LoseAll) };
             let recovered = self.expect_check(self.nodes[at].recover_copy(&disk));
             let checked = self.nodes[at].shadow.check_and_adopt_recovered(&recovered);
             self.expect_check(checked);

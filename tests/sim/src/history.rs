@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmap::check::{
-    Budget, Call as Ask, Checks, Content, History, KeyId, Operation, Outcome, Reply, Verdict, check,
+    Call as Ask, CheckCounts, KeyId, LinearizabilityVerdict, Operation, OperationHistory, Outcome, Reply,
+    SearchBudgetUse, ValueFingerprint, check,
 };
 use raftmap::lines;
 
@@ -18,13 +19,13 @@ pub const INCONCLUSIVE_WITNESS_CHECKS_LABEL: &str = "answers without an end";
 pub const INCONCLUSIVE_SEARCH_CHECKS_LABEL: &str = "windows without an end";
 
 /// Those checks that may have no end, of one world or of many by these counts.
-pub fn checks_from_counts(count: impl Fn(&str) -> u64) -> Checks {
-    let budget = |checks, unknown| Budget { checks: count(checks), unknown: count(unknown) };
+pub fn checks_from_counts(count: impl Fn(&str) -> u64) -> CheckCounts {
+    let budget = |checks, unknown| SearchBudgetUse { checks: count(checks), unknown: count(unknown) };
     let (answers, windows) = (
         budget(WITNESS_CHECKS_LABEL, INCONCLUSIVE_WITNESS_CHECKS_LABEL),
         budget(SEARCH_CHECKS_LABEL, INCONCLUSIVE_SEARCH_CHECKS_LABEL),
     );
-    Checks { ordered: count(ORDER_CHECKS_LABEL), answers, windows }
+    CheckCounts { ordered: count(ORDER_CHECKS_LABEL), answers, windows }
 }
 
 /// A call of a client.
@@ -90,8 +91,8 @@ pub fn final_reads(
 }
 
 /// Checks linearizability, including the [`final_reads`] reads.
-pub fn check_history(calls: &[RecordedCall]) -> Verdict {
-    let mut history = History::default();
+pub fn check_history(calls: &[RecordedCall]) -> LinearizabilityVerdict {
+    let mut history = OperationHistory::default();
     for (number, call) in (1..).zip(calls) {
         let operation = to_checker_operation(number, call, history.key(call.key.as_bytes()));
         let place = history.push(operation);
@@ -113,7 +114,7 @@ pub fn json_lines(calls: &[RecordedCall]) -> impl Iterator<Item = String> {
             RecordedCallKind::Read => value_read(call),
         };
         // Its key's number stands in no line.
-        lines::line(
+        lines::operation_to_json_line(
             &to_checker_operation(number, call, KeyId(0)),
             call.key.as_bytes(),
             value.map(str::as_bytes),
@@ -131,7 +132,7 @@ fn value_read(call: &RecordedCall) -> Option<&str> {
 }
 
 fn to_checker_operation(number: u32, call: &RecordedCall, key: KeyId) -> Operation {
-    let value = |text: &String| Content::of(text.as_bytes());
+    let value = |text: &String| ValueFingerprint::of(text.as_bytes());
     let asked = match &call.kind {
         RecordedCallKind::Append { token } => Ask::Append(value(token)),
         RecordedCallKind::Put { value: text } => Ask::Put(value(text)),

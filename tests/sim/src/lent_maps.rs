@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftmap::clerk::machine::{LentMap, ReadFreshnessFloor, Reads};
-use raftmap::raft::{Append, Body, Outbound};
+use raftmap::raft::{Append, MessageBody, Outbound};
 use raftmap::storage::types::Index;
 
 use crate::incarnations;
@@ -34,8 +34,10 @@ impl World {
     pub fn check_lent_map_covers_commit(&self, node_index: usize, outbound: &Outbound) {
         let lent =
             self.nodes[node_index].process.as_ref().and_then(|process| process.lent_linearizable_index);
-        if let (Some(index), Body::Append(Append { commit, .. }) | Body::Heartbeat { commit, .. }) =
-            (lent, &outbound.message.body)
+        if let (
+            Some(index),
+            MessageBody::Append(Append { commit, .. }) | MessageBody::Heartbeat { commit, .. },
+        ) = (lent, &outbound.message.body)
         {
             let id = self.nodes[node_index].id();
             assert!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::node::replica::BackgroundJob;
 use raftmap::storage::StoreError;
-use raftmap::storage::model::{Cut, Effect, ModelFs, Op, Step};
+use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, PowerCutEffect, TracedFsCall};
 use raftmap::storage::snapshot::file_name;
 
 use crate::atlas::DiskDamage;
@@ -29,7 +29,7 @@ pub enum Crash {
     Kill,
     /// Killed, and clean pages left the cache.
     Evict,
-    Power(Cut),
+    Power(PowerCutEffect),
 }
 
 impl World {
@@ -79,7 +79,7 @@ impl World {
             return self.retry_start_later(node_index);
         }
         self.check_quarantined_restore(node_index);
-        let cut = Cut::Some(self.disk_rng.next_u64());
+        let cut = PowerCutEffect::Some(self.disk_rng.next_u64());
         let node = &self.nodes[node_index];
         self.trace.record_event(self.now, node_index, "starts", node.process_number, 0);
         // The recovered state must survive another crash, even before anything else is written.
@@ -176,9 +176,9 @@ impl World {
     fn crash_at_random_disk_call(&mut self, node_index: usize, disk: &ModelFs, crash: Crash) {
         let photos = disk.take_recorded_states();
         let (call, photo) = &photos[self.disk_rng.index_below(photos.len())];
-        let opens = |step: &Step| {
+        let opens = |step: &TracedFsCall| {
             step.number == *call
-                && step.op == Op::WriteAt
+                && step.op == FsOperation::WriteAt
                 && step.range.is_some_and(|(offset, _)| offset == 4_096)
         };
         if disk.trace().iter().any(opens) {
@@ -212,7 +212,7 @@ impl World {
         self.trace.sometimes(match crash {
             Crash::Kill => "a node was killed",
             Crash::Evict => "a node was killed and its cache dropped",
-            Crash::Power(Cut::Torn(_)) if tears => "the power was cut and sectors torn",
+            Crash::Power(PowerCutEffect::Torn(_)) if tears => "the power was cut and sectors torn",
             Crash::Power(_) => "the power was cut",
         });
         self.mark_triggered_disk_faults(node_index);
@@ -329,23 +329,33 @@ impl World {
 }
 
 /// A fault that struck, by name; `None` where it makes no difference to such a call.
-fn disk_fault_mark(op: Op, effect: Effect) -> Option<&'static str> {
+fn disk_fault_mark(op: FsOperation, effect: FaultEffect) -> Option<&'static str> {
     Some(match (op, effect) {
-        (Op::SyncData, Effect::SyncDropped | Effect::SyncDroppedSome(_) | Effect::Eio | Effect::Enospc) => {
-            "a sync failed and dropped its pages"
-        }
-        (Op::SyncData, Effect::SyncKept) => "a sync failed and everything was on the disk",
-        (Op::SyncData, Effect::SyncLied(_)) => "a sync lied",
-        (Op::SyncData, Effect::SyncStrayed(_)) => "a write went astray",
-        (Op::SyncDir, Effect::Short | Effect::SyncLied(_) | Effect::SyncStrayed(_) | Effect::Misread(_)) => {
+        (
+            FsOperation::SyncData,
+            FaultEffect::SyncDropped
+            | FaultEffect::SyncDroppedSome(_)
+            | FaultEffect::Eio
+            | FaultEffect::Enospc,
+        ) => "a sync failed and dropped its pages",
+        (FsOperation::SyncData, FaultEffect::SyncKept) => "a sync failed and everything was on the disk",
+        (FsOperation::SyncData, FaultEffect::SyncLied(_)) => "a sync lied",
+        (FsOperation::SyncData, FaultEffect::SyncStrayed(_)) => "a write went astray",
+        (
+            FsOperation::SyncDir,
+            FaultEffect::Short
+            | FaultEffect::SyncLied(_)
+            | FaultEffect::SyncStrayed(_)
+            | FaultEffect::Misread(_),
+        ) => {
             return None;
         }
-        (Op::SyncDir, _) => "a directory sync failed",
-        (Op::WriteAt, Effect::Eio | Effect::Enospc) => "a write failed",
-        (Op::WriteAt, Effect::Short) => "a write was short",
-        (Op::ReadAt, Effect::Eio) => "a read failed",
-        (Op::Map, Effect::Misread(_)) => "a map was misread",
-        (_, Effect::Eio | Effect::Enospc) => "another disk call failed",
+        (FsOperation::SyncDir, _) => "a directory sync failed",
+        (FsOperation::WriteAt, FaultEffect::Eio | FaultEffect::Enospc) => "a write failed",
+        (FsOperation::WriteAt, FaultEffect::Short) => "a write was short",
+        (FsOperation::ReadAt, FaultEffect::Eio) => "a read failed",
+        (FsOperation::Map, FaultEffect::Misread(_)) => "a map was misread",
+        (_, FaultEffect::Eio | FaultEffect::Enospc) => "another disk call failed",
         (_, _) => return None,
     })
 }

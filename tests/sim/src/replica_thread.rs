@@ -9,7 +9,9 @@ use raftmap::node::io::inbox::InboxLane;
 use raftmap::node::io::serve::submit_request;
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::replica::{ClientId, LogSyncReport, ReplicaAdvanceOutcome, ReplicaInput, automatic_quota};
-use raftmap::raft::{BatchNumber, Body, Incarnation, Message, Outbound, Regression, RoleKind, SoftState};
+use raftmap::raft::{
+    BatchNumber, Incarnation, Message, MessageBody, Outbound, Regression, RoleKind, SoftState,
+};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId};
 use raftmap::wire::client::{RequestBody, Response, ResponseBody, encode_response};
@@ -413,7 +415,7 @@ impl World {
 
     /// Of the rounds that leave with heartbeats: when each began.
     fn record_heartbeat_round(&mut self, node_index: usize, message: &Message) {
-        let (Body::Heartbeat { round, .. }, Some(process)) =
+        let (MessageBody::Heartbeat { round, .. }, Some(process)) =
             (&message.body, &mut self.nodes[node_index].process)
         else {
             return;
@@ -454,12 +456,13 @@ impl World {
         let message = peer::decode(bytes)
             .unwrap_or_else(|error| panic!("the simulated network corrupts nothing: {error}"));
         // No frame of a connection comes after the next one's hello. Calls alone rely on that: all else may be later.
-        if matches!(message.body, Body::Call { .. }) && self.is_connected_to_later_process(to, from, process)
+        if matches!(message.body, MessageBody::Call { .. })
+            && self.is_connected_to_later_process(to, from, process)
         {
             return;
         }
         let sender = Incarnation { id: self.nodes[from].id(), disk };
-        if let (Body::HeartbeatReply { round, .. }, Some(process)) =
+        if let (MessageBody::HeartbeatReply { round, .. }, Some(process)) =
             (&message.body, &mut self.nodes[to].process)
             && let Some(began) = process.round_starts.get(&(message.term, *round))
         {

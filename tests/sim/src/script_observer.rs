@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap::kv::{Limits, Proposal, Request, SessionId};
 use raftmap::node::replica::ClientId;
-use raftmap::raft::{AppendOutcome, Body, Message};
+use raftmap::raft::{AppendOutcome, Message, MessageBody};
 use raftmap::storage::types::{Batch, Index, Term};
 use raftmap::wire::client::Response;
 
@@ -94,7 +94,7 @@ impl ScriptObserver {
         self.traffic.bytes += bytes as u64;
         if is_reply(&message.body) {
             self.traffic.replies += 1;
-            let refuses = matches!(message.body, Body::AppendReply(AppendOutcome::Rejected { .. }));
+            let refuses = matches!(message.body, MessageBody::AppendReply(AppendOutcome::Rejected { .. }));
             self.traffic.append_rejections += u64::from(refuses);
             return self.reply_delay_rng.as_mut().map_or(Duration::ZERO, draw_reply_delay);
         }
@@ -109,20 +109,20 @@ impl ScriptObserver {
     }
 }
 
-fn is_reply(body: &Body) -> bool {
+fn is_reply(body: &MessageBody) -> bool {
     match body {
-        Body::PreVoteReply { .. }
-        | Body::VoteReply { .. }
-        | Body::AppendReply(_)
-        | Body::HeartbeatReply { .. }
-        | Body::Greeting(_) => true,
-        Body::PreVote { .. }
-        | Body::Vote { .. }
-        | Body::Append(_)
-        | Body::Heartbeat { .. }
-        | Body::InstallSnapshot { .. }
-        | Body::TimeoutNow
-        | Body::Call { .. } => false,
+        MessageBody::PreVoteReply { .. }
+        | MessageBody::VoteReply { .. }
+        | MessageBody::AppendReply(_)
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::Greeting(_) => true,
+        MessageBody::PreVote { .. }
+        | MessageBody::Vote { .. }
+        | MessageBody::Append(_)
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::InstallSnapshot { .. }
+        | MessageBody::TimeoutNow
+        | MessageBody::Call { .. } => false,
     }
 }
 

@@ -10,7 +10,7 @@ use raftmap::node::replica::{BackgroundJob, ReplicaInput};
 use raftmap::node::snapshot::save::{self, SnapshotTarget};
 use raftmap::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
+use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
 use raftmap::storage::table::TableDir;
 
 use crate::node::{CLUSTER, SimNode};
@@ -171,9 +171,9 @@ impl World {
         let failing = self.setup.tables.filter(|_| self.faults_ended_at.is_none())?.failing;
         let rng = &mut self.table_rng;
         let (on, effect) = if writes && rng.below(2) == 0 {
-            (Op::WriteAt, Effect::Enospc)
+            (FsOperation::WriteAt, FaultEffect::Enospc)
         } else {
-            (Op::ReadAt, Effect::Eio)
+            (FsOperation::ReadAt, FaultEffect::Eio)
         };
         let fault = Fault { on: Some(on), after: rng.pick(&[0, 0, 0, 1, 2, 5]), effect, lasting: false };
         rng.chance_per_mille(failing).then_some(fault)

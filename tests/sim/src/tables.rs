@@ -8,9 +8,9 @@ use std::time::Duration;
 use raftmap::kv::StateMachine;
 use raftmap::node::snapshot::tables::{read_map_on_tables, snapshot_needs_tables};
 use raftmap::node::tables::sizes::TableSizeLimits;
-use raftmap::storage::model::{Cut, ModelFs};
-use raftmap::storage::snapshot::Reader;
-use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, cover};
+use raftmap::storage::model::{ModelFs, PowerCutEffect};
+use raftmap::storage::snapshot::SnapshotFileReader;
+use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, tables_covering_index};
 
 use crate::node::SimNode;
 use crate::rng::SimRng;
@@ -151,7 +151,8 @@ impl SimNode {
         let (map, recorded) = (process.replica.map(), process.replica.raft().snapshot_index().0);
         let mut listed = table_names(&self.disk);
         listed.retain(|name| name.through <= recorded);
-        let needed = cover(&listed, recorded).ok().filter(|_| map.has_tables()).unwrap_or_default();
+        let needed =
+            tables_covering_index(&listed, recorded).ok().filter(|_| map.has_tables()).unwrap_or_default();
         if listed.len() != needed.len() {
             return Err(format!("node {id} keeps {listed:?}, and needs {needed:?}"));
         }
@@ -181,14 +182,15 @@ impl World {
         else {
             return;
         };
-        let disk = node.disk.cut(Cut::Some(self.table_rng.next_u64()));
+        let disk = node.disk.cut(PowerCutEffect::Some(self.table_rng.next_u64()));
         let Some(snapshot) = self.expect_check(node.recover_copy(&disk)).snapshot else { return };
-        let reader = Reader::open(&disk, node.dir(), &snapshot).expect("the log has opened");
+        let reader = SnapshotFileReader::open(&disk, node.dir(), &snapshot).expect("the log has opened");
         if !snapshot_needs_tables(&reader).expect("it was verified") {
             return;
         }
         let (id, index) = (node.id(), snapshot.position.index);
-        let tables = TableDir::new(disk, node.dir(), disk_id, BlockCache::new(0)).open_cover(index.0);
+        let tables =
+            TableDir::new(disk, node.dir(), disk_id, BlockCache::new(0)).open_snapshot_tables(index.0);
         let Some(tables) = node.ok_unless_damaged(tables.map_err(TableError::from)) else { return };
         let map = read_map_on_tables(&reader, tables)
             .unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));

@@ -14,7 +14,7 @@ use raftmap::node::tables::jobs::input_for_read_error;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::storage::model::ModelFs;
-use raftmap::storage::snapshot::Reader;
+use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::table::Table;
 use raftmap::storage::types::{Membership, SnapshotId, Term};
 use raftmap::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
@@ -115,7 +115,7 @@ impl World {
             return Some((snapshot, TransferBody::Stream(stream), length as usize));
         }
         let node = &self.nodes[from];
-        let Ok(own) = Reader::open(&node.disk, node.dir(), &snapshot) else {
+        let Ok(own) = SnapshotFileReader::open(&node.disk, node.dir(), &snapshot) else {
             // A purge may have come first; the leader tries again with its newest one.
             self.trace.sometimes("a snapshot to be sent was gone");
             self.push_input(from, ReplicaInput::SnapshotDamaged(snapshot));
@@ -146,9 +146,9 @@ impl World {
     fn self_contained_snapshot(
         &mut self,
         node_index: usize,
-        own: Reader,
+        own: SnapshotFileReader,
         tables: Vec<Table>,
-    ) -> Option<Reader> {
+    ) -> Option<SnapshotFileReader> {
         let node = &self.nodes[node_index];
         if self.setup.tables.is_none() {
             return Some(own);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raftmap::clerk::machine::ServerId;
 use raftmap::clerk::machine::ServerInfo;
 use raftmap::storage::marks::take as take_marks;
-use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
+use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
 use raftmap::storage::types::{DiskId, NodeId};
 use raftmap::wire::client::Response;
 
@@ -456,8 +456,8 @@ impl World {
             (node.table_rng, node.may_have_damaged_tables) = (setup.table_rng(at), setup.damages_tables());
             node.clock_offset = setup.clock_offsets.get(at).copied().unwrap_or_default();
             if setup.planted_bug == Some(PlantedBug::LyingDisks) {
-                let effect = Effect::SyncLied(seed);
-                node.disk.fail(Fault { on: Some(Op::SyncData), after: 40, effect, lasting: true });
+                let effect = FaultEffect::SyncLied(seed);
+                node.disk.fail(Fault { on: Some(FsOperation::SyncData), after: 40, effect, lasting: true });
             }
             node
         });

@@ -68,7 +68,7 @@ fn an_old_peer_gets_the_plain_hello_while_a_new_peer_gets_the_extended_hello() {
     world.send_admitting_verdict(&mut send);
     assert_eq!(world.server.expect_connected(), (1, "hi".into()));
     for peer in [1, 3] {
-        assert!(world.server.peers.send(peer, Class::Urgent, TEST_FRAME_KIND, &["next".into()]));
+        assert!(world.server.peers.send(peer, TrafficClass::Urgent, TEST_FRAME_KIND, &["next".into()]));
     }
     let expected = [frame(HELLO, b"hello from node/2"), frame(TEST_FRAME_KIND, b"next")].concat();
     let mut output = vec![0; expected.len()];

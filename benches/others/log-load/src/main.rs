@@ -5,7 +5,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use raftmap_storage::os::OsFs;
-use raftmap_storage::snapshot::{Header, Writer};
+use raftmap_storage::snapshot::{Header, SnapshotFileWriter};
 use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, Membership, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{Chore, Identity, Options, open};
 
@@ -40,7 +40,7 @@ fn main() -> Result<(), Failed> {
             compacted_at = wal.stats().bytes;
             let membership = Membership { voters: [identity.node].into() };
             let header = Header { position: Position::new(last, 1), cluster: identity.cluster, membership };
-            let published = Writer::create(OsFs, Path::new(dir), header)?.publish()?;
+            let published = SnapshotFileWriter::create(OsFs, Path::new(dir), header)?.publish()?;
             snapshot = Some(SnapshotMark { snapshot: published, reset: false });
         }
         let begun = Instant::now();

@@ -1,6 +1,6 @@
 //! Puts one batch of an import concurrently.
 
-use raftmap::lines::pairs::Pair;
+use raftmap::lines::pairs::ImportedPair;
 use raftmap::{Clerk, Compared, Condition, PutManyError, Transacted, Transaction};
 use tokio::task::JoinSet;
 
@@ -13,7 +13,7 @@ pub(super) async fn put_batch(
     if_absent: bool,
     done: &mut ImportCounts,
 ) -> Result<(), (usize, raftmap::Error)> {
-    let (mut plain, others): (Vec<Pair>, Vec<Pair>) =
+    let (mut plain, others): (Vec<ImportedPair>, Vec<ImportedPair>) =
         batch.into_values().partition(|pair| pair.ttl.is_none() && !if_absent);
     plain.sort_unstable_by_key(|pair| pair.line);
     let mut puts = JoinSet::new();
@@ -52,7 +52,7 @@ pub(super) async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -
 /// Puts a pair that has a TTL, or must be absent. Returns `false` if `if_absent` is set and the key exists.
 async fn put_imported_pair(
     clerk: &Clerk,
-    Pair { key, value, ttl, .. }: &Pair,
+    ImportedPair { key, value, ttl, .. }: &ImportedPair,
     if_absent: bool,
 ) -> raftmap::Result<bool> {
     if let Some(ttl) = ttl {

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, Read};
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::time::Duration;
 
-use raftmap::lines::pairs::Pair;
+use raftmap::lines::pairs::ImportedPair;
 
 use super::formats::{FORMAT_DETECTION_BYTES, ImportFileSummary, PairSink};
 use super::rows::{CsvCell, CsvRow, CsvRowReader};
@@ -237,7 +237,7 @@ impl CsvColumns {
         cells.any(|cell| !cell.is_quoted && cell.text.trim_ascii().len() < cell.text.len())
     }
 
-    fn pair(&self, CsvRow { line, cells }: CsvRow) -> Result<Pair, String> {
+    fn pair(&self, CsvRow { line, cells }: CsvRow) -> Result<ImportedPair, String> {
         if !cells.iter().skip(self.count).all(CsvCell::is_blank) {
             return Err(format!(
                 "has a cell outside the table's {} columns: put a value that holds the delimiter in double quotes",
@@ -270,7 +270,7 @@ impl CsvColumns {
             Ok::<_, String>(Duration::from_millis(millis.get()))
         });
         let (key, value) = (key.text.as_str().into(), value.text.as_str().into());
-        Ok(Pair { line, key, value, ttl: ttl.transpose()?, version: 0 })
+        Ok(ImportedPair { line, key, value, ttl: ttl.transpose()?, version: 0 })
     }
 }
 

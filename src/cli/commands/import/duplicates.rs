@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftmap::lines::pairs::Pair;
+use raftmap::lines::pairs::ImportedPair;
 
 use super::formats::ImportFormat;
 use crate::cli::terminal::output;
@@ -24,7 +24,7 @@ pub(super) struct DuplicateKeyDetector {
 
 impl DuplicateKeyDetector {
     /// Fails if `pair` gives a key a second value, and `format` does not say which of them counts.
-    pub(super) fn check(&mut self, format: ImportFormat, pair: &Pair) -> Result<(), String> {
+    pub(super) fn check(&mut self, format: ImportFormat, pair: &ImportedPair) -> Result<(), String> {
         let last_wins = match format {
             // JSON lines are a sequence of puts: files of them may be joined.
             ImportFormat::Jsonl => return Ok(()),

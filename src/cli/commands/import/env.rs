@@ -15,7 +15,7 @@
 
 use std::io::BufRead;
 
-use raftmap::lines::pairs::Pair;
+use raftmap::lines::pairs::ImportedPair;
 
 use super::formats::PairSink;
 use super::text::RecordLineReader;
@@ -55,7 +55,7 @@ pub(super) fn read_dotenv_pairs(input: impl BufRead, sink: PairSink<'_>) -> Resu
             }
         }
         let value = parse_value(&text[start..]).map_err(refused)?.into();
-        sink(Pair { line, key, value, ttl: None, version: 0 })?;
+        sink(ImportedPair { line, key, value, ttl: None, version: 0 })?;
     }
     Ok(lines.count())
 }

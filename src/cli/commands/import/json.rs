@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::io::{BufRead, BufReader, Read};
 
-use raftmap::lines::pairs::{Foreign, ForeignExport, Pair};
+use raftmap::lines::pairs::{Foreign, ForeignExport, ImportedPair};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
@@ -70,7 +70,8 @@ impl JsonPairReader<'_, '_> {
         self.read.set(0);
         self.pairs += 1;
         let (key, value) = pair.map_err(|why| E::custom(format!("pair {}: {why}", self.pairs)))?;
-        self.stopped = (self.sink)(Pair { line: self.pairs, key, value, ttl: None, version: 0 }).err();
+        self.stopped =
+            (self.sink)(ImportedPair { line: self.pairs, key, value, ttl: None, version: 0 }).err();
         if self.stopped.is_some() { Err(E::custom("stopped")) } else { Ok(()) }
     }
 

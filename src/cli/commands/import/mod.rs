@@ -16,7 +16,7 @@ mod versions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use raftmap::lines::pairs::Pair;
+use raftmap::lines::pairs::ImportedPair;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
@@ -87,7 +87,7 @@ pub(crate) struct ImportArgs {
     cluster: ClusterConnectionArgs,
 }
 
-type Batch = BTreeMap<Vec<u8>, Pair>;
+type Batch = BTreeMap<Vec<u8>, ImportedPair>;
 
 /// The input, ready to be put.
 struct ImportInput {

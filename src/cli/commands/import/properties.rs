@@ -2,7 +2,7 @@
 
 use std::io::BufRead;
 
-use raftmap::lines::pairs::Pair;
+use raftmap::lines::pairs::ImportedPair;
 
 use super::formats::{ImportFileSummary, PairSink};
 use super::text::RecordLineReader;
@@ -45,7 +45,7 @@ pub(super) fn read_java_properties(
                  for, or import this pair from CSV or JSON"
             )
         })?;
-        sink(Pair { line, key: key.into(), value: value.into(), ttl: None, version: 0 })?;
+        sink(ImportedPair { line, key: key.into(), value: value.into(), ttl: None, version: 0 })?;
     }
     let note = first_unlike_env.map(|line| {
         format!("quotes, ` #` and blanks at the end stay in a value, as in Java, first in line {line}; --format env removes them")

@@ -1,6 +1,6 @@
 //! Names the files that people give to `import` although it does not read them, and says how to convert each.
 
-use raftmap::storage::Kind;
+use raftmap::storage::PathKind;
 
 const SPREADSHEET_IMPORT_ADVICE: &str = "is a spreadsheet: save its sheet as CSV UTF-8";
 const BINARY_IMPORT_ADVICE: &str =
@@ -17,13 +17,13 @@ const UNSUPPORTED_FILE_SIGNATURES: &[(&[u8], &str)] = &[
     (b"\"ClusterID\" :", "is what `etcdctl -w fields` prints: use `-w json`"),
 ];
 
-fn import_advice_by_file_kind(kind: &Kind) -> Option<String> {
+fn import_advice_by_file_kind(kind: &PathKind) -> Option<String> {
     let advice = match kind {
-        Kind::Backup => "`raftmap export --from` converts it to JSON lines",
-        Kind::PartOfDirectory => "`raftmap export --from` converts the data directory to JSON lines",
-        Kind::Gzip => return Some("is gzipped twice: pipe it through `zcat`".into()),
-        Kind::Archive(_) | Kind::Compressed(_) | Kind::Encrypted(_) => kind.advice(),
-        Kind::EtcdSnapshot => "restore it, and import `etcdctl get --prefix '' -w json`",
+        PathKind::Backup => "`raftmap export --from` converts it to JSON lines",
+        PathKind::PartOfDirectory => "`raftmap export --from` converts the data directory to JSON lines",
+        PathKind::Gzip => return Some("is gzipped twice: pipe it through `zcat`".into()),
+        PathKind::Archive(_) | PathKind::Compressed(_) | PathKind::Encrypted(_) => kind.advice(),
+        PathKind::EtcdSnapshot => "restore it, and import `etcdctl get --prefix '' -w json`",
         _ => return None,
     };
     Some(format!("is {kind}: {advice}"))
@@ -46,7 +46,7 @@ pub(super) fn import_advice_by_content(head: &[u8]) -> Option<String> {
     let is_binary = has_codes && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
     let is_wide = head.iter().take(4).any(|byte| *byte == 0);
     known
-        .or_else(|| import_advice_by_file_kind(&Kind::of_head(head)))
+        .or_else(|| import_advice_by_file_kind(&PathKind::of_head(head)))
         .or_else(|| (is_binary || is_wide).then(|| BINARY_IMPORT_ADVICE.into()))
 }
 

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
 
-use raftmap::lines::pairs::Pair;
+use raftmap::lines::pairs::ImportedPair;
 use raftmap::{Clerk, Limits};
 
 use super::duplicates::DuplicateKeyDetector;
@@ -89,7 +89,7 @@ impl ImportArgs {
             (format.position_unit(), ProgressReporter::new(StatusLine::new()), None);
         let (rights, mut exit) = (self.cluster.rights(), CliExitCode::Usage);
         let end = format.read(input, &self.options(), &mut |pair| {
-            let Pair { line, ref key, ref value, .. } = pair;
+            let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));
             if line < self.from_line {
                 return Ok(());

@@ -5,7 +5,7 @@
 //! keys from the same log. A log index cannot be skipped either, so each one costs an entry.
 
 use raftmap::Clerk;
-use raftmap::lines::pairs::Pair;
+use raftmap::lines::pairs::ImportedPair;
 use tokio::task::JoinSet;
 
 use crate::cli::exit::CliFailure;
@@ -111,7 +111,7 @@ async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap
 }
 
 /// The version at which `insert` created this pair's key. A zero-padded number has the same form, but is rarely that low.
-pub(super) fn version_at_insertion(pair: &Pair) -> Option<u64> {
+pub(super) fn version_at_insertion(pair: &ImportedPair) -> Option<u64> {
     version_in_key(&pair.key).filter(|version| *version <= pair.version)
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap::net::IdentityError;
 use raftmap::storage::os::{OsDir, OsFs};
-use raftmap::storage::quota::Quota;
+use raftmap::storage::quota::QuotaFs;
 use raftmap::{Fault, Node, NodeOptions, StartError, StopReason, http, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -155,7 +155,7 @@ async fn shut_down_node(node: Node, report: impl Fn(&str)) -> Outcome {
 
 async fn start_node(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -> Result<Node, StartError> {
     match disk_quota {
-        Some(bytes) => Node::start_on(Quota::new(OsDir::new(dir), bytes), options).await,
+        Some(bytes) => Node::start_on(QuotaFs::new(OsDir::new(dir), bytes), options).await,
         None => Node::start(options).await,
     }
 }

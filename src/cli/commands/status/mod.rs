@@ -6,7 +6,9 @@ mod text;
 
 use std::net::SocketAddr;
 
-use raftmap::status::{Row, add_readiness, answered, clusters, members, object};
+use raftmap::status::{
+    NodeStatusRow, add_readiness, newest_members, responding_nodes, servers_by_cluster_id, status_json,
+};
 use raftmap::{Address, admin};
 use serde_json::Value;
 
@@ -48,10 +50,10 @@ pub(crate) struct StatusArgs {
 }
 
 /// One row for each address of the name.
-async fn query_status_by_host_name(server: Address, cluster: ClusterConnectionArgs) -> Vec<Row> {
+async fn query_status_by_host_name(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
     let addresses = match resolve_server_address(&server).await {
         Ok(addresses) => addresses,
-        Err(why) => return vec![Row::silent(server, why)],
+        Err(why) => return vec![NodeStatusRow::silent(server, why)],
     };
     let mut queries = tokio::task::JoinSet::new();
     for address in addresses {
@@ -66,13 +68,13 @@ async fn query_status_at_address(
     server: Address,
     address: SocketAddr,
     cluster: ClusterConnectionArgs,
-) -> Row {
+) -> NodeStatusRow {
     let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
         Ok(report) => report,
         Err(error) => {
-            return Row {
+            return NodeStatusRow {
                 address: address.into(),
-                ..Row::silent(server, server_error_text(address, &error))
+                ..NodeStatusRow::silent(server, server_error_text(address, &error))
             };
         }
     };
@@ -82,9 +84,14 @@ async fn query_status_at_address(
     {
         // Discard its leader and members, so that they are not mistaken for those of the pinned cluster.
         let why = cluster_id_mismatch_message(&server, Some(found), pinned);
-        return Row { address: address.into(), info, is_refused: true, ..Row::silent(server, why) };
+        return NodeStatusRow {
+            address: address.into(),
+            info,
+            is_refused: true,
+            ..NodeStatusRow::silent(server, why)
+        };
     }
-    Row::of(server, address.into(), report)
+    NodeStatusRow::of(server, address.into(), report)
 }
 
 /// Queries all servers concurrently and prints their status.
@@ -101,7 +108,7 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> Outcome {
     let is_ready = verdicts.iter().all(Option::is_none);
     let report = match style {
         OutputStyle::Human => format_status_table(&rows),
-        OutputStyle::Json => with_readiness_verdicts(object(&rows), &verdicts).to_string(),
+        OutputStyle::Json => with_readiness_verdicts(status_json(&rows), &verdicts).to_string(),
     };
     output::print_line(&replace_option_names_with_flags(&report))?;
     for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
@@ -111,7 +118,9 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> Outcome {
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
         output::print_note(&format!("raftmap: {error}"));
     }
-    if let Some(pinned) = args.cluster.cluster_id.filter(|pinned| !clusters(&rows).contains_key(pinned)) {
+    if let Some(pinned) =
+        args.cluster.cluster_id.filter(|pinned| !servers_by_cluster_id(&rows).contains_key(pinned))
+    {
         output::print_note(&format!("raftmap: no server reported cluster id {pinned}"));
         return Ok(CliExitCode::NotDone);
     }
@@ -122,8 +131,8 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> Outcome {
 }
 
 /// For each row, why its server is not ready; `None` if it is.
-async fn readiness_verdicts(rows: &[Row], cluster: &ClusterConnectionArgs) -> Vec<Option<String>> {
-    let check = |row: &Row| {
+async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionArgs) -> Vec<Option<String>> {
+    let check = |row: &NodeStatusRow| {
         let (options, timeout) = (cluster.options(), cluster.timeout);
         let (address, failed) = (row.address.socket(), row.answer.clone().err());
         tokio::spawn(async move {
@@ -154,7 +163,7 @@ fn with_readiness_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Va
 async fn query_server_statuses(
     servers: Vec<Address>,
     cluster: &ClusterConnectionArgs,
-) -> Result<Vec<Row>, CliFailure> {
+) -> Result<Vec<NodeStatusRow>, CliFailure> {
     let queries = Vec::from_iter(
         servers.into_iter().map(|server| tokio::spawn(query_status_by_host_name(server, cluster.clone()))),
     );
@@ -166,20 +175,22 @@ async fn query_server_statuses(
 }
 
 /// The addresses of members without a row, if an unreachable server is at no member's address, which means `--servers` is stale.
-fn moved_member_addresses(rows: &[Row]) -> Vec<Address> {
-    let members = members(rows);
+fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
+    let members = newest_members(rows);
     if !rows.iter().any(|row| row.answer.is_err() && row.expected(members).is_none()) {
         return Vec::new();
     }
-    let id = |row: &Row| row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.expected(members));
+    let id = |row: &NodeStatusRow| {
+        row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.expected(members))
+    };
     let missing = members.members.iter().filter(|member| rows.iter().all(|row| id(row) != Some(member.id)));
     missing.filter_map(|member| member.address.clone()).collect()
 }
 
-fn status_exit_code(rows: &[Row]) -> CliExitCode {
-    match answered(rows).next() {
+fn status_exit_code(rows: &[NodeStatusRow]) -> CliExitCode {
+    match responding_nodes(rows).next() {
         None => CliExitCode::NotDone,
-        Some(_) if clusters(rows).len() > 1 => CliExitCode::No,
+        Some(_) if servers_by_cluster_id(rows).len() > 1 => CliExitCode::No,
         Some(_) => CliExitCode::Done,
     }
 }

@@ -1,7 +1,7 @@
 //! The part of `raftmap status` about members whose map is larger than their memory.
 
 use raftmap::cluster::{Metrics, TableStatus};
-use raftmap::status::Row;
+use raftmap::status::NodeStatusRow;
 
 use crate::cli::args::size::format_bytes;
 use crate::cli::terminal::output;
@@ -23,7 +23,7 @@ const TABLE_STATUS_HEADING: [&str; 13] = [
 ];
 
 /// A table with a row for each member that has tables, and a line for whatever needs attention. Nothing if no member has any.
-pub(super) fn table_status_lines(rows: &[Row]) -> Vec<String> {
+pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     let (mut body, mut notes) = (Vec::new(), Vec::new());
     for row in rows {
         let metrics = row.metrics();

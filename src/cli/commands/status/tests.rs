@@ -1,6 +1,6 @@
 //! The text and JSON of `raftmap status`, from made-up reports.
 
-use raftmap::status::leader;
+use raftmap::status::find_leader;
 use raftmap::storage::types::{DiskId, Index, NodeId, Term};
 use raftmap::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
 use serde_json::json;
@@ -31,13 +31,13 @@ fn node(id: u64, role: &str, term: u64, last: u64) -> NodeStatus {
     }
 }
 
-fn rows() -> Vec<Row> {
+fn rows() -> Vec<NodeStatusRow> {
     let row = |port: u16, answer, counters: &[(&str, u64)]| {
         let counters = counters.iter().map(|(name, count)| ((*name).into(), *count)).collect();
-        Row {
+        NodeStatusRow {
             answer,
             counters,
-            ..Row::silent(SocketAddr::from(([127, 0, 0, 1], port)).into(), String::new())
+            ..NodeStatusRow::silent(SocketAddr::from(([127, 0, 0, 1], port)).into(), String::new())
         }
     };
     vec![
@@ -50,8 +50,8 @@ fn rows() -> Vec<Row> {
 #[test]
 fn of_two_reported_leaders_status_picks_the_higher_term() {
     let rows = rows();
-    assert_eq!(leader(answered(&rows)).map(|node| node.id), Some(NodeId(1)));
-    assert_eq!(leader([&node(2, "follower", 9, 1)]), None);
+    assert_eq!(find_leader(responding_nodes(&rows)).map(|node| node.id), Some(NodeId(1)));
+    assert_eq!(find_leader([&node(2, "follower", 9, 1)]), None);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn the_failure_tolerance_comes_from_the_leader_of_the_highest_term() {
         row.members.members.push(raftmap::MemberStatus::default());
         row.members.tolerates = Some(tolerates);
     }
-    assert_eq!(members(&rows).tolerates, Some(0));
+    assert_eq!(newest_members(&rows).tolerates, Some(0));
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn the_table_statistics_of_status_list_only_members_with_tables_on_disk() {
     ];
     rows[1].counters.extend(counters.map(|(name, count)| (name.into(), count)));
     crate::cli::tests::assert_snapshot("status_with_tables", &format_status_table(&rows));
-    let nodes = object(&rows)["nodes"].take();
+    let nodes = status_json(&rows)["nodes"].take();
     assert!(nodes[0]["tables"].is_null() && nodes[1]["tables"]["merges_running"] == 1, "{nodes}");
     assert_eq!(nodes[1]["memory"], json!({ "limit_bytes": 256 << 20, "resident_bytes": 120 << 20 }));
     assert_eq!(nodes[1]["disk_spare_bytes"], 13_u64 << 30);
@@ -113,7 +113,7 @@ fn the_table_statistics_of_status_list_only_members_with_tables_on_disk() {
 fn status_shows_no_lag_for_a_leader_with_unsynced_entries() {
     let mut rows = rows();
     rows[0].answer.as_mut().unwrap().durable = Index(110);
-    assert_eq!(object(&rows)["nodes"][0]["lag"], 0);
+    assert_eq!(status_json(&rows)["nodes"][0]["lag"], 0);
 }
 
 #[test]
@@ -123,13 +123,13 @@ fn without_a_leader_status_takes_the_map_size_from_the_highest_applied_index() {
         row.answer = Ok(node(id, "pre-candidate", 4, applied));
         row.counters.insert("map_used_bytes_now".into(), applied);
     }
-    assert_eq!([&object(&rows)["used_bytes"], &object(&rows)["usage_from"]], [9, 2]);
+    assert_eq!([&status_json(&rows)["used_bytes"], &status_json(&rows)["usage_from"]], [9, 2]);
     assert!(
         format_status_table(&rows).contains("seeks a leader") && !format_status_table(&rows).contains("pre-"),
         "{}",
         format_status_table(&rows)
     );
-    assert_eq!(object(&rows)["nodes"][0]["role"], "pre-candidate");
+    assert_eq!(status_json(&rows)["nodes"][0]["role"], "pre-candidate");
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn status_rows_show_the_no_lead_flag_free_space_and_time_unreachable() {
     (dead.id, dead.heard_ms, dead.address) = (3, Some(42_500), Some(rows[2].server.clone()));
     rows[0].members.members.push(dead);
     rows[1].counters.extend([("node_no_lead".into(), 1), ("node_disk_free_bytes_now".into(), 5 << 30)]);
-    let (table, nodes) = (format_status_table(&rows), object(&rows)["nodes"].take());
+    let (table, nodes) = (format_status_table(&rows), status_json(&rows)["nodes"].take());
     for message in [", --no-lead", " 5GiB ", "unreachable for 42 s"] {
         assert_eq!(table.matches(message).count(), 1, "{message}:\n{table}");
     }
@@ -154,7 +154,7 @@ fn status_shows_the_progress_of_a_snapshot_transfer() {
         .counters
         .extend([("node_filled_bytes_now".into(), 1 << 20), ("node_fill_bytes_now".into(), 4 << 20)]);
     assert!(format_status_table(&rows).contains("filling, 1MiB of 4MiB"), "{}", format_status_table(&rows));
-    assert_eq!(object(&rows)["nodes"][1]["fill_bytes"], 4 << 20);
+    assert_eq!(status_json(&rows)["nodes"][1]["fill_bytes"], 4 << 20);
 }
 
 #[test]
@@ -162,9 +162,9 @@ fn status_finds_the_id_of_an_unreachable_joiner_by_its_address() {
     let (mut rows, mut joiner) = (rows(), raftmap::MemberStatus::default());
     (joiner.id, joiner.role, joiner.address) = (3, MemberRole::Joining, Some(rows[2].server.clone()));
     rows[0].members.members.push(joiner);
-    assert!(object(&rows)["change"].is_null());
+    assert!(status_json(&rows)["change"].is_null());
     rows[0].members.waits_for = Some("it".into());
-    assert_eq!(object(&rows)["change"], json!({ "joining": [3], "leaving": [], "waits_for": "it" }));
+    assert_eq!(status_json(&rows)["change"], json!({ "joining": [3], "leaving": [], "waits_for": "it" }));
     assert!(
         format_status_table(&rows).contains("3   127.0.0.1:7003  unreachable"),
         "{}",
@@ -190,7 +190,7 @@ fn status_shows_a_node_as_retired_if_another_disk_id_holds_its_vote() {
     for (disk, seat) in [(1, "voter"), (2, "retired")] {
         about.disk = DiskId([disk; 16]);
         rows[1].about = Some(about.clone());
-        let shown = object(&rows)["nodes"][1].take();
+        let shown = status_json(&rows)["nodes"][1].take();
         assert_eq!([&shown["seat"], &shown["disk"]], [seat, &about.disk.to_string()]);
     }
 }
@@ -210,18 +210,21 @@ fn status_reports_servers_with_different_cluster_ids_as_unhealthy() {
         "{}",
         format_status_table(&rows)
     );
-    assert_eq!((status_exit_code(&rows), &object(&rows)["cluster_id"]), (CliExitCode::Done, &json!(one)));
+    assert_eq!(
+        (status_exit_code(&rows), &status_json(&rows)["cluster_id"]),
+        (CliExitCode::Done, &json!(one))
+    );
     rows[1].info = info(Some(2), "HasLog", false);
     assert!(format_status_table(&rows).contains("2 different clusters"), "{}", format_status_table(&rows));
-    assert_eq!((status_exit_code(&rows), &object(&rows)["cluster_id"]), (CliExitCode::No, &Value::Null));
-    assert_eq!(object(&rows)["cluster_ids"], json!([one, "02".repeat(16)]));
+    assert_eq!((status_exit_code(&rows), &status_json(&rows)["cluster_id"]), (CliExitCode::No, &Value::Null));
+    assert_eq!(status_json(&rows)["cluster_ids"], json!([one, "02".repeat(16)]));
 }
 
 #[test]
 fn status_shows_each_nodes_bootstrap_state_and_the_advice_to_use_join() {
     let mut rows = rows();
     (rows[0].info, rows[1].info) = (info(Some(1), "HasLog", true), info(None, "AwaitsInit", false));
-    let (table, nodes) = (format_status_table(&rows), object(&rows)["nodes"].take());
+    let (table, nodes) = (format_status_table(&rows), status_json(&rows)["nodes"].take());
     assert!(table.contains("7001: start it with --join") && !table.contains("7002: start"), "{table}");
     assert!(table.contains("7002: has no log, and waits for raftmap init"), "{table}");
     assert!(nodes[0]["advises_join"] == true && nodes[1]["bootstrap_state"] == "awaits_init", "{nodes}");
@@ -236,7 +239,7 @@ fn status_names_the_node_that_holds_the_cluster_at_version_1() {
 
 #[test]
 fn the_status_json_has_the_leader_lag_counters_and_reachability() {
-    let object = object(&rows());
+    let object = status_json(&rows());
     assert_eq!(object["leader"], 1);
     assert_eq!(object["nodes"][1]["lag"], 20);
     assert_eq!(object["nodes"][0]["counters"], json!({ "refused": 3 }));

@@ -1,7 +1,8 @@
 //! The text of `raftmap status`: a row for each server, and the lines below them.
 
 use raftmap::status::{
-    Row, answered, bootstrap_state, cluster_version, clusters, lag, leader, members, seat, usage,
+    NodeStatusRow, bootstrap_state, cluster_version, entries_behind_leader, find_leader, map_bytes_and_quota,
+    newest_members, responding_nodes, role_in_configuration, servers_by_cluster_id,
 };
 use raftmap::{Members, NodeStatus};
 
@@ -28,8 +29,8 @@ const NODE_STATUS_HEADING: [&str; 14] = [
     "lag",
 ];
 
-pub(super) fn format_status_table(rows: &[Row]) -> String {
-    let (leader, members) = (leader(answered(rows)), members(rows));
+pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
+    let (leader, members) = (find_leader(responding_nodes(rows)), newest_members(rows));
     let body: Vec<Vec<String>> = rows
         .iter()
         .map(|row| match &row.answer {
@@ -60,13 +61,13 @@ pub(super) fn format_status_table(rows: &[Row]) -> String {
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.extend(
-        usage(rows)
+        map_bytes_and_quota(rows)
             .map(|(used, quota)| quota::quota_usage_text(used, quota, raftmap::status::quota_source(rows))),
     );
     lines.extend(cluster_summary_lines(rows));
     lines
         .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
-    for Row { address, about, .. } in rows {
+    for NodeStatusRow { address, about, .. } in rows {
         let Some(about) = about else { continue };
         lines.extend(
             about
@@ -79,7 +80,7 @@ pub(super) fn format_status_table(rows: &[Row]) -> String {
     lines.join("\n")
 }
 
-pub(super) fn why_cluster_version_is_1(rows: &[Row]) -> String {
+pub(super) fn why_cluster_version_is_1(rows: &[NodeStatusRow]) -> String {
     let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
     let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
     match older.is_empty() {
@@ -89,12 +90,12 @@ pub(super) fn why_cluster_version_is_1(rows: &[Row]) -> String {
 }
 
 fn node_status_cells(
-    row: &Row,
+    row: &NodeStatusRow,
     node: &NodeStatus,
     leader: Option<&NodeStatus>,
     members: &Members,
 ) -> Vec<String> {
-    let seat = seat(row, node, members).filter(|seat| *seat != "voter");
+    let seat = role_in_configuration(row, node, members).filter(|seat| *seat != "voter");
     let full = node.no_space.then_some("disk full");
     let filled = row
         .install_progress()
@@ -121,13 +122,13 @@ fn node_status_cells(
         node.snapshot.to_string(),
         sync_time(node.fsync_p50_us),
         sync_time(node.fsync_p99_us),
-        lag(node, leader).map_or("?".into(), |entries| entries.to_string()),
+        entries_behind_leader(node, leader).map_or("?".into(), |entries| entries.to_string()),
     ]
 }
 
 /// The cluster id, and what nodes say about their bootstrap.
-fn cluster_summary_lines(rows: &[Row]) -> Vec<String> {
-    let clusters = clusters(rows);
+fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
+    let clusters = servers_by_cluster_id(rows);
     let mut lines: Vec<String> = match clusters.len() {
         0 | 1 => clusters.keys().map(|id| format!("cluster id {id}")).collect(),
         count => {
@@ -139,7 +140,7 @@ fn cluster_summary_lines(rows: &[Row]) -> Vec<String> {
             std::iter::once(heading).chain(each).collect()
         }
     };
-    for Row { address, info, .. } in rows {
+    for NodeStatusRow { address, info, .. } in rows {
         let Some(info) = info else { continue };
         lines.extend(bootstrap_state(info.state).1.map(|state| format!("{address}: {state}")));
         if info.advises_join {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftmap::check::{self, Call, History, Operation, Outcome, Verdict};
+use raftmap::check::{self, Call, LinearizabilityVerdict, Operation, OperationHistory, Outcome};
 use raftmap::lines;
 use raftmap::{Clerk, Command};
 
@@ -61,9 +61,9 @@ impl TortureAuditor {
     /// A read, the ledger or the checker failed.
     pub(crate) async fn audit(
         &mut self,
-        mut history: History,
+        mut history: OperationHistory,
         stats: &mut TortureStats,
-    ) -> Result<Verdict, Problem> {
+    ) -> Result<LinearizabilityVerdict, Problem> {
         let names: Vec<Vec<u8>> = history.keys().map(|key| history.name(key).to_vec()).collect();
         let mut seen = BTreeMap::new();
         for name in names {
@@ -118,7 +118,10 @@ impl TortureAuditor {
             operation.outcome = Outcome::Done { returned_ns, index: *index, reply };
         }
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
-        let written = self.ledger.append(|| lines::line(&operation, name.as_bytes(), value.as_deref())).await;
+        let written = self
+            .ledger
+            .append(|| lines::operation_to_json_line(&operation, name.as_bytes(), value.as_deref()))
+            .await;
         written.map_err(ledger_problem)?;
         read.map_err(|error| format!("cannot read {name} after healing: {error}"))?;
         Ok((operation, value.unwrap_or_default()))
@@ -127,13 +130,13 @@ impl TortureAuditor {
     async fn remove(&mut self, name: &str) -> Result<(), Problem> {
         let mut operation = self.operation(Call::Delete);
         self.ledger
-            .append_and_sync(|| lines::line(&operation, name.as_bytes(), None))
+            .append_and_sync(|| lines::operation_to_json_line(&operation, name.as_bytes(), None))
             .await
             .map_err(ledger_problem)?;
         let written = self.clerk.write(Command::Delete { key: name.to_owned().into() }).await;
         operation.outcome = outcomes::history_outcome_of_write(&written, self.shared.elapsed_ns());
         self.ledger
-            .append(|| lines::line(&operation, name.as_bytes(), None))
+            .append(|| lines::operation_to_json_line(&operation, name.as_bytes(), None))
             .await
             .map_err(ledger_problem)?;
         written.map(drop).map_err(|error| format!("cannot remove {name} after healing: {error}"))
@@ -174,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_pairs_size_is_its_key_plus_its_value_plus_a_fixed_overhead() {
-        let value = check::Content::of(b"four");
+        let value = check::ValueFingerprint::of(b"four");
         let found =
             Outcome::Done { returned_ns: 2, index: 1, reply: check::Reply::Found { version: 1, value } };
         assert_eq!(pair_bytes((&"key".to_owned(), &found)), 3 + 4 + SNAPSHOT_OVERHEAD_PER_PAIR);

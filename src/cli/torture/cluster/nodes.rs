@@ -389,7 +389,7 @@ impl NodeProcess {
 
 /// The leader, according to the nodes' statuses.
 pub(crate) fn leader_of(statuses: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
-    raftmap::status::leader(statuses.values()).map(|leader| leader.id.0)
+    raftmap::status::find_leader(statuses.values()).map(|leader| leader.id.0)
 }
 
 /// A free loopback address, and the TCP listener that reserves it against other runs.

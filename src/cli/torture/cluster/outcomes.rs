@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::check::{Content, Outcome, Reply};
+use raftmap::check::{Outcome, Reply, ValueFingerprint};
 use raftmap::{Command, Error, Pending, Reply as Answer, Versioned, Written};
 
 /// The value that a command writes.
@@ -61,7 +61,7 @@ fn history_reply_of_write(answer: &Answer) -> Option<Reply> {
 /// A read's reply.
 pub(crate) fn history_reply_of_read(found: Option<&Versioned>) -> Reply {
     match found {
-        Some(found) => Reply::Found { version: found.version, value: Content::of(&found.value) },
+        Some(found) => Reply::Found { version: found.version, value: ValueFingerprint::of(&found.value) },
         None => Reply::Absent,
     }
 }

@@ -155,7 +155,7 @@ fn milliseconds(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{Budget, Checks};
+    use raftmap::check::{CheckCounts, SearchBudgetUse};
 
     use super::*;
     use crate::cli::torture::stats::TortureStats;
@@ -171,7 +171,10 @@ mod tests {
             leaders_killed: 1,
             failovers: vec![Duration::from_millis(400)],
             replicas_equal: Some(true),
-            checks: Checks { answers: Budget { checks: 1_999, unknown: 1 }, ..Checks::default() },
+            checks: CheckCounts {
+                answers: SearchBudgetUse { checks: 1_999, unknown: 1 },
+                ..CheckCounts::default()
+            },
             ..TortureStats::default()
         };
         DemoSummary(TortureReport { seed: 7, stats, complete: true, ..TortureReport::default() })
@@ -219,7 +222,7 @@ mod tests {
         );
         let mut unseen = passing_summary();
         unseen.0.stats.failovers.clear();
-        unseen.0.stats.checks = Checks::default();
+        unseen.0.stats.checks = CheckCounts::default();
         let json = unseen.json();
         for name in ["failover_p50_ms", "failover_max_ms", "lost", "stale_reads"] {
             assert_eq!(json[name], Value::Null, "{name}");

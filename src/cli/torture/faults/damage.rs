@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::storage::os::OsFs;
-use raftmap::storage::table::{TableName, cover};
+use raftmap::storage::table::{TableName, tables_covering_index};
 use tokio::time::{Instant, sleep};
 
 use super::{FaultInjector, FaultStep};
@@ -87,7 +87,8 @@ fn current_tables(dir: &Path) -> Vec<TableName> {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<TableName> =
         files.filter_map(|file| TableName::parse(file.file_name().to_str()?)).collect();
-    cover(&names, names.iter().map(|name| name.through).max().unwrap_or(0)).unwrap_or_default()
+    tables_covering_index(&names, names.iter().map(|name| name.through).max().unwrap_or(0))
+        .unwrap_or_default()
 }
 
 impl FaultInjector<'_> {
@@ -189,7 +190,7 @@ impl FaultInjector<'_> {
     /// Whether the node votes with its present data directory, and applies entries.
     async fn has_caught_up(&self, damage: &mut InjectedDamage) -> bool {
         let statuses = self.nodes.statuses().await;
-        let committed = raftmap::status::leader(statuses.values()).map(|leader| leader.committed.0);
+        let committed = raftmap::status::find_leader(statuses.values()).map(|leader| leader.committed.0);
         damage.wanted = damage.wanted.or(committed);
         let applied = statuses.get(&damage.node).map(|status| status.applied.0);
         let disk = raftmap::storage::disk_of(&OsFs, &self.nodes.directory(damage.node));

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::time::Duration;
 
-use raftmap::net::relay::{Counts, Weather};
+use raftmap::net::relay::{DatagramCounts, LinkFaults};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -58,7 +58,7 @@ pub(crate) struct FaultInjector<'a> {
     /// The active disk fault, and the nodes that have not yet noticed their full disk.
     disk_fault: Option<(FaultVariant, BTreeSet<u64>)>,
     /// The active network fault, and the datagram counts from before it.
-    network_fault: Option<(FaultVariant, Counts)>,
+    network_fault: Option<(FaultVariant, DatagramCounts)>,
     /// When the current pause (SIGSTOP) began.
     paused_since: Option<Instant>,
     /// The member that lost its data directory and is not a voter again yet.
@@ -353,7 +353,7 @@ impl<'a> FaultInjector<'a> {
     fn begin_network_fault(&mut self, fault: &PlannedFault, leader: Option<u64>, end: Instant) {
         // The fault counts once it has affected a datagram.
         self.network_fault = fault.variant.has_target(leader).then(|| (fault.variant, self.network.counts()));
-        match fault.conditions == Weather::default() {
+        match fault.conditions == LinkFaults::default() {
             true => self.network.cut_links(fault.cuts(leader)),
             false => self.network.set_conditions(fault.conditions),
         }
@@ -379,7 +379,7 @@ impl<'a> FaultInjector<'a> {
 
     /// Restores all links, and counts the network fault if it affected a datagram.
     fn restore_links(&mut self) {
-        self.network.set_conditions(Weather::default());
+        self.network.set_conditions(LinkFaults::default());
         if let Some((variant, _)) = self
             .network_fault
             .take()

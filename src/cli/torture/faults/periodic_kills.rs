@@ -8,7 +8,7 @@ use super::{FAULT_POLL_INTERVAL, FaultInjector, FaultStep};
 use crate::cli::torture::catalogue::FaultKind;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
-use raftmap::status::leader;
+use raftmap::status::find_leader;
 
 #[derive(Debug)]
 pub(super) struct KilledNode {
@@ -44,7 +44,7 @@ impl FaultInjector<'_> {
         }
         let statuses =
             self.nodes.statuses_after(killed.started.map_or(Duration::ZERO, |at| at.elapsed())).await;
-        let leader = leader(statuses.values());
+        let leader = find_leader(statuses.values());
         if let Some(leader) = leader.filter(|_| killed.leaderless) {
             let after = at.elapsed().as_millis();
             self.shared.print_event(&format!("node {} leads after {after} ms", leader.id));

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use raftmap::net::relay::Weather;
+use raftmap::net::relay::LinkFaults;
 
 use super::*;
 
@@ -36,7 +36,7 @@ fn fault(variant: FaultVariant) -> PlannedFault {
         order: vec![1, 2, 3],
         at,
         duration,
-        conditions: Weather::default(),
+        conditions: LinkFaults::default(),
         uptimes: Vec::new(),
         is_periodic_kill: false,
     }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_net::{Event, PeerHandler, Rival, SnapshotAccept, SnapshotOffer, SnapshotWriter};
+use raftmap_net::{Event, PeerHandler, PeerProcess, SnapshotAccept, SnapshotOffer, SnapshotWriter};
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
@@ -85,10 +85,10 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
 
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String> {
         let nowhere = SocketAddr::from(([0; 4], 0));
-        self.check_peer(peer, &Rival::new(nowhere, Bytes::copy_from_slice(hello)), None)
+        self.check_peer(peer, &PeerProcess::new(nowhere, Bytes::copy_from_slice(hello)), None)
     }
 
-    fn check_peer(&self, peer: u64, connection: &Rival, dialled: Option<&str>) -> Result<(), String> {
+    fn check_peer(&self, peer: u64, connection: &PeerProcess, dialled: Option<&str>) -> Result<(), String> {
         let contact = self.decode_contact(peer, connection, dialled)?;
         let admission = self.admission();
         if let Err(refusal) = admission.check_new_connection(&contact) {
@@ -102,14 +102,14 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         Ok(())
     }
 
-    fn is_another(&self, peer: u64, own_role: &Rival, newer: &Rival) -> Result<bool, String> {
+    fn is_another(&self, peer: u64, own_role: &PeerProcess, newer: &PeerProcess) -> Result<bool, String> {
         let contact = |connection| self.decode_contact(peer, connection, None);
         self.admission().replaces_connection(&contact(own_role)?, &contact(newer)?)
     }
 
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
         // The hello was already decoded successfully when it was checked.
-        let Ok(contact) = self.decode_contact(peer, &Rival::new(address, hello), None) else { return };
+        let Ok(contact) = self.decode_contact(peer, &PeerProcess::new(address, hello), None) else { return };
         let theirs = contact.hello();
         tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
         lock(&self.shared.connected_peers)
@@ -164,8 +164,8 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         Ok(SnapshotAccept { offset, writer: Box::new(writer) })
     }
 
-    fn rivals(&self, peer: u64, [one, other]: [Rival; 2]) {
-        let disk = |rival: &Rival| {
+    fn rivals(&self, peer: u64, [one, other]: [PeerProcess; 2]) {
+        let disk = |rival: &PeerProcess| {
             Handshake::decode(&rival.hello).map(|handshake| handshake.hello.disk).unwrap_or_default()
         };
         tracing::error!(
@@ -187,7 +187,7 @@ impl<F: Fs> InboundPeerHandler<F> {
     fn decode_contact(
         &self,
         peer: u64,
-        connection: &Rival,
+        connection: &PeerProcess,
         dialled: Option<&str>,
     ) -> Result<PeerHandshake, String> {
         let handshake = Handshake::decode(&connection.hello).map_err(|error| error.to_string())?;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use raftmap_net::{Class, Peers};
+use raftmap_net::{Peers, TrafficClass};
 use raftmap_storage::types::NodeId;
 
-use crate::raft::{Body, Message, Outbound};
+use crate::raft::{Message, MessageBody, Outbound};
 use crate::wire::handshake::PeerNote;
 use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 
@@ -38,7 +38,7 @@ impl PeerSender {
     pub fn send_note(&self, to: NodeId, note: &PeerNote) {
         if !note
             .encode()
-            .is_ok_and(|bytes| self.peers.send(to.0, Class::Urgent, FRAME_KIND_PEER_NOTE, &[bytes]))
+            .is_ok_and(|bytes| self.peers.send(to.0, TrafficClass::Urgent, FRAME_KIND_PEER_NOTE, &[bytes]))
         {
             self.peers.disconnect(to.0, "a note could not be sent");
         }
@@ -46,35 +46,35 @@ impl PeerSender {
 }
 
 /// Entries and their acknowledgements are bulk traffic. The messages that maintain leadership must never queue after them.
-fn traffic_class(message: &Message) -> Class {
+fn traffic_class(message: &Message) -> TrafficClass {
     match message.body {
-        Body::Append(_) | Body::AppendReply(_) => Class::Log,
-        Body::PreVote { .. }
-        | Body::PreVoteReply { .. }
-        | Body::Vote { .. }
-        | Body::VoteReply { .. }
-        | Body::Heartbeat { .. }
-        | Body::HeartbeatReply { .. }
-        | Body::InstallSnapshot { .. }
-        | Body::TimeoutNow
-        | Body::Call { .. }
-        | Body::Greeting(_) => Class::Urgent,
+        MessageBody::Append(_) | MessageBody::AppendReply(_) => TrafficClass::Log,
+        MessageBody::PreVote { .. }
+        | MessageBody::PreVoteReply { .. }
+        | MessageBody::Vote { .. }
+        | MessageBody::VoteReply { .. }
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::InstallSnapshot { .. }
+        | MessageBody::TimeoutNow
+        | MessageBody::Call { .. }
+        | MessageBody::Greeting(_) => TrafficClass::Urgent,
     }
 }
 
 /// Messages that version 0.1.0 does not know use a frame kind that it ignores.
 fn frame_kind(message: &Message) -> u8 {
     match message.body {
-        Body::Call { .. } | Body::Greeting(_) => FRAME_KIND_GREETING,
-        Body::Append(_)
-        | Body::AppendReply(_)
-        | Body::PreVote { .. }
-        | Body::PreVoteReply { .. }
-        | Body::Vote { .. }
-        | Body::VoteReply { .. }
-        | Body::Heartbeat { .. }
-        | Body::HeartbeatReply { .. }
-        | Body::InstallSnapshot { .. }
-        | Body::TimeoutNow => FRAME_KIND_RAFT,
+        MessageBody::Call { .. } | MessageBody::Greeting(_) => FRAME_KIND_GREETING,
+        MessageBody::Append(_)
+        | MessageBody::AppendReply(_)
+        | MessageBody::PreVote { .. }
+        | MessageBody::PreVoteReply { .. }
+        | MessageBody::Vote { .. }
+        | MessageBody::VoteReply { .. }
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::InstallSnapshot { .. }
+        | MessageBody::TimeoutNow => FRAME_KIND_RAFT,
     }
 }

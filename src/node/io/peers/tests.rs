@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use raftmap_net::Class;
+use raftmap_net::TrafficClass;
 use raftmap_storage::model::{self, ModelFs};
-use raftmap_storage::snapshot::{Header, Writer};
+use raftmap_storage::snapshot::{Header, SnapshotFileWriter};
 use raftmap_storage::types::{ClusterId, Entry, Index, Membership, Position, Term};
 
 use super::*;
@@ -14,10 +14,10 @@ use crate::kv::{
 use crate::node::membership::tests::NodeSetup;
 use crate::node::stop::StopReason;
 use crate::raft::Append;
-use crate::raft::{Body, Message};
+use crate::raft::{Message, MessageBody};
 use crate::wire::client::{Request, RequestBody, Response, ResponseBody, encode_request, encode_response};
 use crate::wire::peer::SnapshotAnnouncement;
-use raftmap_storage::snapshot::Reader;
+use raftmap_storage::snapshot::SnapshotFileReader;
 use raftmap_storage::types::DiskId;
 use std::path::Path;
 
@@ -31,11 +31,11 @@ fn offered_snapshot() -> (SnapshotOffer, Bytes) {
     (1..=5).for_each(|at| map.skip_entry(Position::new(at, 1)));
     let membership = Membership { voters: [NodeId(1), NodeId(2)].into() };
     let header = Header { position: map.applied(), cluster: CLUSTER, membership: membership.clone() };
-    let mut writer = Writer::create(fs.clone(), dir, header).unwrap();
+    let mut writer = SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
     map.image().chunks().map(Result::unwrap).for_each(|chunk| writer.write(&chunk).unwrap());
     let snapshot = writer.publish().unwrap();
     let announcement = SnapshotAnnouncement { term: Term(2), snapshot, membership }.encode().unwrap();
-    let body = Reader::open(&fs, dir, &snapshot).unwrap().raw();
+    let body = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap().raw();
     (SnapshotOffer { peer: 2, announcement, length: snapshot.length }, body)
 }
 
@@ -72,10 +72,11 @@ async fn a_peer_message_carries_the_disk_id_from_the_handshake_of_its_connection
             .admission()
             .handshake_for(NodeId(1), ([127, 0, 0, 1], 7001).into());
         input.connected(2, address, handshake.encode().unwrap());
-        let message = Message { term: Term(1), body: Body::Heartbeat { commit: Index(1), round: 1 } };
+        let message = Message { term: Term(1), body: MessageBody::Heartbeat { commit: Index(1), round: 1 } };
         let payload = peer::encode(&message).unwrap().unwrap();
         let credit = raftmap_net::Credit::default();
-        let frame = Event::Frame { peer: 2, class: Class::Urgent, kind: FRAME_KIND_RAFT, payload, credit };
+        let frame =
+            Event::Frame { peer: 2, class: TrafficClass::Urgent, kind: FRAME_KIND_RAFT, payload, credit };
         input.event(frame).unwrap();
         input.event(Event::Disconnected { peer: 2 }).unwrap();
         let contact = PeerHandshake {
@@ -201,10 +202,10 @@ fn a_disk_failure_while_receiving_a_snapshot_stops_the_node() {
     let (offer, body) = offered_snapshot();
     // During the transfer and at its end. Before the first byte, no content is in doubt.
     for (on, effect) in [
-        (model::Op::WriteAt, model::Effect::Eio),
-        (model::Op::SyncData, model::Effect::SyncDropped),
-        (model::Op::Persist, model::Effect::Eio),
-        (model::Op::SyncDir, model::Effect::SyncDropped),
+        (model::FsOperation::WriteAt, model::FaultEffect::Eio),
+        (model::FsOperation::SyncData, model::FaultEffect::SyncDropped),
+        (model::FsOperation::Persist, model::FaultEffect::Eio),
+        (model::FsOperation::SyncDir, model::FaultEffect::SyncDropped),
     ] {
         let fs = ModelFs::new(5);
         let input = peer_input(&fs);
@@ -250,7 +251,7 @@ fn the_largest_request_response_and_append_fit_the_frame_limits() {
     assert!(encode_response(&Response { id: last, body }).unwrap().len() <= frames.reply_frame);
 
     let entry = Entry::new(Position::new(2, 1), vec![0; limits.proposal_bytes() + 1].into());
-    let append = Body::Append(Append {
+    let append = MessageBody::Append(Append {
         number: 1,
         prev: Position::new(1, 1),
         entries: vec![entry],

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use raftmap_storage::model::{self, Effect, ModelFs, Op};
+use raftmap_storage::model::{self, FaultEffect, FsOperation, ModelFs};
 use raftmap_storage::types::{ClusterId, Entry, HardState, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{Identity, Options, Recovered, snapshot};
 
@@ -35,8 +35,13 @@ struct WriterFixture {
 
 impl WriterFixture {
     /// The next sync of this kind fails, and loses its unsynced data.
-    fn fail_next_sync(&self, op: Op) {
-        self.fs.fail(model::Fault { on: Some(op), after: 0, effect: Effect::SyncDropped, lasting: false });
+    fn fail_next_sync(&self, op: FsOperation) {
+        self.fs.fail(model::Fault {
+            on: Some(op),
+            after: 0,
+            effect: FaultEffect::SyncDropped,
+            lasting: false,
+        });
     }
 
     fn new() -> Self {
@@ -90,7 +95,7 @@ impl WriterFixture {
             cluster: CLUSTER,
             membership: raftmap_storage::types::Membership { voters: [NodeId(1)].into() },
         };
-        let writer = snapshot::Writer::create(self.fs.clone(), Path::new(DIR), header).unwrap();
+        let writer = snapshot::SnapshotFileWriter::create(self.fs.clone(), Path::new(DIR), header).unwrap();
         let mark = SnapshotMark { snapshot: writer.publish().unwrap(), reset: false };
         self.submit(Batch { snapshot: Some(mark), ..Batch::default() });
     }
@@ -178,8 +183,9 @@ fn every_write_to_the_log_ends_at_a_page_boundary() {
     }
     assert!(fixture.writer.wal.stats().rotations > 0);
     let trace = fixture.fs.trace();
-    let ours =
-        trace.iter().filter(|step| step.op == Op::WriteAt && step.path.to_string_lossy().contains("seg-"));
+    let ours = trace
+        .iter()
+        .filter(|step| step.op == FsOperation::WriteAt && step.path.to_string_lossy().contains("seg-"));
     let ends: Vec<u64> = ours.filter_map(|step| step.range).map(|(at, bytes)| at + bytes as u64).collect();
     assert!(ends.len() > 8 && ends.iter().all(|end| end.is_multiple_of(4096)), "{ends:?}");
 }
@@ -253,10 +259,10 @@ fn a_log_writer_that_waits_for_space_keeps_syncing_to_show_that_the_disk_respond
     }
     for _ in 0..3 {
         fixture.now += LOG_WRITER_POLL_INTERVAL;
-        let before = fixture.fs.count(Op::SyncData);
+        let before = fixture.fs.count(FsOperation::SyncData);
         assert_eq!(fixture.poll().step, LogWriterAction::Sync);
         assert!(fixture.sync().expect("the disk has answered").through.is_none());
-        assert_eq!(fixture.fs.count(Op::SyncData), before + 1);
+        assert_eq!(fixture.fs.count(FsOperation::SyncData), before + 1);
     }
 }
 
@@ -335,7 +341,7 @@ fn a_full_disk_does_not_delay_the_purge_of_old_segments() {
 #[test]
 fn after_a_failed_sync_the_log_writer_refuses_all_work() {
     let mut fixture = WriterFixture::idle();
-    fixture.fail_next_sync(Op::SyncData);
+    fixture.fail_next_sync(FsOperation::SyncData);
     fixture.submit_entry(100);
     assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Io { op: "sync", .. })));
@@ -349,7 +355,7 @@ fn after_a_failed_sync_the_log_writer_refuses_all_work() {
 #[test]
 fn after_failed_segment_maintenance_the_log_writer_refuses_all_work() {
     let mut fixture = WriterFixture::new();
-    fixture.fail_next_sync(Op::SyncDir);
+    fixture.fail_next_sync(FsOperation::SyncDir);
     let done = fixture.poll().chore.expect("a spare").run();
     assert!(matches!(
         fixture.writer.handle_command(LogWriterCommand::ChoreDone(done), fixture.now),
@@ -447,7 +453,7 @@ fn a_graceful_stop_of_the_log_writer_syncs_all_queued_batches() {
             LogWriterAction::End
         ]
     );
-    let disk = fixture.fs.cut(model::Cut::LoseAll);
+    let disk = fixture.fs.cut(model::PowerCutEffect::LoseAll);
     let (_, recovered) = open(&disk, OPTIONS);
     assert_eq!(recovered.last.index.0, fixture.entries);
 }

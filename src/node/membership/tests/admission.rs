@@ -251,7 +251,7 @@ fn a_peers_no_lead_flag_follows_its_latest_hello() {
         let mut handshake = voter(2).handshake();
         handshake.hello = handshake.hello.with_no_lead(no_lead);
         assert_eq!(node.check_and_report(node.inbound_handshake(handshake)), Ok(()));
-        assert_eq!(node.raft.has_no_lead(NodeId(2)), no_lead);
+        assert_eq!(node.raft.declines_leadership(NodeId(2)), no_lead);
     }
 }
 
@@ -263,7 +263,7 @@ fn a_peer_of_protocol_2_is_disconnected_once_cluster_version_3_is_known_to_be_co
     assert_eq!(node.accept(&voter(2).with_max_protocol(2).start()), None);
     node.receive_greeting(3);
     let status = node.raft.status();
-    let body = Body::Heartbeat { commit: status.last.index, round: 1 };
+    let body = MessageBody::Heartbeat { commit: status.last.index, round: 1 };
     node.raft.step(incarnation(3), Message { term: status.term, body });
     node.membership.refresh_from_raft(&node.raft, &mut node.host);
     assert_eq!(node.host.disconnected, [NodeId(2)]);

@@ -200,7 +200,7 @@ fn a_majority_bootstraps_after_ten_election_timeouts_and_a_sole_member_after_thr
         let mut node = NodeSetup::empty(1).with_peers(1..=voters).start();
         assert_eq!(node.accept(&NodeSetup::empty(2).start()), None);
         node.tick(ticks - 1);
-        assert!(!node.raft.has_begun(), "{voters} voters");
+        assert!(!node.raft.is_bootstrapped(), "{voters} voters");
         node.tick(1);
         assert_eq!(node.raft.configuration().voters().count() as u64, voters);
         assert_eq!(node.admission().log.bootstrapped_alone, voters == 1);
@@ -240,7 +240,7 @@ fn join_addresses_a_cluster_file_or_quarantined_files_prevent_a_bootstrap() {
             assert_eq!(node.accept(&NodeSetup::empty(peer).start()), None);
         }
         node.tick(1_000);
-        assert_eq!(node.raft.has_begun(), bootstraps, "{:?}", setup.recovered);
+        assert_eq!(node.raft.is_bootstrapped(), bootstraps, "{:?}", setup.recovered);
     }
 }
 
@@ -312,7 +312,7 @@ fn init_bootstraps_no_log_unless_its_member_list_is_durable() {
         node.host.store_error = Some(fails);
         assert!(node.request_init(THREE_VOTERS).expect_err(text).contains(text));
         node.tick(1);
-        assert_eq!((node.raft.has_begun(), node.membership.fault().is_some()), (false, stops));
+        assert_eq!((node.raft.is_bootstrapped(), node.membership.fault().is_some()), (false, stops));
     }
 }
 

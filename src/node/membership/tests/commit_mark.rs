@@ -4,7 +4,7 @@ use super::*;
 use crate::raft::Append;
 
 fn entry(index: u64, term: u64) -> Entry {
-    Entry::new(Position::new(index, term), no_op())
+    Entry::new(Position::new(index, term), no_op_payload())
 }
 
 fn mark(index: u64, term: u64) -> CommitMark {
@@ -103,9 +103,9 @@ fn an_append_is_held_until_the_leader_confirms_the_commit_mark_and_a_vote_is_not
             .filter_message(incarnation(2), Message { term: Term(3), body }, &mut node.host)
             .is_some()
     };
-    assert!(passes(Body::Vote { last: Position::new(7, 2), transfer: false }));
+    assert!(passes(MessageBody::Vote { last: Position::new(7, 2), transfer: false }));
     let (prev, entries) = (Position::new(7, 2), vec![entry(8, 3)]);
-    assert!(!passes(Body::Append(Append { number: 1, prev, commit: Index(7), entries })));
+    assert!(!passes(MessageBody::Append(Append { number: 1, prev, commit: Index(7), entries })));
     node.receive_note(PeerNote::MarkCompared {
         mark: mark(7, 2),
         is_absent: false,

@@ -3,7 +3,7 @@
 use super::*;
 use crate::kv::{LogTime, Proposal, Request, SessionId, SessionOwner};
 use crate::node::membership::files::tests::{DISK, check_golden_file};
-use crate::raft::entry::{command, span_of};
+use crate::raft::entry::{command_payload, multi_write_payload};
 use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
 
 /// Node `id`, just restored from entry `index` of cluster `A`, and started with `--join` and the addresses of nodes 1 to 3.
@@ -145,7 +145,7 @@ fn a_restored_node_yields_to_another_restore_only_if_no_data_is_lost() {
     );
 
     let (mut node, other) = (start_as_leader(&two), start_as_leader(&one));
-    node.raft.propose(command(b"a write that is not applied yet")).unwrap();
+    node.raft.propose(command_payload(b"a write that is not applied yet")).unwrap();
     assert!(node.accept(&other).is_some() && node.dial(&other).is_some());
     assert_eq!(outcome(&node), Waits);
 }
@@ -266,15 +266,15 @@ fn session_and_log_time_entries_do_not_count_as_writes_of_a_restored_cluster() {
     let proposed = |request| {
         let mut body = Vec::new();
         Proposal { at: LogTime(5), request }.encode_into(&mut body, &limits).unwrap();
-        command(&body)
+        command_payload(&body)
     };
     let (owner, session) = (SessionOwner::default(), SessionId(7));
     let others = [Request::Tick, Request::Open { owner }, Request::Close { owner, session }].map(proposed);
-    assert!(!others.into_iter().chain([no_op()]).any(is_write));
+    assert!(!others.into_iter().chain([no_op_payload()]).any(is_write));
     let id = crate::kv::RequestId { session, sequence: 1, acked_below: 1 };
     let write = crate::kv::Write { id, command: crate::kv::Command::Delete { key: "key".into() } };
     assert!(
-        [proposed(Request::Write { owner, write }), span_of(2, &[0; 64]), command(b"?")]
+        [proposed(Request::Write { owner, write }), multi_write_payload(2, &[0; 64]), command_payload(b"?")]
             .into_iter()
             .all(is_write)
     );

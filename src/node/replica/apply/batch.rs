@@ -5,7 +5,7 @@ use raftmap_storage::types::{Entry, Position};
 
 use crate::kv::{ApplyError, ApplyOutcome, ChangeHistory, KeyEffect, MultiWriteSpan, StateMachine};
 use crate::node::stop::StopReason;
-use crate::raft::entry::{self, Kind};
+use crate::raft::entry::{self, EntryKind};
 
 /// A batch ends once its changes have this many bytes.
 const APPLY_BATCH_CHANGED_BYTES_MAX: usize = 4 << 20;
@@ -56,7 +56,7 @@ pub(super) fn apply_commands(
     results: &mut impl WriteObserver,
 ) -> Result<usize, ApplyBatchError> {
     let position = entry.position;
-    if !matches!(entry::kind(&entry.payload), Ok(Kind::Span)) {
+    if !matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
         let body = entry.payload.get(1..).unwrap_or_default();
         match map
             .apply_bytes(position, body, |key, effect| results.on_key_changed(position.index.0, key, effect))
@@ -69,7 +69,7 @@ pub(super) fn apply_commands(
         }
         return Ok(0);
     }
-    let (count, body) = entry::span_body(&entry.payload);
+    let (count, body) = entry::split_multi_write_payload(&entry.payload);
     let span = MultiWriteSpan::decode(count, body)
         .map_err(|error| ApplyBatchError::Entry(undecodable_entry_error(entry, &error)))?;
     for (position_in_batch, position) in entry::positions(entry).enumerate() {
@@ -100,8 +100,8 @@ impl ApplyBatch {
         while let Some(entry) =
             self.entries.get(entries).filter(|_| entries == 0 || keys.len() < self.keys_max)
         {
-            if matches!(entry::kind(&entry.payload), Ok(Kind::Span)) {
-                let (count, body) = entry::span_body(&entry.payload);
+            if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
+                let (count, body) = entry::split_multi_write_payload(&entry.payload);
                 keys.extend(
                     MultiWriteSpan::decode(count, body)
                         .iter()

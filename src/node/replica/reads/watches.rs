@@ -2,7 +2,7 @@
 
 use super::SCAN_PAGE_READ_COST;
 use super::parked::{ParkedWatch, ParkedWatches};
-use crate::config::TICK;
+use crate::config::RAFT_TICK;
 use crate::kv::{
     ChangeHistory, KeyEffect, MirrorLoadProgress, SCAN_PAGE_BYTES_MAX, StateMachine, WatchRequest,
     WatchResponse,
@@ -117,7 +117,7 @@ impl Watches {
         wait_ms_max: u32,
         host: &mut impl ReplicaHost,
     ) {
-        let ticks = watch.wait_ms.min(wait_ms_max) / TICK.as_millis() as u32;
+        let ticks = watch.wait_ms.min(wait_ms_max) / RAFT_TICK.as_millis() as u32;
         if !self.parked.park(requester, watch, ticks) {
             send_watch_response(requester, Err(Refusal::Busy), host);
         }

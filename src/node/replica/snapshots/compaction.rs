@@ -159,7 +159,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         self.record_disk_usage(disk);
-        self.raft.places(disk.log_capacity_bytes, disk.expects_spare);
+        self.raft.set_preallocated_bytes(disk.log_capacity_bytes, disk.expects_spare);
         match self.compaction.stage {
             // A snapshot that cannot fit would fill the disk for others.
             CompactionStage::Rotating

@@ -5,7 +5,7 @@ use raftmap_storage::types::{Position, SnapshotId};
 use crate::node::replica::{BackgroundJob, ReceivedSnapshot, Replica, ReplicaHost};
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::ANY_DISK;
-use crate::raft::{Body, Incarnation, Message, RoleKind, SoftState};
+use crate::raft::{Incarnation, Message, MessageBody, RoleKind, SoftState};
 
 impl Replica {
     pub(in crate::node::replica) fn on_snapshot_received(
@@ -47,7 +47,8 @@ impl Replica {
                 sometimes!("a snapshot arrived under a later leader");
                 (from, term) = (leader, now);
             }
-            let body = Body::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };
+            let body =
+                MessageBody::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };
             self.raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term, body });
         }
     }

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use raftmap_storage::table::{Changes, Table};
+use raftmap_storage::table::{MergedTableView, Table};
 use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
 use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
@@ -213,7 +213,7 @@ impl Replica {
                 .is_some_and(|(live, most)| live >= most);
         // A member may have a later snapshot than the leader knows of. It then ignores this one, which must still be valid.
         let after = base.min(snapshot.position.index.0.saturating_sub(1));
-        let Some(changes) = Changes::since(&tables, after).filter(|_| is_streamed) else {
+        let Some(changes) = MergedTableView::since(&tables, after).filter(|_| is_streamed) else {
             let term = self.soft_state.term;
             self.record_transfer_start(peer, snapshot);
             return host.start_job(BackgroundJob::SendSnapshot {
@@ -267,7 +267,7 @@ impl Replica {
     pub(in crate::node::replica) fn send_snapshot(&mut self, peer: Incarnation, host: &mut impl ReplicaHost) {
         // An empty data directory that replaces a lost one must first be added to the configuration. With a log before that, it
         // would be mistaken for a former member, and be told that it was removed.
-        if self.raft.is_displaced(peer) {
+        if self.raft.is_superseded_incarnation(peer) {
             return self.raft.snapshot_sent(peer, Err(()));
         }
         // The core learns the result of a repair's transfer as if it had asked for it.

@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use raftmap_storage::table::{Part, Table, TableName, Tombstones};
+use raftmap_storage::table::{Table, TableName, TablePart, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
 
 use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
@@ -135,7 +135,7 @@ impl Replica {
             > recorded.live_bytes / 2 + self.tables.sizes.slack_bytes
             || is_pressed && superseded > recorded.live_bytes / 16
             || is_wanted && superseded > 0;
-        let tombstones = if is_wanted { Tombstones::DropAll } else { self.tombstones_to_keep() };
+        let tombstones = if is_wanted { TombstonePolicy::DropAll } else { self.tombstones_to_keep() };
         let is_merging_all = self.tables.merges.running.iter().any(|merge| merge.name.after == 0);
         if is_due && !is_merging_all {
             // No other merge begins meanwhile, or there might always be one.
@@ -162,19 +162,19 @@ impl Replica {
     }
 
     fn oldest_tombstone_bytes(&self) -> u64 {
-        self.map.tables().first().map_or(0, |oldest| oldest.bytes_of(Part::Tombstones))
+        self.map.tables().first().map_or(0, |oldest| oldest.bytes_of(TablePart::Tombstones))
     }
 
     /// A member that catches up needs the tombstones since it left, but less than this one needs its disk. One that is sent a
     /// stream needs those since its snapshot, or it would be sent the whole map again and again.
-    fn tombstones_to_keep(&self) -> Tombstones {
+    fn tombstones_to_keep(&self) -> TombstonePolicy {
         let few = self.tables.recorded.live_bytes / 8 + self.tables.sizes.slack_bytes / 4;
         if self.is_sole_member() || self.is_low_on_space() {
-            Tombstones::DropAll
+            TombstonePolicy::DropAll
         } else if self.oldest_tombstone_bytes() <= few || self.transfers.has_streams() {
-            Tombstones::KeepAll
+            TombstonePolicy::KeepAll
         } else {
-            Tombstones::KeepRecent
+            TombstonePolicy::KeepRecent
         }
     }
 
@@ -207,14 +207,14 @@ impl Replica {
     fn start_merge(
         &mut self,
         range: Range<usize>,
-        tombstones: Tombstones,
+        tombstones: TombstonePolicy,
         host: &mut impl ReplicaHost,
     ) -> bool {
         let (inputs, recorded) = (self.recorded_tables()[range].to_vec(), self.tables.recorded);
         let Some((oldest, newest)) = inputs.first().zip(inputs.last()) else { return false };
         let name = TableName { after: oldest.name().after, through: newest.name().through };
         let mut bytes = total_file_bytes(&inputs);
-        if name.after == 0 && name.through == recorded.index.0 && tombstones == Tombstones::DropAll {
+        if name.after == 0 && name.through == recorded.index.0 && tombstones == TombstonePolicy::DropAll {
             bytes = bytes.min(super::space::table_file_bytes_for(recorded.live_bytes));
         }
         if bytes > self.free_bytes_for_merges() {
@@ -282,7 +282,7 @@ fn total_record_bytes(tables: &[Table]) -> u64 {
 fn three_key_ranges_overlap(tables: &[Table]) -> bool {
     let ranges: Vec<_> = tables
         .iter()
-        .flat_map(|table| [Part::Pairs, Part::Tombstones].map(|part| table.key_range(part)))
+        .flat_map(|table| [TablePart::Pairs, TablePart::Tombstones].map(|part| table.key_range(part)))
         .flatten()
         .collect();
     ranges

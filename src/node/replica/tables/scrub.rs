@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap_storage::table::{Table, TableError};
 
-use crate::config::ticks;
+use crate::config::duration_to_ticks;
 use crate::node::membership::files::StateFile;
 use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
 use crate::node::stop::chain;
@@ -122,7 +122,8 @@ impl Replica {
 
     /// Ticks until the next step.
     pub(in crate::node) fn ticks_until_scrub_step(&self) -> Option<u32> {
-        self.next_scrub_time().map(|due| ticks(due.saturating_sub(self.scrub.now)).saturating_add(1))
+        self.next_scrub_time()
+            .map(|due| duration_to_ticks(due.saturating_sub(self.scrub.now)).saturating_add(1))
     }
 
     /// Starts the next step, if it is due. For each tick.

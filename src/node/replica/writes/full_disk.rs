@@ -5,7 +5,7 @@ use raftmap_storage::types::Position;
 use crate::kv::{Request, WriteRef};
 use crate::node::replica::{Replica, ReplicaHost, Requester};
 use crate::raft::ProposeError;
-use crate::raft::entry::COMMAND;
+use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::wire::client::{Refusal, Response, response_for_outcome};
 
 /// The most voids that a leader appends while its disk stays full. Each has less than 400 bytes.
@@ -35,8 +35,8 @@ impl Replica {
             return Err(Refusal::NoSpace);
         }
         self.propose_span(host);
-        let payload = void.encode_entry_payload(COMMAND, self.map.log_time()).into();
-        let position = self.raft.propose_past_bound(payload).map_err(|error| match error {
+        let payload = void.encode_entry_payload(COMMAND_ENTRY_TAG, self.map.log_time()).into();
+        let position = self.raft.propose_ignoring_log_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::Busy { .. }
             | ProposeError::TransferringLeadership

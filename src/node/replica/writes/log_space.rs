@@ -22,7 +22,7 @@ impl Replica {
             sometimes!("a write was refused for a file that would not fit");
             return Err(Refusal::NoSpace);
         }
-        self.raft.places(Some(capacity_bytes), false);
+        self.raft.set_preallocated_bytes(Some(capacity_bytes), false);
         Ok(())
     }
 }

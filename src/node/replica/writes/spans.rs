@@ -9,7 +9,7 @@ use raftmap_storage::types::{Index, Position, SPAN_MAX};
 use crate::kv::{LogTime, MultiWriteSpanBuilder, WriteOperation, WriteRef};
 use crate::node::replica::{Replica, ReplicaHost};
 use crate::node::start::sizes::entry_payload_max;
-use crate::raft::entry::{self, COMMAND};
+use crate::raft::entry::{self, COMMAND_ENTRY_TAG};
 use crate::wire::client::Refusal;
 
 /// The writes that have a position, and are not proposed yet. Empty between rounds.
@@ -27,7 +27,8 @@ impl OpenMultiWriteSpan {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
             && self.amplifying_writes_left > 0
-            && entry::span_len(count, self.writes.bytes_bound_with(operation)) as u64 <= self.bytes_max
+            && entry::multi_write_payload_len(count, self.writes.bytes_bound_with(operation)) as u64
+                <= self.bytes_max
     }
 }
 
@@ -40,19 +41,20 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         let may_join = !write.operation.is_transaction()
-            || self.raft.settled_configuration().cluster_version.has_transactions_in_spans();
+            || self.raft.settled_configuration().cluster_version.has_transactions_in_multi_write_entries();
         if !may_join && self.open_span.writes.count() > 0 {
             sometimes!("a transaction ended a span below cluster version 4");
         }
         if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
             self.propose_span(host);
             // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
-            let room = self.raft.room_for_span().min(entry_payload_max(self.map.limits()) as u64);
+            let room =
+                self.raft.room_for_multi_write_entry().min(entry_payload_max(self.map.limits()) as u64);
             (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
                 (room, self.quota_accounting.strictest_limits.amplifying_writes);
         }
         if !(may_join && self.open_span.has_room(write.operation)) {
-            return self.append_outside_span(write.encode_entry_payload(COMMAND, at).into(), host);
+            return self.append_outside_span(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), host);
         }
         self.open_span.writes.push(at, write);
         if self.map_exceeds_a_voters_memory() || self.raft.configuration().quota.is_some() {
@@ -80,9 +82,9 @@ impl Replica {
             None if writes.count() == 0 => return,
             None => {
                 sometimes!("several writes shared an entry");
-                entry::span_of(writes.count(), writes.bytes())
+                entry::multi_write_payload(writes.count(), writes.bytes())
             }
-            Some((at, write)) => write.encode_entry_payload(COMMAND, at).into(),
+            Some((at, write)) => write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(),
         };
         writes.clear();
         let proposed = self.append_payload(payload);

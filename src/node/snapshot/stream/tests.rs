@@ -87,8 +87,10 @@ impl TestMember {
     /// Takes a snapshot, and returns the offer and the stream of the changes after `base`.
     fn offer_changes(&mut self, base: u64) -> (Bytes, OutgoingSnapshotStream) {
         let snapshot = self.write_snapshot();
-        let stream = OutgoingSnapshotStream::new(Changes::since(self.map.tables(), base).unwrap());
-        stream.open(Reader::open(&self.fs, Path::new("/d"), &snapshot).unwrap(), || false).unwrap();
+        let stream = OutgoingSnapshotStream::new(MergedTableView::since(self.map.tables(), base).unwrap());
+        stream
+            .open(SnapshotFileReader::open(&self.fs, Path::new("/d"), &snapshot).unwrap(), || false)
+            .unwrap();
         let announcement =
             SnapshotAnnouncement { term: Term(1), snapshot, membership: configuration().membership() };
         (
@@ -222,7 +224,9 @@ fn a_member_with_tables_builds_a_table_from_a_snapshot_file_whatever_its_memory(
     leader.write("a", Some(2));
     let snapshot =
         write_snapshot(&leader.fs, path, CLUSTER, &leader.map.image(), &configuration(), None).unwrap();
-    let bytes = Reader::open(&leader.fs, path, &snapshot).unwrap().read_checked(0, snapshot.length as usize);
+    let bytes = SnapshotFileReader::open(&leader.fs, path, &snapshot)
+        .unwrap()
+        .read_checked(0, snapshot.length as usize);
     let announcement =
         SnapshotAnnouncement { term: Term(1), snapshot, membership: configuration().membership() };
     let offer = SnapshotTransferOffer { announcement, changes_after: None }.encode().unwrap();

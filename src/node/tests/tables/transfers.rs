@@ -1,7 +1,7 @@
 //! What a member with tables is sent, and what it does with a snapshot that comes too late.
 
 use raftmap_storage::snapshot::parse_file_name;
-use raftmap_storage::table::{Changes, Table};
+use raftmap_storage::table::{MergedTableView, Table};
 
 use super::*;
 use crate::node::snapshot::stream::OutgoingSnapshotStream;
@@ -73,8 +73,8 @@ fn the_table_of_a_late_snapshot_replaces_older_tables_both_on_disk_and_in_the_ma
     let mut names = fs.list(Path::new(DIR)).unwrap();
     names.retain(|name| parse_file_name(name).is_some());
     let newest = Path::new(DIR).join(names.iter().max().unwrap());
-    let snapshot = *Reader::of_file(fs.open(&newest, false).unwrap(), &newest).unwrap().id();
-    let changes = Changes::since(leader.map().tables(), 0).unwrap();
+    let snapshot = *SnapshotFileReader::of_file(fs.open(&newest, false).unwrap(), &newest).unwrap().id();
+    let changes = MergedTableView::since(leader.map().tables(), 0).unwrap();
     let stream = Some(OutgoingSnapshotStream::new(changes).into());
     let (peer, tables) = (member_at(follower), Vec::new());
     cluster.run_job(
@@ -141,6 +141,6 @@ fn the_table_of_a_late_snapshot_that_overlaps_two_tables_is_added_to_the_map() {
     let name = TableName { after: boundary - 1, through: boundary + 1 };
     let late = cluster.disks[0].1.receive(name, boundary).unwrap().publish().unwrap();
     assert_eq!(map.replace_tables(&late).map(|replaced| replaced.len()), Some(0));
-    let on_disk = cluster.disks[0].1.open_cover(map.applied_index().0).unwrap();
+    let on_disk = cluster.disks[0].1.open_snapshot_tables(map.applied_index().0).unwrap();
     assert!(map.tables().iter().map(Table::name).eq(on_disk.iter().map(Table::name)));
 }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-const BYTES_MAX: usize = 255;
+const ADDRESS_BYTES_MAX: usize = 255;
 
 /// `host:port` or `ip:port`. A host name is resolved before each dial, because it may move to another machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -19,7 +19,7 @@ pub struct Address(String);
 #[non_exhaustive]
 pub enum AddressError {
     /// The text is too long; holds its length in bytes.
-    #[error("an address of {0} bytes: at most {BYTES_MAX} are supported")]
+    #[error("an address of {0} bytes: at most {ADDRESS_BYTES_MAX} are supported")]
     Long(usize),
     /// The host is missing or invalid.
     #[error("no host before the port: write the address as host:port, an IPv6 address in brackets")]
@@ -66,7 +66,7 @@ impl FromStr for Address {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        if text.len() > BYTES_MAX {
+        if text.len() > ADDRESS_BYTES_MAX {
             return Err(AddressError::Long(text.len()));
         }
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::Port)?;

@@ -21,25 +21,25 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{DiskId, NodeId};
 
-use super::{ANY_DISK, Address, BARRED_MAX, Configuration, MEMBERS_MAX, Member, Role};
+use super::{ANY_DISK, Address, CLOSED_IDS_OR_REVOKED_KEYS_MAX, Configuration, MEMBERS_MAX, Member, Role};
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 
-const WITHOUT_QUOTA: u8 = 1;
-const VERSION: u8 = 2;
+const FORMAT_VERSION_WITHOUT_QUOTA: u8 = 1;
+const CONFIGURATION_FORMAT_VERSION: u8 = 2;
 /// Bytes of the largest configuration, with room to spare.
 pub const CONFIGURATION_BYTES_MAX: usize = 32 * 1024;
 
-const VOTER: u8 = 1;
-const LEARNER: u8 = 2;
-const JOINING: u8 = 3;
+const VOTER_ROLE_TAG: u8 = 1;
+const LEARNER_ROLE_TAG: u8 = 2;
+const JOINING_ROLE_TAG: u8 = 3;
 
 /// Why a configuration cannot be decoded or encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigurationError {
     /// A later version wrote it.
     #[error(
-        "the cluster configuration has format {0}, and this node reads format {VERSION}: upgrade this node"
+        "the cluster configuration has format {0}, and this node reads format {CONFIGURATION_FORMAT_VERSION}: upgrade this node"
     )]
     Version(u8),
     /// The configuration is invalid in every version.
@@ -57,16 +57,19 @@ impl Configuration {
     pub fn encode(&self) -> Result<Bytes, ConfigurationError> {
         self.check()?;
         let mut bytes = BytesMut::new();
-        bytes.put_slice(&[CONFIGURATION, if self.quota.is_some() { VERSION } else { WITHOUT_QUOTA }]);
-        bytes.put_u16_le(self.cluster_version.short());
+        bytes.put_slice(&[
+            CONFIGURATION,
+            if self.quota.is_some() { CONFIGURATION_FORMAT_VERSION } else { FORMAT_VERSION_WITHOUT_QUOTA },
+        ]);
+        bytes.put_u16_le(self.cluster_version.to_u16());
         bytes.put_u32_le(self.era);
         bytes.put_slice(&self.origin);
         put_count(&mut bytes, self.members.len());
         for (id, member) in &self.members {
             let (role, replacing) = match member.role {
-                Role::Voter => (VOTER, None),
-                Role::Learner => (LEARNER, None),
-                Role::Joining { replacing } => (JOINING, replacing),
+                Role::Voter => (VOTER_ROLE_TAG, None),
+                Role::Learner => (LEARNER_ROLE_TAG, None),
+                Role::Joining { replacing } => (JOINING_ROLE_TAG, replacing),
             };
             bytes.put_u64_le(id.0);
             bytes.put_u8(role);
@@ -93,12 +96,12 @@ impl Configuration {
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] writes.
     pub fn decode(payload: &[u8]) -> Result<Self, ConfigurationError> {
-        let mut input = Input(payload);
+        let mut input = ConfigurationDecoder(payload);
         if input.array()? != [CONFIGURATION] {
             return Err(Malformed("another kind of entry"));
         }
         let [version] = input.array()?;
-        if !(WITHOUT_QUOTA..=VERSION).contains(&version) {
+        if !(FORMAT_VERSION_WITHOUT_QUOTA..=CONFIGURATION_FORMAT_VERSION).contains(&version) {
             return Err(ConfigurationError::Version(version));
         }
         let (cluster_version, era) =
@@ -111,12 +114,17 @@ impl Configuration {
             origin,
             outgoing: input.ascending_pairs(MEMBERS_MAX, |input| input.outgoing(&members))?,
             members,
-            closed: input.ascending_pairs(BARRED_MAX, |input| Ok((input.id()?, ())))?.into_keys().collect(),
-            revoked: input
-                .ascending_pairs(BARRED_MAX, |input| Ok((input.array()?, ())))?
+            closed: input
+                .ascending_pairs(CLOSED_IDS_OR_REVOKED_KEYS_MAX, |input| Ok((input.id()?, ())))?
                 .into_keys()
                 .collect(),
-            quota: (version == VERSION).then(|| input.array().map(u64::from_le_bytes)).transpose()?,
+            revoked: input
+                .ascending_pairs(CLOSED_IDS_OR_REVOKED_KEYS_MAX, |input| Ok((input.array()?, ())))?
+                .into_keys()
+                .collect(),
+            quota: (version == CONFIGURATION_FORMAT_VERSION)
+                .then(|| input.array().map(u64::from_le_bytes))
+                .transpose()?,
         };
         if !input.0.is_empty() {
             return Err(Malformed("bytes after its end"));
@@ -136,7 +144,8 @@ impl Configuration {
             (self.cluster_version.has_dynamic_membership(), "cluster version 1 has only a bootstrap entry"),
             (named().count() <= MEMBERS_MAX, "more nodes than can be members"),
             (
-                self.closed.len() <= BARRED_MAX && self.revoked.len() <= BARRED_MAX,
+                self.closed.len() <= CLOSED_IDS_OR_REVOKED_KEYS_MAX
+                    && self.revoked.len() <= CLOSED_IDS_OR_REVOKED_KEYS_MAX,
                 "too many removed nodes or revoked keys",
             ),
             (self.voters().next().is_some(), "no voters"),
@@ -166,9 +175,9 @@ fn put_disk_and_address(bytes: &mut BytesMut, member: &Member) {
 }
 
 /// The bytes not yet decoded.
-struct Input<'a>(&'a [u8]);
+struct ConfigurationDecoder<'a>(&'a [u8]);
 
-impl Input<'_> {
+impl ConfigurationDecoder<'_> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], ConfigurationError> {
         let (taken, rest) = self.0.split_first_chunk().ok_or(Malformed("it ends early"))?;
         self.0 = rest;
@@ -183,9 +192,9 @@ impl Input<'_> {
         let [role] = self.array()?;
         let replacing = Some(self.id()?).filter(|id| *id != NodeId(0));
         let role = match (role, replacing) {
-            (VOTER, None) => Role::Voter,
-            (LEARNER, None) => Role::Learner,
-            (JOINING, replacing) => Role::Joining { replacing },
+            (VOTER_ROLE_TAG, None) => Role::Voter,
+            (LEARNER_ROLE_TAG, None) => Role::Learner,
+            (JOINING_ROLE_TAG, replacing) => Role::Joining { replacing },
             _ => return Err(Malformed("an unknown role")),
         };
         self.disk_and_address(role)

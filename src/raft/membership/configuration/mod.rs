@@ -24,7 +24,7 @@ pub use self::cluster_id::{ClusterUuid, ClusterUuidError};
 /// Maximum number of nodes in a configuration, including the outgoing voters.
 pub const MEMBERS_MAX: usize = VOTERS_MAX;
 /// Maximum number of closed ids, and of revoked keys, in a configuration.
-pub const BARRED_MAX: usize = 256;
+pub const CLOSED_IDS_OR_REVOKED_KEYS_MAX: usize = 256;
 
 /// A wildcard that matches any disk id. Only in configurations of [`Version::V1`].
 pub const ANY_DISK: DiskId = DiskId([0; 16]);
@@ -89,7 +89,7 @@ pub enum Role {
 
 /// The state of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tally {
+pub enum VoteTally {
     /// A quorum granted its votes.
     Won,
     /// The outstanding responses can no longer form a quorum.
@@ -168,13 +168,13 @@ impl Configuration {
     }
 
     /// The state of an election. `vote_of` gives each voter's response, or `None` if it has not responded.
-    pub fn tally(&self, vote_of: impl Fn(Incarnation) -> Option<bool>) -> Tally {
+    pub fn tally(&self, vote_of: impl Fn(Incarnation) -> Option<bool>) -> VoteTally {
         if self.is_quorum(|incarnation| vote_of(incarnation) == Some(true)) {
-            Tally::Won
+            VoteTally::Won
         } else if self.is_quorum(|incarnation| vote_of(incarnation) != Some(false)) {
-            Tally::Open
+            VoteTally::Open
         } else {
-            Tally::Lost
+            VoteTally::Lost
         }
     }
 }
@@ -211,7 +211,7 @@ impl Configuration {
     ///
     /// # Errors
     /// The rule that it breaks.
-    pub fn may_follow(&self, before: &Self) -> Result<(), &'static str> {
+    pub fn check_valid_successor_of(&self, before: &Self) -> Result<(), &'static str> {
         if before.is_joint() {
             let leaves = *self == before.left();
             return if leaves {

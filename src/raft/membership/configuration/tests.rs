@@ -50,15 +50,15 @@ fn a_joint_election_is_won_by_both_majorities_and_lost_by_either() {
         let tally = configuration(&[1, 2, 3], outgoing, &[9]).tally(vote_of);
         assert_eq!(tally, expected, "{yes:?} against {no:?}, outgoing {outgoing:?}");
     };
-    check(&[], &[1], &[], Tally::Open);
-    check(&[], &[1, 9], &[3], Tally::Open);
-    check(&[], &[1, 2], &[3], Tally::Won);
-    check(&[], &[1], &[2, 3], Tally::Lost);
-    check(&[3, 4, 5], &[1, 2], &[], Tally::Open);
-    check(&[3, 4, 5], &[1, 2, 4], &[], Tally::Open);
-    check(&[3, 4, 5], &[1, 3, 4], &[2, 5], Tally::Won);
-    check(&[3, 4, 5], &[1, 2], &[4, 5], Tally::Lost);
-    check(&[1, 2, 4, 5], &[1, 2], &[4, 5], Tally::Lost);
+    check(&[], &[1], &[], VoteTally::Open);
+    check(&[], &[1, 9], &[3], VoteTally::Open);
+    check(&[], &[1, 2], &[3], VoteTally::Won);
+    check(&[], &[1], &[2, 3], VoteTally::Lost);
+    check(&[3, 4, 5], &[1, 2], &[], VoteTally::Open);
+    check(&[3, 4, 5], &[1, 2, 4], &[], VoteTally::Open);
+    check(&[3, 4, 5], &[1, 3, 4], &[2, 5], VoteTally::Won);
+    check(&[3, 4, 5], &[1, 2], &[4, 5], VoteTally::Lost);
+    check(&[1, 2, 4, 5], &[1, 2], &[4, 5], VoteTally::Lost);
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn membership_requires_both_the_node_id_and_the_disk_id_to_match() {
 #[test]
 fn voters_may_change_only_through_a_joint_configuration() {
     let check = |before: &Configuration, after: &Configuration, expected| {
-        assert_eq!(after.may_follow(before), expected, "{after:?}")
+        assert_eq!(after.check_valid_successor_of(before), expected, "{after:?}")
     };
     let plain = configuration(&[1, 2, 3], &[], &[4]);
     check(&plain, &configuration(&[1, 2, 3], &[], &[4, 5]), Ok(()));
@@ -120,7 +120,10 @@ fn a_member_must_be_removed_before_its_disk_id_changes() {
     for id in [3, 4] {
         let mut other = plain.clone();
         other.members.get_mut(&NodeId(id)).unwrap().disk = disk(9);
-        assert_eq!(other.may_follow(&plain), Err("a node must be removed before its disk id changes"));
+        assert_eq!(
+            other.check_valid_successor_of(&plain),
+            Err("a node must be removed before its disk id changes")
+        );
     }
 }
 
@@ -128,23 +131,23 @@ fn a_member_must_be_removed_before_its_disk_id_changes() {
 fn the_origin_is_set_once_and_the_cluster_version_never_decreases() {
     let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
     let named = configuration(&[1, 2], &[], &[]);
-    assert_eq!(named.may_follow(&first), Ok(()));
-    assert_eq!(first.may_follow(&named), Err("the cluster version cannot decrease"));
+    assert_eq!(named.check_valid_successor_of(&first), Ok(()));
+    assert_eq!(first.check_valid_successor_of(&named), Err("the cluster version cannot decrease"));
     let other = Configuration { origin: [8; 32], ..named.clone() };
-    assert_eq!(other.may_follow(&first), Ok(()));
-    assert_eq!(other.may_follow(&named), Err("another cluster's configuration"));
+    assert_eq!(other.check_valid_successor_of(&first), Ok(()));
+    assert_eq!(other.check_valid_successor_of(&named), Err("another cluster's configuration"));
     let later = Configuration { era: 1, ..named.clone() };
-    assert_eq!(later.may_follow(&named), Err("another cluster's configuration"));
+    assert_eq!(later.check_valid_successor_of(&named), Err("another cluster's configuration"));
     let more = Configuration {
         outgoing: configuration(&[], &[1, 2], &[]).outgoing,
         ..configuration(&[1], &[], &[])
     };
-    assert_eq!(more.may_follow(&first), Err("version and voters cannot change together"));
+    assert_eq!(more.check_valid_successor_of(&first), Err("version and voters cannot change together"));
 }
 
 #[test]
 fn outgoing_voters_alone_cannot_win_an_election() {
     let joint = configuration(&[1, 2, 3], &[3, 4, 5], &[]);
-    assert_eq!(joint.tally(|incarnation| (incarnation.id.0 >= 3).then_some(true)), Tally::Open);
-    assert_eq!(joint.tally(|incarnation| Some(incarnation.id.0 >= 3)), Tally::Lost);
+    assert_eq!(joint.tally(|incarnation| (incarnation.id.0 >= 3).then_some(true)), VoteTally::Open);
+    assert_eq!(joint.tally(|incarnation| Some(incarnation.id.0 >= 3)), VoteTally::Lost);
 }

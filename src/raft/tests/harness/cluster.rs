@@ -11,12 +11,12 @@ use raftmap_storage::types::{
 
 use super::disk::{Disk, Queue, at_each_index, frames};
 use crate::raft::Version;
-use crate::raft::log::Limits;
+use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
-    Body, Config, Incarnation, Message, Outbound, Raft, ReadId, ReadIndexError, Ready, Restored, RoleKind,
-    Start, entry,
+    Incarnation, Message, MessageBody, Outbound, PersistedRaftState, Raft, RaftConfig, ReadId,
+    ReadIndexError, Ready, RoleKind, Start, entry,
 };
 
 /// A message in flight.
@@ -29,7 +29,7 @@ pub(in crate::raft::tests) struct Envelope {
 
 #[derive(Debug)]
 pub(in crate::raft::tests) struct Member {
-    pub(in crate::raft::tests) config: Config,
+    pub(in crate::raft::tests) config: RaftConfig,
     /// `None` while it is down.
     pub(in crate::raft::tests) raft: Option<Raft>,
     pub(in crate::raft::tests) disk: Disk,
@@ -76,8 +76,8 @@ pub(in crate::raft::tests) struct Cluster {
     pub(in crate::raft::tests) voter_check: Option<crate::raft::VoterCheck>,
 }
 
-pub(in crate::raft::tests) fn config(id: NodeId) -> Config {
-    Config {
+pub(in crate::raft::tests) fn config(id: NodeId) -> RaftConfig {
+    RaftConfig {
         id,
         disk: disk_id(id, 1),
         start: Start::default(),
@@ -115,7 +115,7 @@ pub(in crate::raft::tests) fn disk_id(id: NodeId, count: u8) -> DiskId {
 /// The disk of an initial member after its bootstrap.
 fn bootstrapped_disk(voters: &BTreeSet<NodeId>) -> Disk {
     let cluster = Default::default();
-    let bootstrap = entry::Bootstrap { cluster, voters: voters.clone(), limits: Bytes::new() };
+    let bootstrap = entry::BootstrapEntry { cluster, voters: voters.clone(), limits: Bytes::new() };
     Disk {
         hard_state: HardState { term: Term(1), vote: None },
         snapshot: None,
@@ -125,7 +125,7 @@ fn bootstrapped_disk(voters: &BTreeSet<NodeId>) -> Disk {
 }
 
 impl Cluster {
-    pub(in crate::raft::tests) fn new(size: u64, config: impl Fn(NodeId) -> Config) -> Self {
+    pub(in crate::raft::tests) fn new(size: u64, config: impl Fn(NodeId) -> RaftConfig) -> Self {
         let voters: BTreeSet<NodeId> = (1..=size).map(NodeId).collect();
         let mut cluster = Self { initial_members: voters.clone(), ..Self::default() };
         for id in &voters {
@@ -157,7 +157,7 @@ impl Cluster {
                 let (incarnation, max_protocol) =
                     (self.incarnation(met), self.members[&met].config.max_protocol);
                 if let Some(raft) = self.raft(at) {
-                    raft.met(incarnation, max_protocol, ([127, 0, 0, 1], 7000).into());
+                    raft.on_peer_connected(incarnation, max_protocol, ([127, 0, 0, 1], 7000).into());
                 }
                 self.process_ready(at);
             }
@@ -206,7 +206,7 @@ impl Cluster {
         let config = self.members.values().next().unwrap().config.clone();
         let term = snapshot.map_or(Term(0), |snapshot| snapshot.position.term);
         let member = Member {
-            config: Config { id, disk: disk_id(id, before + 1), ..config },
+            config: RaftConfig { id, disk: disk_id(id, before + 1), ..config },
             raft: None,
             disk: Disk { hard_state: HardState { term, vote: None }, snapshot, ..Disk::default() },
             queue: Queue::new(),
@@ -257,7 +257,7 @@ impl Cluster {
         }
         let mut tail = member.disk.log[from..].to_vec();
         tail.dedup();
-        let restored = Restored {
+        let restored = PersistedRaftState {
             hard_state: member.disk.hard_state,
             snapshot: member.disk.snapshot,
             membership: Membership { voters },
@@ -375,35 +375,36 @@ impl Cluster {
     /// Checks that a message's claims are durable on its sender's disk.
     fn check_durable(&mut self, id: NodeId, to: NodeId, message: &Message) {
         let disk = &self.members[&id].disk;
-        let asks = matches!(message.body, Body::PreVote { .. } | Body::PreVoteReply { granted: true });
+        let asks =
+            matches!(message.body, MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true });
         assert!(asks || message.term <= disk.hard_state.term, "n{id} sends {message:?} before it is durable");
         match &message.body {
-            Body::AppendReply(AppendOutcome::Accepted { matched, .. }) => {
+            MessageBody::AppendReply(AppendOutcome::Accepted { matched, .. }) => {
                 assert!(*matched <= disk.last().index, "n{id} acknowledges {matched} at {}", disk.last());
             }
-            Body::VoteReply { granted: true } => {
+            MessageBody::VoteReply { granted: true } => {
                 let voter = self.incarnation(id);
                 let vote = *self.votes.entry((message.term, voter)).or_insert(to);
                 assert_eq!(vote, to, "n{id} votes twice in term {}", message.term);
             }
-            Body::Vote { .. } => {
+            MessageBody::Vote { .. } => {
                 assert_eq!(
                     disk.hard_state.vote,
                     Some(id),
                     "n{id} requests votes before its own vote is durable"
                 );
             }
-            Body::AppendReply(AppendOutcome::Rejected { .. })
-            | Body::VoteReply { granted: false }
-            | Body::PreVote { .. }
-            | Body::PreVoteReply { .. }
-            | Body::Append(_)
-            | Body::Heartbeat { .. }
-            | Body::HeartbeatReply { .. }
-            | Body::InstallSnapshot { .. }
-            | Body::TimeoutNow
-            | Body::Call { .. }
-            | Body::Greeting(_) => {}
+            MessageBody::AppendReply(AppendOutcome::Rejected { .. })
+            | MessageBody::VoteReply { granted: false }
+            | MessageBody::PreVote { .. }
+            | MessageBody::PreVoteReply { .. }
+            | MessageBody::Append(_)
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::HeartbeatReply { .. }
+            | MessageBody::InstallSnapshot { .. }
+            | MessageBody::TimeoutNow
+            | MessageBody::Call { .. }
+            | MessageBody::Greeting(_) => {}
         }
     }
 
@@ -461,7 +462,7 @@ impl Cluster {
         }
         let log = &member.raft.as_ref().unwrap().core.log;
         let mut disk = Disk { slow: false, ..member.disk.clone() };
-        log.read(index, index, Limits { count_max: 1, bytes_max: usize::MAX }, &mut disk)
+        log.read(index, index, EntryBatchLimits { count_max: 1, bytes_max: usize::MAX }, &mut disk)
             .unwrap()
             .unwrap()
             .remove(0)
@@ -561,7 +562,7 @@ impl Cluster {
     ) {
         let configuration =
             self.configuration_of(&self.files[&(snapshot.position.index, snapshot.position.term)]);
-        let message = Message { term, body: Body::InstallSnapshot { snapshot, configuration } };
+        let message = Message { term, body: MessageBody::InstallSnapshot { snapshot, configuration } };
         self.deliver(Envelope { from: self.incarnation(from), to, message });
     }
 

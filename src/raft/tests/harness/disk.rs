@@ -34,7 +34,7 @@ pub(crate) enum Frame {
 
 /// A copy of the entry for each index that it spans.
 pub(crate) fn at_each_index(entry: Entry) -> impl Iterator<Item = Entry> {
-    let span = entry::span(&entry.payload) as usize;
+    let span = entry::index_count(&entry.payload) as usize;
     std::iter::repeat_n(entry, span)
 }
 

@@ -56,7 +56,7 @@ use crate::raft::membership::configuration::{Configuration, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::message::AppendOutcome;
 use crate::raft::tests::members::{joiner, member, record_disk_ids, request_change};
-use crate::raft::{Append, Body, Incarnation, Message, PeerState, RoleKind, Start};
+use crate::raft::{Append, Incarnation, Message, MessageBody, PeerState, RoleKind, Start};
 
 /// Runs `src/raft/testscripts/{name}.txt`; `name` includes the folder.
 pub(in crate::raft::tests) fn run(name: &str) {
@@ -203,7 +203,8 @@ fn command(cluster: &mut Cluster, line: &str) {
         "join" => cluster.join(node(args.get(1)), args.plain.get(2).map(|from| node(from))),
         "found" => {
             let (id, voters) = (node(args.get(1)), cluster.ids().into_iter().collect());
-            let bootstrap = entry::Bootstrap { cluster: ClusterId::default(), voters, limits: Bytes::new() };
+            let bootstrap =
+                entry::BootstrapEntry { cluster: ClusterId::default(), voters, limits: Bytes::new() };
             cluster.raft(id).unwrap().bootstrap(&bootstrap).unwrap();
             cluster.process_ready(id);
         }
@@ -211,7 +212,7 @@ fn command(cluster: &mut Cluster, line: &str) {
         "connect" => cluster.connect(node(args.get(1))),
         "met" => {
             let incarnation = cluster.incarnation(node(args.get(2)));
-            cluster.raft(node(args.get(1))).unwrap().met(
+            cluster.raft(node(args.get(1))).unwrap().on_peer_connected(
                 incarnation,
                 args.max_protocol(),
                 ([127, 0, 0, 1], 7000).into(),
@@ -274,7 +275,7 @@ fn restore(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     let terms = args.named.get("log").map_or(Vec::new(), |terms| terms.split(',').collect());
     let entry = |(at, term): (usize, &&str)| {
         let position = Position::new(at as u64 + 1, term.parse().unwrap());
-        Entry::new(position, entry::command(position.to_string().as_bytes()))
+        Entry::new(position, entry::command_payload(position.to_string().as_bytes()))
     };
     let mut log: Vec<Entry> = terms.iter().enumerate().map(entry).collect();
     let snapshotted = args.number("snapshot") as usize;
@@ -317,13 +318,13 @@ fn propose(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     let size = args.number("size") as usize;
     for _ in 0..args.number("count").max(1) {
         let payload = match args.get(2) {
-            "no-op" => entry::no_op(),
+            "no-op" => entry::no_op_payload(),
             "kind3" => Bytes::from_static(&[3]),
             "empty" => Bytes::new(),
             text => {
                 let mut body = text.as_bytes().to_vec();
                 body.resize(body.len().max(size), b'.');
-                entry::command(&body)
+                entry::command_payload(&body)
             }
         };
         let outcome = cluster.raft(id).unwrap().propose(payload);
@@ -489,41 +490,49 @@ fn inject(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     let index = |name: &str| Index(args.number(name));
     let granted = args.has("granted");
     let body = match args.get(3) {
-        "PreVote" => Body::PreVote { last: position_arg("last") },
-        "PreVoteReply" => Body::PreVoteReply { granted },
-        "Vote" => Body::Vote { last: position_arg("last"), transfer: args.has("transfer") },
-        "VoteReply" => Body::VoteReply { granted },
+        "PreVote" => MessageBody::PreVote { last: position_arg("last") },
+        "PreVoteReply" => MessageBody::PreVoteReply { granted },
+        "Vote" => MessageBody::Vote { last: position_arg("last"), transfer: args.has("transfer") },
+        "VoteReply" => MessageBody::VoteReply { granted },
         "Append" => {
             let (number, prev) = (args.number("number"), position_arg("prev"));
-            Body::Append(Append { number, prev, commit: index("commit"), entries: injected_entries(args) })
+            MessageBody::Append(Append {
+                number,
+                prev,
+                commit: index("commit"),
+                entries: injected_entries(args),
+            })
         }
-        "Accepted" => {
-            Body::AppendReply(AppendOutcome::Accepted { matched: index("matched"), full: args.has("full") })
-        }
-        "Rejected" => Body::AppendReply(AppendOutcome::Rejected {
+        "Accepted" => MessageBody::AppendReply(AppendOutcome::Accepted {
+            matched: index("matched"),
+            full: args.has("full"),
+        }),
+        "Rejected" => MessageBody::AppendReply(AppendOutcome::Rejected {
             number: args.number("number"),
             prev: index("prev"),
             last: index("last"),
             conflict: args.named.get("conflict").map(|word| position(word)),
         }),
-        "Heartbeat" => Body::Heartbeat { commit: index("commit"), round: args.number("round") },
-        "HeartbeatReply" => Body::HeartbeatReply { round: args.number("round"), stuck: args.has("stuck") },
+        "Heartbeat" => MessageBody::Heartbeat { commit: index("commit"), round: args.number("round") },
+        "HeartbeatReply" => {
+            MessageBody::HeartbeatReply { round: args.number("round"), stuck: args.has("stuck") }
+        }
         "InstallSnapshot" => {
             cluster.has_lost_data = true; // no member ever had these entries
             let position = position_arg("snapshot");
             let content: Vec<Entry> = (1..=position.index.0)
                 .map(|index| Position { index: Index(index), ..position })
-                .map(|position| Entry::new(position, entry::command(position.to_string().as_bytes())))
+                .map(|position| Entry::new(position, entry::command_payload(position.to_string().as_bytes())))
                 .collect();
             let snapshot = match content.is_empty() {
                 true => SnapshotId { position, length: 0, digest: [0; 32] },
                 false => cluster.add_file(content),
             };
             let configuration = Arc::new(Configuration::first(&cluster.ids().into_iter().collect()));
-            Body::InstallSnapshot { snapshot, configuration }
+            MessageBody::InstallSnapshot { snapshot, configuration }
         }
-        "TimeoutNow" => Body::TimeoutNow,
-        "Call" => Body::Call { start: Start { count: args.number("start"), mark: 0 } },
+        "TimeoutNow" => MessageBody::TimeoutNow,
+        "Call" => MessageBody::Call { start: Start { count: args.number("start"), mark: 0 } },
         unknown => panic!("message: {unknown}"),
     };
     let from = match args.named.get("disk") {
@@ -538,7 +547,7 @@ fn injected_entries(args: &CommandArgs<'_>) -> Vec<Entry> {
     let mut entries: Vec<Entry> = positions
         .into_iter()
         .map(position)
-        .map(|position| Entry::new(position, entry::command(position.to_string().as_bytes())))
+        .map(|position| Entry::new(position, entry::command_payload(position.to_string().as_bytes())))
         .collect();
     if args.has("damaged") {
         entries.iter_mut().for_each(|entry| entry.payload_crc ^= 1);

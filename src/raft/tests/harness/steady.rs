@@ -6,7 +6,7 @@ use super::cluster::{Cluster, address, config, disk_id};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::tests::members::{record_disk_ids, request_change};
-use crate::raft::{Config, Incarnation, Raft, RoleKind, Version};
+use crate::raft::{Incarnation, Raft, RaftConfig, RoleKind, Version};
 
 pub(in crate::raft::tests) const LEADER: NodeId = NodeId(1);
 /// Ticks after which a leader no longer counts a silent follower as heard: three quorum checks.
@@ -52,7 +52,7 @@ pub(in crate::raft::tests) fn elect(cluster: &mut Cluster) {
 
 /// A cluster at cluster version 1. It stays there, because its members have exchanged no hellos.
 pub(in crate::raft::tests) fn static_cluster(size: u64, max_protocol: Version) -> Cluster {
-    let mut cluster = Cluster::new(size, |id| Config { max_protocol, ..config(id) });
+    let mut cluster = Cluster::new(size, |id| RaftConfig { max_protocol, ..config(id) });
     elect(&mut cluster);
     cluster
 }

@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 use raftmap_storage::types::{Entry, HardState, NodeId};
 
 use super::cluster::Cluster;
-use crate::raft::entry::{self, Kind};
+use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::message::AppendOutcome;
-use crate::raft::{Append, Body, Known, Message, Ready, RoleKind, SoftState, StaleDirectoryReport};
+use crate::raft::{Append, Known, Message, MessageBody, Ready, RoleKind, SoftState, StaleDirectoryReport};
 
 pub(in crate::raft::tests) fn role(role: RoleKind) -> &'static str {
     match role {
@@ -22,33 +22,33 @@ pub(in crate::raft::tests) fn role(role: RoleKind) -> &'static str {
 pub(in crate::raft::tests) fn describe(message: &Message) -> String {
     let answer = |granted: &bool| if *granted { "granted" } else { "refused" };
     let body = match &message.body {
-        Body::PreVote { last } => format!("PreVote last={last}"),
-        Body::PreVoteReply { granted } => format!("PreVoteReply {}", answer(granted)),
-        Body::Vote { last, transfer } => {
+        MessageBody::PreVote { last } => format!("PreVote last={last}"),
+        MessageBody::PreVoteReply { granted } => format!("PreVoteReply {}", answer(granted)),
+        MessageBody::Vote { last, transfer } => {
             format!("Vote last={last}{}", if *transfer { " transfer" } else { "" })
         }
-        Body::VoteReply { granted } => format!("VoteReply {}", answer(granted)),
-        Body::Append(Append { number, prev, commit, entries }) => {
+        MessageBody::VoteReply { granted } => format!("VoteReply {}", answer(granted)),
+        MessageBody::Append(Append { number, prev, commit, entries }) => {
             format!("Append number={number} prev={prev} commit={commit} [{}]", describe_entries(entries))
         }
-        Body::AppendReply(AppendOutcome::Accepted { matched, full }) => {
+        MessageBody::AppendReply(AppendOutcome::Accepted { matched, full }) => {
             format!("Accepted matched={matched}{}", if *full { " full" } else { "" })
         }
-        Body::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict }) => {
+        MessageBody::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict }) => {
             let conflict = conflict.map_or(String::new(), |conflict| format!(" conflict={conflict}"));
             let number = if *number == u64::MAX { "none".into() } else { number.to_string() };
             format!("Rejected number={number} prev={prev} last={last}{conflict}")
         }
-        Body::Heartbeat { commit, round } => format!("Heartbeat commit={commit} round={round}"),
-        Body::HeartbeatReply { round, stuck } => {
+        MessageBody::Heartbeat { commit, round } => format!("Heartbeat commit={commit} round={round}"),
+        MessageBody::HeartbeatReply { round, stuck } => {
             format!("HeartbeatReply round={round}{}", if *stuck { " stuck" } else { "" })
         }
-        Body::InstallSnapshot { snapshot, configuration: _ } => {
+        MessageBody::InstallSnapshot { snapshot, configuration: _ } => {
             format!("InstallSnapshot {}", snapshot.position)
         }
-        Body::TimeoutNow => "TimeoutNow".into(),
-        Body::Call { start } => format!("Call start={}", start.count),
-        Body::Greeting(greeting) => {
+        MessageBody::TimeoutNow => "TimeoutNow".into(),
+        MessageBody::Call { start } => format!("Call start={}", start.count),
+        MessageBody::Greeting(greeting) => {
             let known = greeting.known.map_or(String::new(), |Known { followed, term, voted, held }| {
                 let followed = if followed { " followed" } else { "" };
                 format!(" knows{followed} term={term} voted={voted} held={held}")
@@ -80,15 +80,17 @@ pub(in crate::raft::tests) fn describe_configuration(configuration: &Configurati
 }
 
 fn describe_entry(entry: &Entry) -> String {
-    let content = match entry::kind(&entry.payload) {
-        Ok(Kind::NoOp) => "no-op".into(),
-        Ok(Kind::Bootstrap) => "bootstrap".into(),
-        Ok(Kind::Configuration) => describe_configuration(&Configuration::decode(&entry.payload).unwrap()),
-        Ok(Kind::Command) => {
+    let content = match entry::entry_kind(&entry.payload) {
+        Ok(EntryKind::NoOp) => "no-op".into(),
+        Ok(EntryKind::Bootstrap) => "bootstrap".into(),
+        Ok(EntryKind::Configuration) => {
+            describe_configuration(&Configuration::decode(&entry.payload).unwrap())
+        }
+        Ok(EntryKind::Command) => {
             let body = String::from_utf8_lossy(&entry.payload[1..]).into_owned();
             body.trim_end_matches('.').to_owned()
         }
-        Ok(Kind::Span) => format!("span of {}", entry::span(&entry.payload)),
+        Ok(EntryKind::Span) => format!("span of {}", entry::index_count(&entry.payload)),
         Err(error) => error.to_string(),
     };
     if content == entry.position.to_string() { content } else { format!("{}:{content}", entry.position) }

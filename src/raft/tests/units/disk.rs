@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn the_durable_index_excludes_synced_entries_that_were_truncated() {
     let mut log = log(&[1, 1, 1], 1000);
-    let mut disk = Disk::new(Term(1), Index(0), Index(0));
+    let mut disk = DurabilityTracker::new(Term(1), Index(0), Index(0));
     let (first, batch) = disk.take_batch(IN_TERM_1, &log, 0).unwrap();
     assert_eq!((first, indexes(&batch.entries)), (BatchNumber(1), vec![1, 2, 3]));
     assert!(disk.take_batch(IN_TERM_1, &log, 0).is_none(), "nothing new");
@@ -26,7 +26,7 @@ fn the_durable_index_excludes_synced_entries_that_were_truncated() {
 #[test]
 fn a_batch_truncates_to_the_lowest_point_and_only_submitted_entries() {
     let mut log = log(&[1, 1, 1, 1], 1000);
-    let mut disk = Disk::new(Term(1), Index(0), Index(3));
+    let mut disk = DurabilityTracker::new(Term(1), Index(0), Index(3));
     let hard_state = HardState::default();
     log.truncate(Index(3)); // entry 4 was never handed out
     disk.on_truncated(Position::new(3, 1));
@@ -46,7 +46,7 @@ fn a_batch_truncates_to_the_lowest_point_and_only_submitted_entries() {
 #[test]
 fn the_disk_counts_as_stuck_only_after_the_sync_timeout() {
     let log = log(&[1], 1000);
-    let mut disk = Disk::new(Term(1), Index(0), Index(0));
+    let mut disk = DurabilityTracker::new(Term(1), Index(0), Index(0));
     assert!(!disk.is_stuck(1000, 10), "no batch is in flight");
     let (number, _) = disk.take_batch(HardState::default(), &log, 5).unwrap();
     assert!(!disk.is_stuck(15, 10));
@@ -60,7 +60,7 @@ fn the_disk_counts_as_stuck_only_after_the_sync_timeout() {
 
 #[test]
 fn the_recorded_slowest_sync_is_capped() {
-    let mut disk = Disk::new(Term(1), Index(0), Index(0));
+    let mut disk = DurabilityTracker::new(Term(1), Index(0), Index(0));
     disk.take_batch(HardState::default(), &log(&[1], 1000), 0).unwrap();
     disk.record_sync_duration(6_000, 67);
     assert_eq!(disk.slowest_sync_ticks(), 67);
@@ -69,10 +69,10 @@ fn the_recorded_slowest_sync_is_capped() {
 /// A hung disk must not make messages pile up without limit.
 #[test]
 fn a_bounded_number_of_messages_is_held_until_the_newest_batch_is_durable() {
-    let mut disk = Disk::new(Term(1), Index(0), Index(0));
+    let mut disk = DurabilityTracker::new(Term(1), Index(0), Index(0));
     let mut leaving = Vec::new();
-    let mut hold_and_release = |disk: &mut Disk, count| {
-        let body = Body::VoteReply { granted: false };
+    let mut hold_and_release = |disk: &mut DurabilityTracker, count| {
+        let body = MessageBody::VoteReply { granted: false };
         let message = Outbound { to: NodeId(2), message: Message { term: Term(1), body } };
         (0..count).for_each(|_| disk.hold_back(message.clone()));
         disk.release_held_messages(&mut leaving);
@@ -94,7 +94,7 @@ fn a_bounded_number_of_messages_is_held_until_the_newest_batch_is_durable() {
 #[test]
 fn only_the_newest_snapshot_is_recorded_in_a_batch() {
     let log = log(&[1, 1, 1], 1000);
-    let mut disk = Disk::new(Term(1), Index(0), Index(3));
+    let mut disk = DurabilityTracker::new(Term(1), Index(0), Index(3));
     let snapshot = |index| SnapshotId { position: Position::new(index, 1), length: 0, digest: [0; 32] };
     let mark = |index| SnapshotMark { snapshot: snapshot(index), reset: false };
     assert!(disk.mark(mark(2)));

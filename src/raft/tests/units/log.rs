@@ -46,7 +46,7 @@ fn the_log_size_stays_correct_through_truncation_compaction_and_reset() {
 fn the_log_evicts_only_sealed_or_compacted_entries() {
     let mut log = log(&[1, 1, 1, 1, 1], 25);
     let mut store = Store((1..=5).map(|index| entry_of_size(index, 1, 10)).collect());
-    let read = |log: &Log, from, store: &mut dyn EvictedEntries| {
+    let read = |log: &RaftLog, from, store: &mut dyn EvictedEntries| {
         let read = log.read(Index(from), Index(5), limits(9, 1000), store);
         read.map(|entries| indexes(&entries.unwrap()))
     };

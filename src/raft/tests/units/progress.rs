@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn replicating(matched: u64) -> Progress {
-    let mut progress = Progress::new(Index(matched), limits(2, 100), 0);
+fn replicating(matched: u64) -> FollowerProgress {
+    let mut progress = FollowerProgress::new(Index(matched), limits(2, 100), 0);
     progress.sent(Index(matched), 0, Index(0));
     assert!(progress.on_accepted(Index(matched), false, Index(0), Index(0)));
     assert_eq!(progress.sending(), ReplicationMode::Replicate);
@@ -38,12 +38,12 @@ fn an_acknowledgement_beyond_the_sent_entries_is_ignored() {
 
 #[test]
 fn a_rejection_lowers_the_next_index_by_at_least_one() {
-    let mut progress = Progress::new(Index(9), limits(2, 100), 0);
+    let mut progress = FollowerProgress::new(Index(9), limits(2, 100), 0);
     let mut number = progress.sent(Index(9), 0, Index(0));
     // A useless hint: the follower claims a last index at or above the probed one.
     for prev in (0..=9).rev() {
         let refusal = progress.on_rejected(number, Index(prev), Index(9), None, Index(10));
-        assert_eq!(refusal, Rejection::BackUp);
+        assert_eq!(refusal, AppendRejectionEffect::BackUp);
         assert_eq!(progress.next(), Index(prev).max(Index(1)));
         number = progress.sent(Index(prev), 0, Index(0));
     }
@@ -52,52 +52,66 @@ fn a_rejection_lowers_the_next_index_by_at_least_one() {
 #[test]
 fn follower_data_loss_is_confirmed_only_by_a_probe_sent_after_the_first_sign() {
     let mut progress = replicating(5);
-    let reject =
-        |progress: &mut Progress, number| progress.on_rejected(number, Index(5), Index(2), None, Index(3));
+    let reject = |progress: &mut FollowerProgress, number| {
+        progress.on_rejected(number, Index(5), Index(2), None, Index(3))
+    };
     let before = progress.sent(Index(5), 0, Index(0));
-    assert_eq!(reject(&mut progress, before), Rejection::BackUp);
-    assert_eq!(progress.counted_index(), Index(0));
+    assert_eq!(reject(&mut progress, before), AppendRejectionEffect::BackUp);
+    assert_eq!(progress.index_counted_for_commit(), Index(0));
     let after = progress.sent(Index(5), 0, Index(0));
-    assert_eq!(reject(&mut progress, before), Rejection::Late, "this rejection may be as late as the first");
-    assert_eq!(reject(&mut progress, after + 1), Rejection::Late, "no append had this number");
-    let expected = Rejection::Regressed { acknowledged: Index(5), shown: Index(2) };
+    assert_eq!(
+        reject(&mut progress, before),
+        AppendRejectionEffect::Late,
+        "this rejection may be as late as the first"
+    );
+    assert_eq!(reject(&mut progress, after + 1), AppendRejectionEffect::Late, "no append had this number");
+    let expected = AppendRejectionEffect::Regressed { acknowledged: Index(5), shown: Index(2) };
     assert_eq!(reject(&mut progress, after), expected);
     assert_eq!(progress.next(), Index(3));
     progress.sent(Index(4), 0, Index(0));
     assert!(!progress.on_accepted(Index(5), false, Index(0), Index(0)), "a response from before the loss");
     assert!(progress.on_accepted(Index(4), false, Index(0), Index(0)));
-    assert_eq!(progress.counted_index(), Index(0));
+    assert_eq!(progress.index_counted_for_commit(), Index(0));
     progress.sent(Index(6), 0, Index(0));
     for number in [before, after] {
-        assert_eq!(reject(&mut progress, number), Rejection::Late, "this loss was reported already");
+        assert_eq!(
+            reject(&mut progress, number),
+            AppendRejectionEffect::Late,
+            "this loss was reported already"
+        );
     }
     assert_eq!((progress.matched(), progress.next()), (Index(4), Index(7)), "the progress is unchanged");
-    let reject_behind =
-        |progress: &mut Progress, number| progress.on_rejected(number, Index(4), Index(3), None, Index(4));
+    let reject_behind = |progress: &mut FollowerProgress, number| {
+        progress.on_rejected(number, Index(4), Index(3), None, Index(4))
+    };
     // A rejection that later responses have overtaken, which can happen with any follower.
     let overtaken = progress.sent(Index(6), 0, Index(0));
-    assert_eq!(reject_behind(&mut progress, overtaken), Rejection::BackUp, "a new suspicion of data loss");
-    assert_eq!(reject_behind(&mut progress, overtaken), Rejection::Late);
+    assert_eq!(
+        reject_behind(&mut progress, overtaken),
+        AppendRejectionEffect::BackUp,
+        "a new suspicion of data loss"
+    );
+    assert_eq!(reject_behind(&mut progress, overtaken), AppendRejectionEffect::Late);
     assert!(progress.on_accepted(Index(6), false, Index(0), Index(0)));
-    assert_eq!(progress.counted_index(), Index(6));
+    assert_eq!(progress.index_counted_for_commit(), Index(6));
 }
 
 /// The follower loses more before it has regained the acknowledged entries.
 #[test]
 fn a_second_data_loss_is_reported_before_the_follower_has_recovered_from_the_first() {
     let mut progress = replicating(5);
-    let lose = |progress: &mut Progress, prev, last| {
+    let lose = |progress: &mut FollowerProgress, prev, last| {
         let number = progress.sent(Index(prev), 0, Index(0));
         progress.on_rejected(number, Index(prev), Index(last), None, Index(last + 1))
     };
-    let named = |last| Rejection::Regressed { acknowledged: Index(5), shown: Index(last) };
-    assert_eq!(lose(&mut progress, 5, 2), Rejection::BackUp);
+    let named = |last| AppendRejectionEffect::Regressed { acknowledged: Index(5), shown: Index(last) };
+    assert_eq!(lose(&mut progress, 5, 2), AppendRejectionEffect::BackUp);
     assert_eq!(lose(&mut progress, 5, 2), named(2));
     progress.sent(Index(4), 0, Index(0));
     assert!(progress.on_accepted(Index(4), false, Index(0), Index(0)));
-    assert_eq!(lose(&mut progress, 4, 1), Rejection::BackUp, "the rejection may be late");
+    assert_eq!(lose(&mut progress, 4, 1), AppendRejectionEffect::BackUp, "the rejection may be late");
     assert_eq!(lose(&mut progress, 4, 1), named(1));
-    assert_eq!((progress.counted_index(), progress.next()), (Index(0), Index(2)));
+    assert_eq!((progress.index_counted_for_commit(), progress.next()), (Index(0), Index(2)));
 }
 
 /// The follower's log is long enough, but has a different entry at an acknowledged index.
@@ -108,9 +122,9 @@ fn a_conflict_at_an_acknowledged_index_counts_as_data_loss() {
         let number = progress.sent(Index(5), 0, Index(0));
         progress.on_rejected(number, Index(5), Index(9), Some(Position::new(4, 1)), Index(4))
     };
-    assert_eq!(reject(), Rejection::BackUp);
-    assert_eq!(reject(), Rejection::Regressed { acknowledged: Index(5), shown: Index(3) });
-    assert_eq!(progress.counted_index(), Index(0));
+    assert_eq!(reject(), AppendRejectionEffect::BackUp);
+    assert_eq!(reject(), AppendRejectionEffect::Regressed { acknowledged: Index(5), shown: Index(3) });
+    assert_eq!(progress.index_counted_for_commit(), Index(0));
 }
 
 /// One of several appends in flight is lost. The others are rejected, and each rejection may arrive after the acknowledgement of
@@ -118,18 +132,26 @@ fn a_conflict_at_an_acknowledged_index_counts_as_data_loss() {
 #[test]
 fn a_series_of_late_rejections_is_not_reported_as_data_loss() {
     let mut progress = replicating(5);
-    let reject =
-        |progress: &mut Progress, number| progress.on_rejected(number, Index(5), Index(3), None, Index(4));
+    let reject = |progress: &mut FollowerProgress, number| {
+        progress.on_rejected(number, Index(5), Index(3), None, Index(4))
+    };
     let refused: Vec<u64> = (0..10).map(|_| progress.sent(Index(5), 0, Index(0))).collect();
-    assert_eq!(reject(&mut progress, refused[0]), Rejection::BackUp);
+    assert_eq!(reject(&mut progress, refused[0]), AppendRejectionEffect::BackUp);
     for (now, number) in (1..).zip(&refused[1..]) {
         progress.end_heartbeat_interval();
         progress.on_liveness(now, 10);
         assert!(progress.may_send(Index(5)), "the follower is probed again");
         progress.sent(Index(5), 0, Index(0));
-        assert_eq!(reject(&mut progress, *number), Rejection::Late);
+        assert_eq!(reject(&mut progress, *number), AppendRejectionEffect::Late);
     }
     assert!(progress.on_accepted(Index(5), false, Index(0), Index(0)));
-    assert_eq!((progress.counted_index(), progress.sending()), (Index(5), ReplicationMode::Replicate));
-    assert_eq!(reject(&mut progress, refused[9]), Rejection::BackUp, "a new suspicion starts over");
+    assert_eq!(
+        (progress.index_counted_for_commit(), progress.sending()),
+        (Index(5), ReplicationMode::Replicate)
+    );
+    assert_eq!(
+        reject(&mut progress, refused[9]),
+        AppendRejectionEffect::BackUp,
+        "a new suspicion starts over"
+    );
 }

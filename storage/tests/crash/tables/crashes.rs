@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use raftmap_storage::model::ModelFs;
-use raftmap_storage::table::Tombstones::{DropAll, KeepRecent};
+use raftmap_storage::table::TombstonePolicy::{DropAll, KeepRecent};
 use raftmap_storage::table::{TableDir, TableName};
 
 use super::world::Step::*;
@@ -143,7 +143,7 @@ fn unlinking_obsolete_tables_at_any_point_of_a_merge_loses_no_data() {
     let mut explorer = Explorer::new("unlinking_obsolete_tables_at_any_point");
     let mut has_interleaved = |calls| {
         explorer.explore(THREE_TABLES, |node| {
-            let (recorded, tables) = (node.recorded, node.dir.open_cover(node.recorded).unwrap());
+            let (recorded, tables) = (node.recorded, node.dir.open_snapshot_tables(node.recorded).unwrap());
             let has_run =
                 node.interleave_after(calls, move |dir| _ = dir.unlink_obsolete(recorded, true).unwrap());
             node.dir.merge(&tables, recorded, KeepRecent, || false).unwrap();
@@ -160,7 +160,7 @@ fn a_merge_at_any_point_of_unlinking_obsolete_tables_loses_no_data() {
     let before = [THREE_TABLES, &[Merge(1, DropAll)]].concat();
     let mut has_interleaved = |calls| {
         explorer.explore(&before, |node| {
-            let (recorded, tables) = (node.recorded, node.dir.open_cover(node.recorded).unwrap());
+            let (recorded, tables) = (node.recorded, node.dir.open_snapshot_tables(node.recorded).unwrap());
             let merge = move |dir: &TableDir<ModelFs>| {
                 dir.merge(&tables, recorded, DropAll, || false).unwrap();
             };

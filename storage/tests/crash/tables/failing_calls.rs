@@ -1,7 +1,7 @@
 //! Every call of a script fails once. The node goes on unless the error is final, and no crash after that loses anything.
 
-use raftmap_storage::model::{Cut, Effect, Op};
-use raftmap_storage::table::Tombstones::{DropAll, KeepRecent};
+use raftmap_storage::model::{FaultEffect, FsOperation, PowerCutEffect};
+use raftmap_storage::table::TombstonePolicy::{DropAll, KeepRecent};
 
 use super::world::Step::*;
 use super::world::{Failure, Node, Step, start, start_twice};
@@ -23,18 +23,18 @@ const SCRIPT: &[Step] = &[
 
 /// The calls of the script, each with its kind. Unless the run is exhaustive, those on the log's segments are left out, and most
 /// reads.
-fn calls() -> Vec<(u64, Op)> {
+fn calls() -> Vec<(u64, FsOperation)> {
     let mut node = Node::new(false);
     node.log.fs.keep_trace();
     node.run(SCRIPT);
-    let is_wanted = |(nth, call): &(u64, raftmap_storage::model::Step)| {
+    let is_wanted = |(nth, call): &(u64, raftmap_storage::model::TracedFsCall)| {
         let is_on_segment = call.path.to_string_lossy().contains("seg-");
         exhaustive() || !is_on_segment && (call.op.changes() || nth.is_multiple_of(5))
     };
     (0..).zip(node.log.fs.trace()).filter(is_wanted).map(|(nth, call)| (nth, call.op)).collect()
 }
 
-fn fail(nth: u64, op: Op, effect: Effect) {
+fn fail(nth: u64, op: FsOperation, effect: FaultEffect) {
     let (mut node, when) = (Node::new(false), format!("{effect:?} at call {nth} ({op:?})"));
     node.log.fs.fail_nth(nth, effect);
     for step in SCRIPT {
@@ -42,9 +42,9 @@ fn fail(nth: u64, op: Op, effect: Effect) {
             Ok(()) => {}
             Err(Failure::Table(error)) if !error.is_final() => node.run(&[*step]),
             Err(failure) => {
-                let may_stop = matches!(failure, Failure::Log(_)) || effect != Effect::Enospc;
+                let may_stop = matches!(failure, Failure::Log(_)) || effect != FaultEffect::Enospc;
                 assert!(
-                    may_stop || op == Op::SyncDir || !op.changes(),
+                    may_stop || op == FsOperation::SyncDir || !op.changes(),
                     "{when}: a full disk stops the node: {failure:?}"
                 );
                 // Another thread has not seen the failure yet.
@@ -55,13 +55,13 @@ fn fail(nth: u64, op: Op, effect: Effect) {
     }
     assert!(!node.log.fs.take_injected_faults().is_empty(), "{when}: no fault was injected");
     for disk in outcomes(&node.log.fs, sample(2, 64), nth) {
-        let cuts = [Cut::LoseAll, Cut::KeepAll, Cut::Some(nth)];
-        let cuts = [&cuts[2..], &cuts[..]][usize::from(exhaustive() || op == Op::SyncDir)];
+        let cuts = [PowerCutEffect::LoseAll, PowerCutEffect::KeepAll, PowerCutEffect::Some(nth)];
+        let cuts = [&cuts[2..], &cuts[..]][usize::from(exhaustive() || op == FsOperation::SyncDir)];
         start_twice(&disk, &node.log.history, cuts, &format!("{when}, a crash"));
     }
 }
 
-fn fail_each(effects: &[Effect], is_wanted: fn(Op) -> bool) {
+fn fail_each(effects: &[FaultEffect], is_wanted: fn(FsOperation) -> bool) {
     let calls: Vec<_> = calls().into_iter().filter(|(_, op)| is_wanted(*op)).collect();
     for effect in effects {
         calls.iter().for_each(|(nth, op)| fail(*nth, *op, *effect));
@@ -72,22 +72,26 @@ fn fail_each(effects: &[Effect], is_wanted: fn(Op) -> bool) {
 
 #[test]
 fn eio_at_any_call_loses_no_table_data() {
-    fail_each(&[Effect::Eio], |_| true);
+    fail_each(&[FaultEffect::Eio], |_| true);
 }
 
 #[test]
 fn enospc_at_any_call_loses_no_table_data_and_does_not_stop_the_node() {
-    fail_each(&[Effect::Enospc], |_| true);
+    fail_each(&[FaultEffect::Enospc], |_| true);
 }
 
 #[test]
 fn short_reads_and_writes_lose_no_table_data() {
-    fail_each(&[Effect::Short], |op| op == Op::WriteAt || op == Op::ReadAt && exhaustive());
+    fail_each(&[FaultEffect::Short], |op| {
+        op == FsOperation::WriteAt || op == FsOperation::ReadAt && exhaustive()
+    });
 }
 
 #[test]
 fn a_sync_that_fails_after_some_or_all_of_its_work_loses_no_table_data() {
-    fail_each(&[Effect::SyncDroppedSome(9), Effect::SyncKept], |op| matches!(op, Op::SyncData | Op::SyncDir));
+    fail_each(&[FaultEffect::SyncDroppedSome(9), FaultEffect::SyncKept], |op| {
+        matches!(op, FsOperation::SyncData | FsOperation::SyncDir)
+    });
 }
 
 /// The directory has merged tables beside their inputs, and one above the recorded snapshot.
@@ -104,8 +108,10 @@ fn a_table_recovery_that_fails_at_any_call_can_be_repeated() {
         sound.keep_trace();
         let (_, log_calls) = start(&sound, history).unwrap();
         let calls = (0..).zip(sound.trace());
-        let calls = calls.filter(|(nth, call)| exhaustive() || *nth >= log_calls || call.op == Op::SyncDir);
-        for ((nth, _), effect) in calls.flat_map(|call| [(call.clone(), Effect::Eio), (call, Effect::Enospc)])
+        let calls =
+            calls.filter(|(nth, call)| exhaustive() || *nth >= log_calls || call.op == FsOperation::SyncDir);
+        for ((nth, _), effect) in
+            calls.flat_map(|call| [(call.clone(), FaultEffect::Eio), (call, FaultEffect::Enospc)])
         {
             let disk = disk_state.kill();
             disk.fail_nth(nth, effect);
@@ -113,7 +119,7 @@ fn a_table_recovery_that_fails_at_any_call_can_be_repeated() {
             start_twice(
                 &disk.kill(),
                 history,
-                &[Cut::KeepAll],
+                &[PowerCutEffect::KeepAll],
                 &format!("{effect:?} at call {nth} of a start"),
             );
         }

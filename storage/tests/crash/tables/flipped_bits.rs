@@ -7,8 +7,8 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    Access, BlockCache, Changes, Cursor, Direction, Part, Record, Table, TableDir, TableError, TableName,
-    Tombstones,
+    BlockAccess, BlockCache, Direction, MergedTableView, Table, TableCursor, TableDir, TableError, TableName,
+    TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -28,7 +28,7 @@ struct SampleTable {
     records: Records,
 }
 
-fn owned(record: Record<'_>) -> OwnedRecord {
+fn owned(record: TableRecord<'_>) -> OwnedRecord {
     (record.key.into(), record.version, record.value.into())
 }
 
@@ -67,19 +67,19 @@ impl SampleTable {
         self.fs.peek(&self.path).unwrap()
     }
 
-    fn part(&self, part: Part) -> Vec<OwnedRecord> {
-        let all = self.records.iter().filter(|(_, (_, value))| value.is_some() == (part == Part::Pairs));
+    fn part(&self, part: TablePart) -> Vec<OwnedRecord> {
+        let all = self.records.iter().filter(|(_, (_, value))| value.is_some() == (part == TablePart::Pairs));
         all.map(|(key, (version, value))| (key.clone(), *version, value.clone().unwrap_or_default()))
             .collect()
     }
 
     /// Looks up every key, present or not. Returns whether no damage was reported.
-    fn gets(&self, table: &Table, part: Part, when: &str) -> bool {
+    fn gets(&self, table: &Table, part: TablePart, when: &str) -> bool {
         let (records, mut is_sound) = (self.part(part), true);
         for key in (0..=2 * KEYS).map(|key| vec![key]) {
             let get = || {
-                let Some(found) = table.get(part, &key, Access::Blocking)? else { return Ok(None) };
-                Ok(Some((key.clone(), found.version, table.value(&found, Access::Blocking)?.into())))
+                let Some(found) = table.get(part, &key, BlockAccess::Blocking)? else { return Ok(None) };
+                Ok(Some((key.clone(), found.version, table.value(&found, BlockAccess::Blocking)?.into())))
             };
             match unless_damaged(get()) {
                 Some(found) => assert_eq!(found.as_ref(), records.iter().find(|it| it.0 == key), "{when}"),
@@ -90,12 +90,12 @@ impl SampleTable {
     }
 
     /// Scans from `start` to the end. Returns whether no damage was reported.
-    fn scan(&self, table: &Table, (part, direction): (Part, Direction), start: u8, when: &str) -> bool {
+    fn scan(&self, table: &Table, (part, direction): (TablePart, Direction), start: u8, when: &str) -> bool {
         let mut expected = self.part(part);
         expected.retain(|(key, ..)| direction.order(key, &[start]).is_ge());
         expected.sort_by(|one, other| direction.order(&one.0, &other.0));
         let (mut cursor, mut found) =
-            (Cursor::new(table.clone(), part, direction, Access::Blocking), Vec::new());
+            (TableCursor::new(table.clone(), part, direction, BlockAccess::Blocking), Vec::new());
         let mut scan = || {
             cursor.seek(&[start])?;
             while cursor.key().is_some() {
@@ -111,11 +111,12 @@ impl SampleTable {
 
     /// Makes every kind of read. Returns for each whether it has reported no damage.
     fn read(&self, table: &Table, when: &str) -> [bool; 6] {
-        let parts = [Part::Pairs, Part::Tombstones];
+        let parts = [TablePart::Pairs, TablePart::Tombstones];
         let scans = |direction, start| parts.map(|part| self.scan(table, (part, direction), start, when));
         let _from_the_middle =
             [scans(Direction::Ascending, KEYS + 1), scans(Direction::Descending, KEYS + 1)];
-        let merged = Changes::merged(std::slice::from_ref(table), Tombstones::KeepRecent).unwrap();
+        let merged =
+            MergedTableView::merged(std::slice::from_ref(table), TombstonePolicy::KeepRecent).unwrap();
         [
             parts.map(|part| self.gets(table, part, when)) == [true; 2],
             scans(Direction::Ascending, 0) == [true; 2],
@@ -155,7 +156,7 @@ impl SampleTable {
     /// The reads of one lookup: the index levels below the root, and a data block.
     fn reads_of_a_get(&self) -> u64 {
         let (table, before) = (self.dir.open(NAME).unwrap(), self.fs.calls());
-        table.get(Part::Pairs, &[2], Access::Blocking).unwrap().unwrap();
+        table.get(TablePart::Pairs, &[2], BlockAccess::Blocking).unwrap().unwrap();
         self.fs.calls() - before
     }
 }

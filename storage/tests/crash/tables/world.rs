@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use raftmap_storage::Wal;
-use raftmap_storage::model::{Cut, ModelFs, Op};
+use raftmap_storage::model::{FsOperation, ModelFs, PowerCutEffect};
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    Access, BlockCache, Cursor, Direction, Part, Record, Table, TableDir, TableName, Tombstones, Writer,
+    BlockAccess, BlockCache, Direction, Table, TableCursor, TableDir, TableName, TablePart, TableRecord,
+    TableWriter, TombstonePolicy,
 };
 
 use crate::history::StateHistory;
@@ -26,7 +27,7 @@ pub(super) enum Step {
     /// Makes the queued record durable, and purges the log.
     Record,
     /// Merges the tables from this position on.
-    Merge(usize, Tombstones),
+    Merge(usize, TombstonePolicy),
     Unlink,
     Kill,
     PowerCut(u64),
@@ -68,10 +69,15 @@ fn changes(name: TableName) -> Records {
     (name.after + 1..=name.through).map(change).collect()
 }
 
-pub(super) fn write(mut writer: Writer<ModelFs>, records: &Records) -> Result<Table, SnapshotError> {
+pub(super) fn write(mut writer: TableWriter<ModelFs>, records: &Records) -> Result<Table, SnapshotError> {
     for (key, (version, value)) in records {
-        let part = if value.is_some() { Part::Pairs } else { Part::Tombstones };
-        writer.add(Record { part, key, value: value.as_deref().unwrap_or_default(), version: *version })?;
+        let part = if value.is_some() { TablePart::Pairs } else { TablePart::Tombstones };
+        writer.add(TableRecord {
+            part,
+            key,
+            value: value.as_deref().unwrap_or_default(),
+            version: *version,
+        })?;
     }
     writer.publish()
 }
@@ -84,11 +90,13 @@ fn pairs(mut records: Records) -> Records {
 /// The map of these tables, which are given oldest first.
 fn map_of(tables: &[Table]) -> Result<Records, SnapshotError> {
     let mut records = Records::new();
-    for (table, part) in tables.iter().flat_map(|table| [(table, Part::Pairs), (table, Part::Tombstones)]) {
-        let mut cursor = Cursor::new(table.clone(), part, Direction::Ascending, Access::Blocking);
+    for (table, part) in
+        tables.iter().flat_map(|table| [(table, TablePart::Pairs), (table, TablePart::Tombstones)])
+    {
+        let mut cursor = TableCursor::new(table.clone(), part, Direction::Ascending, BlockAccess::Blocking);
         while cursor.key().is_some() {
-            let Record { key, value, version, .. } = cursor.record()?;
-            records.insert(key.into(), (version, (part == Part::Pairs).then(|| value.into())));
+            let TableRecord { key, value, version, .. } = cursor.record()?;
+            records.insert(key.into(), (version, (part == TablePart::Pairs).then(|| value.into())));
             cursor.step()?;
         }
     }
@@ -165,7 +173,7 @@ impl Node {
                 self.log.act(LogStep::Chores)?;
             }
             Step::Merge(from, tombstones) => {
-                let tables = self.dir.open_cover(self.latest())?;
+                let tables = self.dir.open_snapshot_tables(self.latest())?;
                 assert!(self.dir.merge(&tables[from..], self.recorded, tombstones, || false)?.is_some());
             }
             Step::Unlink => _ = self.dir.unlink_obsolete(self.recorded, true)?,
@@ -191,8 +199,8 @@ impl Node {
         let pending = Arc::new(Mutex::new(Some((work, self.dir.clone()))));
         let due = pending.clone();
         self.log.fs.after_each_call(move |op| {
-            calls = calls.saturating_sub((op != Op::SyncDir).into());
-            if calls == 0 && op != Op::SyncDir {
+            calls = calls.saturating_sub((op != FsOperation::SyncDir).into());
+            if calls == 0 && op != FsOperation::SyncDir {
                 let taken = due.lock().unwrap().take();
                 taken.into_iter().for_each(|(work, dir)| work(&dir));
             }
@@ -202,7 +210,7 @@ impl Node {
 }
 
 /// Checks that a start on `disk` succeeds, and that the next one finds the same snapshot after any of these power cuts.
-pub(super) fn start_twice(disk: &ModelFs, history: &StateHistory, cuts: &[Cut], when: &str) {
+pub(super) fn start_twice(disk: &ModelFs, history: &StateHistory, cuts: &[PowerCutEffect], when: &str) {
     let (index, _) = start(disk, history).unwrap_or_else(|error| panic!("{error}\n{when}"));
     for cut in cuts {
         let later = start(&disk.cut(*cut), history).map(|(index, _)| index);

@@ -16,7 +16,7 @@ use std::time::Duration;
 use raftmap::ClusterUuid;
 use raftmap::node::membership::files::decode_commit_file;
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::raft::{AppendOutcome, Body, Outbound};
+use raftmap::raft::{AppendOutcome, MessageBody, Outbound};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
 use raftmap::wire::client::{Response, ResponseBody};
@@ -131,7 +131,7 @@ impl World {
         let node = &mut self.nodes[node_index];
         node.volume.disk = node.disk_id;
         // Its first snapshot was applied, and the power failed before the log had recorded it.
-        if node.process.as_ref().is_some_and(|process| !process.replica.raft().has_begun()) {
+        if node.process.as_ref().is_some_and(|process| !process.replica.raft().is_bootstrapped()) {
             node.volume.cluster = None;
         }
         self.ledger.copied_disks.extend(node.disk_id.filter(|_| node.volume.is_copy));
@@ -148,7 +148,8 @@ impl World {
     pub fn check_after_replica_step(&mut self, node_index: usize) {
         let Some(process) = &self.nodes[node_index].process else { return };
         let (raft, id) = (process.replica.raft(), process.replica.membership().cluster_id());
-        let (has_begun, committed, from) = (raft.has_begun(), raft.status().committed, process.committed);
+        let (has_begun, committed, from) =
+            (raft.is_bootstrapped(), raft.status().committed, process.committed);
         let configuration = raft.configuration_at(committed).cloned();
         let map = process.replica.map();
         let digest = (map.applied_index() > process.applied && map.applied_index().0.is_multiple_of(16))
@@ -247,9 +248,9 @@ impl World {
     pub fn check_peer_message(&mut self, node_index: usize, to: usize, outbound: &Outbound) {
         let body = &outbound.message.body;
         let counts = match body {
-            Body::AppendReply(outcome) => matches!(outcome, AppendOutcome::Accepted { .. }),
-            Body::VoteReply { granted } => *granted,
-            Body::HeartbeatReply { .. } | Body::Vote { .. } => true,
+            MessageBody::AppendReply(outcome) => matches!(outcome, AppendOutcome::Accepted { .. }),
+            MessageBody::VoteReply { granted } => *granted,
+            MessageBody::HeartbeatReply { .. } | MessageBody::Vote { .. } => true,
             _ => false,
         };
         if !counts || self.connected_node(node_index, outbound.to) != Some(to) {
@@ -259,7 +260,7 @@ impl World {
         self.check_refused_copy_is_passive(node_index, body);
         let (node, other) = (&self.nodes[node_index], &self.nodes[to]);
         let (id, ours, theirs) = (node.id(), node.volume.cluster, other.volume.cluster);
-        if let Body::AppendReply(AppendOutcome::Accepted { matched, .. }) = body
+        if let MessageBody::AppendReply(AppendOutcome::Accepted { matched, .. }) = body
             && self.is_leader(to)
             && other
                 .process

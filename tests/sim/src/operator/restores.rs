@@ -310,7 +310,7 @@ impl World {
     /// A node has started. If its restored copy is gone, it has set that aside.
     pub fn check_quarantined_restore(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
-        let is_empty = node.process.as_ref().is_some_and(|process| !process.replica.raft().has_begun());
+        let is_empty = node.process.as_ref().is_some_and(|process| !process.replica.raft().is_bootstrapped());
         if !(node.volume.is_restored && is_empty) {
             return;
         }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftmap::node::membership::{MemberLocation, PeerHandshake, check_may_quarantine};
-use raftmap::raft::Body;
+use raftmap::raft::MessageBody;
 use raftmap::raft::membership::configuration::LOST_DISK;
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, set_aside};
@@ -221,7 +221,7 @@ impl World {
     }
 
     /// A copy that a voter refuses takes no part, for as long as that voter is connected to the original.
-    pub(super) fn check_refused_copy_is_passive(&self, node_index: usize, body: &Body) {
+    pub(super) fn check_refused_copy_is_passive(&self, node_index: usize, body: &MessageBody) {
         let node = &self.nodes[node_index];
         let Some(RefusedCopy { voter, connection, when, has_processed_refusal: true }) =
             node.process.as_ref().and_then(|process| process.fencing.refused_by)
@@ -231,7 +231,7 @@ impl World {
         // Messages that waited for the disk may still be sent.
         let stands = self.connection_number(voter, node.id()) == Some(connection)
             && self.now < when + REFUSED_COPY_BACKOFF;
-        let is_new = matches!(body, Body::HeartbeatReply { .. }) && self.now > when + FENCING_TIMEOUT;
+        let is_new = matches!(body, MessageBody::HeartbeatReply { .. }) && self.now > when + FENCING_TIMEOUT;
         assert!(
             !(stands && is_new),
             "a copy of node {} takes part, while a voter refuses it for its original",

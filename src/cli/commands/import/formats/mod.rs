@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io::{self, BufRead, Read};
 use std::path::Path;
 
-use raftmap::lines::pairs::{self, Pair, Pairs};
+use raftmap::lines::pairs::{self, ExportReader, ImportedPair};
 
 use super::{csv, env, json, properties, unsupported};
 
@@ -56,7 +56,7 @@ impl ImportOptions {
 }
 
 /// Receives each pair. An error stops the reader, which returns it.
-pub(super) type PairSink<'a> = &'a mut dyn FnMut(Pair) -> Result<(), String>;
+pub(super) type PairSink<'a> = &'a mut dyn FnMut(ImportedPair) -> Result<(), String>;
 
 /// What is known at the end of a file.
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ pub(super) struct ImportFileSummary {
 }
 
 impl ImportFormat {
-    /// What [`Pair::line`] counts.
+    /// What [`ImportedPair::line`] counts.
     pub(super) fn position_unit(self) -> &'static str {
         match self {
             Self::Jsonl | Self::Csv | Self::Env | Self::Properties => "line",
@@ -172,7 +172,7 @@ pub(super) fn read_file_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
 
 /// Whether JSON lines that start with `head` may be a list of etcd's keys. Only their end can tell.
 pub(super) fn may_be_export_without_values(head: &[u8]) -> bool {
-    let mut pairs = Pairs::new(head).lossy(true);
+    let mut pairs = ExportReader::new(head).lossy(true);
     !matches!(pairs.next(), Some(Ok(_))) || pairs.has_only_keys()
 }
 
@@ -181,7 +181,7 @@ fn read_json_lines(
     options: &ImportOptions,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
-    let mut pairs = Pairs::new(input).partial(options.partial).lossy(options.lossy);
+    let mut pairs = ExportReader::new(input).partial(options.partial).lossy(options.lossy);
     for pair in &mut pairs {
         sink(pair.map_err(|error| error.to_string())?)?;
     }

@@ -9,7 +9,7 @@ pub(super) fn read_pairs(
     name: &str,
     bytes: &[u8],
     options: &ImportOptions,
-) -> Result<(Vec<Pair>, Vec<String>), String> {
+) -> Result<(Vec<ImportedPair>, Vec<String>), String> {
     let open = || files::decompress_and_decode(io::Cursor::new(bytes.to_vec())).unwrap();
     let given = options.layout.is_given().then_some(ImportFormat::Csv);
     let format = ImportFormat::of(given, name.as_ref(), &read_file_head(open()).unwrap())?;
@@ -22,7 +22,7 @@ pub(super) fn read_pairs(
 
 /// The pairs as `key=value`, joined by `|`.
 fn read(name: &str, text: impl AsRef<[u8]>, options: &ImportOptions) -> Result<String, String> {
-    let describe = |Pair { key, value, ttl, .. }| {
+    let describe = |ImportedPair { key, value, ttl, .. }| {
         let ttl = ttl.map(|ttl| format!(" for {ttl:?}")).unwrap_or_default();
         format!("{}={}{ttl}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
     };
