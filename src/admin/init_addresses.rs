@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::InitError;
 use crate::wire::addresses::{AddressFault, NodeAddresses, WrongAddress};
-use crate::wire::cluster::{BootstrapState, ClusterInfo, InitRequest, InitialMember};
+use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterInitRequest, InitialMember};
 use crate::wire::members::Address;
 
 /// The addresses of the listed nodes, by id. Nodes of version 0.3.0 do not report them.
 pub type ReportedAddresses = BTreeMap<u64, NodeAddresses>;
 
 /// The addresses that `init` has not dialled yet.
-pub fn addresses_to_dial(init: &InitRequest, reported: &ReportedAddresses) -> BTreeSet<Address> {
+pub fn addresses_to_dial(init: &ClusterInitRequest, reported: &ReportedAddresses) -> BTreeSet<Address> {
     let all = reported.values().flat_map(|node| node.join.iter().chain([&node.advertised]));
     all.filter(|address| member_listed_at(init, address).is_none()).cloned().collect()
 }
@@ -25,23 +25,23 @@ pub fn addresses_to_dial(init: &InitRequest, reported: &ReportedAddresses) -> BT
 /// # Errors
 /// A node advertises a wrong address, or the list lacks a node.
 pub fn check_reported_addresses(
-    init: &InitRequest,
+    init: &ClusterInitRequest,
     reported: &ReportedAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
 ) -> Result<Option<String>, InitError> {
     let mut waits_for = None;
     for member in &init.members {
         let Some(addresses) = reported.get(&member.incarnation.id.0) else { continue };
-        waits_for = waits_for.or(check_advertised(init, member, addresses, found)?);
+        waits_for = waits_for.or(check_advertised_address(init, member, addresses, found)?);
         for (address, other) in addresses.join.iter().filter_map(|at| Some((at, found.get(at)?))) {
-            waits_for = waits_for.or(check_unlisted(init, address, other)?);
+            waits_for = waits_for.or(check_node_missing_from_member_list(init, address, other)?);
         }
     }
     Ok(waits_for)
 }
 
-fn check_advertised(
-    init: &InitRequest,
+fn check_advertised_address(
+    init: &ClusterInitRequest,
     member: &InitialMember,
     NodeAddresses { advertised, is_confirmed, .. }: &NodeAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
@@ -66,8 +66,8 @@ fn check_advertised(
     Err(InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault))))
 }
 
-fn check_unlisted(
-    init: &InitRequest,
+fn check_node_missing_from_member_list(
+    init: &ClusterInitRequest,
     address: &Address,
     other: &ClusterInfo,
 ) -> Result<Option<String>, InitError> {
@@ -89,7 +89,7 @@ fn check_unlisted(
     }
 }
 
-fn member_listed_at<'a>(init: &'a InitRequest, address: &Address) -> Option<&'a InitialMember> {
+fn member_listed_at<'a>(init: &'a ClusterInitRequest, address: &Address) -> Option<&'a InitialMember> {
     init.members.iter().find(|member| member.address == *address)
 }
 
@@ -112,7 +112,7 @@ mod tests {
             incarnation: Incarnation { id: NodeId(id.into()), disk: DiskId([id; 16]) },
             address: address(&format!("10.0.0.{id}:1")),
         };
-        let init = InitRequest { members: vec![member(2), member(3)] };
+        let init = ClusterInitRequest { members: vec![member(2), member(3)] };
         let node = |advertised| NodeAddresses {
             advertised: address(advertised),
             is_confirmed,

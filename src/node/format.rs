@@ -12,15 +12,19 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 
 /// The format that a cluster version needs, if it is later than what storage sees to.
-fn format_for_version(version: Version) -> Option<Format> {
-    if version >= Version::V4 { Some(Format::Fourth) } else { version.has_spans().then_some(Format::Spans) }
+fn directory_format_for_version(version: Version) -> Option<Format> {
+    if version >= Version::V4 {
+        Some(Format::Fourth)
+    } else {
+        version.has_multi_write_entries().then_some(Format::Spans)
+    }
 }
 
 /// The format that this entry needs, if it is a configuration.
 pub(super) fn format_required_by_entry(payload: &[u8]) -> Format {
     Configuration::decode(payload)
         .ok()
-        .and_then(|it| format_for_version(it.cluster_version))
+        .and_then(|it| directory_format_for_version(it.cluster_version))
         .unwrap_or(Format::First)
 }
 
@@ -30,7 +34,7 @@ pub(super) fn require_format_for<F: Fs>(
     configuration: &Configuration,
 ) -> Result<(), SnapshotError> {
     directory
-        .zip(format_for_version(configuration.cluster_version))
+        .zip(directory_format_for_version(configuration.cluster_version))
         .map_or(Ok(()), |(it, format)| it.require(format))
 }
 
@@ -39,7 +43,7 @@ mod tests {
     use std::path::Path;
 
     use raftmap_storage::model::ModelFs;
-    use raftmap_storage::snapshot::Reader;
+    use raftmap_storage::snapshot::SnapshotFileReader;
     use raftmap_storage::types::{Batch, ClusterId, DiskId, Entry, NodeId, Position, Term};
 
     use super::*;
@@ -58,7 +62,7 @@ mod tests {
     fn open(fs: &ModelFs) -> OpenedNode<ModelFs> {
         let config = NodeConfig::new(1, DIR, ([127, 0, 0, 1], 7001).into());
         let config = NodeConfig { max_raft_state: Some(1 << 20), ..config };
-        open::open(fs, &config.into(), CLUSTER).unwrap()
+        open::open_node(fs, &config.into(), CLUSTER).unwrap()
     }
 
     fn configuration_at_version(cluster_version: Version, disk: DiskId) -> Configuration {
@@ -114,7 +118,7 @@ mod tests {
                 SnapshotReceiver::new(receiver.clone(), dir.into(), CLUSTER).with_guard(ours.guard());
             let mut arriving =
                 arrivals.accept(NodeId(2), &announcement.encode().unwrap(), snapshot.length).unwrap();
-            arriving.write_chunk(&Reader::open(&writer, dir, &snapshot).unwrap().raw()).unwrap();
+            arriving.write_chunk(&SnapshotFileReader::open(&writer, dir, &snapshot).unwrap().raw()).unwrap();
             arriving.finish().unwrap();
             assert_eq!([stored_format(&writer), stored_format(&receiver)], [version.0; 2]);
         }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
-    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{self, ClusterRecord};
@@ -22,7 +22,7 @@ use crate::node::membership::id_entry;
 use crate::node::snapshot::save;
 use crate::node::start::open;
 use crate::raft::Version;
-use crate::raft::entry::{self, Bootstrap};
+use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::wire::cluster::CommitMark;
 
@@ -40,11 +40,11 @@ impl Log {
     /// The bootstrap entry, and the no-op of the leader of `term`.
     fn new(term: u64) -> Self {
         let (voters, limits) = ([1, 2, 3].map(NodeId).into(), Limits::default().encode().unwrap().into());
-        Self(vec![Bootstrap { cluster: AUTHORITY, voters, limits }.entry().unwrap()]).term(term)
+        Self(vec![BootstrapEntry { cluster: AUTHORITY, voters, limits }.entry().unwrap()]).term(term)
     }
 
     fn term(mut self, term: u64) -> Self {
-        self.0.push(Entry::new(Position::new(self.last() + 1, term), entry::no_op()));
+        self.0.push(Entry::new(Position::new(self.last() + 1, term), entry::no_op_payload()));
         self
     }
 
@@ -61,7 +61,7 @@ impl Log {
     fn command(self, proposal: Proposal) -> Self {
         let mut body = Vec::new();
         proposal.encode_into(&mut body, &Limits::default()).unwrap();
-        self.push(entry::command(&body))
+        self.push(entry::command_payload(&body))
     }
 
     fn id_entry(self, id: ClusterUuid) -> Self {
@@ -91,7 +91,7 @@ impl Log {
 
     /// A session, and `count` puts of keys that begin with `prefix`.
     fn puts(self, prefix: &str, count: u64) -> Self {
-        let (at, owner, session) = (LogTime(2), Owner::default(), SessionId(self.last() + 1));
+        let (at, owner, session) = (LogTime(2), SessionOwner::default(), SessionId(self.last() + 1));
         (1..=count).fold(self.command(Proposal { at, request: Request::Open { owner } }), |log, sequence| {
             let command =
                 Command::Put { key: format!("{prefix}{sequence}").into(), value: vec![0; 50].into() };
@@ -106,7 +106,7 @@ impl Log {
 
     fn snapshot(&self, dir: &Path) -> raftmap_storage::types::SnapshotId {
         let mut map = StateMachine::new(Limits::default());
-        let newest = self.0.iter().filter_map(|entry| source::apply(&mut map, entry).unwrap()).last();
+        let newest = self.0.iter().filter_map(|entry| source::apply_entry(&mut map, entry).unwrap()).last();
         let configuration = newest.unwrap_or_else(|| Configuration::first(&[1, 2, 3].map(NodeId).into()));
         save::write_snapshot(&OsFs, dir, AUTHORITY, &map.image(), &configuration, None).unwrap()
     }
@@ -375,7 +375,7 @@ fn a_restore_refuses_a_newest_log_that_lacks_an_entry_committed_in_another_sourc
     sources.check(&["backup", "longer"], Diverged(14));
     sources.dir("marked", &log);
     sources.check(&["marked", "shorter"], Restores(2, Some(X)));
-    sources.file("marked", COMMIT, |disk| files::encode_commit(disk, CommitMark::of(&log.0[9])));
+    sources.file("marked", COMMIT, |disk| files::encode_commit_file(disk, CommitMark::of(&log.0[9])));
     sources.check(&["marked", "shorter"], Diverged(10));
 }
 
@@ -444,7 +444,7 @@ fn a_restore_reports_a_quarantined_log_that_is_not_among_its_sources() {
 fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
     let sources = Sources::new();
     sources.dir("old", &Log::new(2).id_entry(X).puts("x", 3));
-    sources.file("old", FENCED, |disk| files::encode_fenced(disk, "a test"));
+    sources.file("old", FENCED, |disk| files::encode_fenced_file(disk, "a test"));
     // An empty node that has recorded the old cluster's id.
     sources.write("new", AUTHORITY, |_| Batch::default());
     sources.record("new", X);

@@ -12,30 +12,34 @@ use raftmap_storage::types::{
 use super::WireError;
 use super::client::{
     ClientHello, NodeStatus, Query, Refusal, ReportedClusterId, Request, RequestBody, Response, ResponseBody,
-    Welcome, decode_request, decode_response, encode_request, encode_response,
+    ServerWelcome, decode_request, decode_response, encode_request, encode_response,
 };
-use super::cluster::{BootstrapState, ClusterInfo, ClusterUuid, CommitMark, InitRequest, InitialMember};
-use super::handshake::{ClusterIdSource, Handshake, HandshakeExtension, PeerNote, ProcessInfo, ReceiverInfo};
-use super::hello::Hello;
+use super::cluster::{
+    BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, CommitMark, InitialMember,
+};
+use super::handshake::{
+    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcessInfo, PeerNote,
+};
+use super::hello::MemberHello;
 use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
 use super::peer::{self, SnapshotAnnouncement};
 use crate::kv::{
-    AbortReason, Aborted, Command, Condition, KeyChange, Keys, LoadedThrough, Page, Pair, ReadSnapshotId,
-    Reply, RequestId, Scan, Select, Selected, SessionId, SnapshotRead, SnapshotRequest, SnapshotResponse,
-    Transact, Transacted, Transaction, Versioned, Wanted, WantedKey, WatchRequest, WatchResponse, WithTtl,
-    Write,
+    AbortReason, Aborted, Command, Condition, ConditionalSelect, KeyChange, Keys, MirrorLoadProgress, Page,
+    Pair, ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse, Reply, RequestId,
+    Scan, SelectResult, SelectTarget, SelectedKey, SessionId, Transact, Transacted, Transaction, Versioned,
+    WatchRequest, WatchResponse, WithTtl, Write,
 };
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
-use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start};
+use crate::raft::{Append, AppendOutcome, Greeting, Incarnation, Known, Message, MessageBody, Start};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[track_caller]
-fn check_message(body: Body, golden: &str) {
+fn check_message(body: MessageBody, golden: &str) {
     let message = Message { term: Term(3), body };
     let bytes = peer::encode(&message).expect("encodes").expect("is sent between members");
     assert_eq!(hex(&bytes), golden);
@@ -70,37 +74,40 @@ fn check_response(body: Result<ResponseBody, Refusal>, golden: &str) {
     }
 }
 
-fn sample_append() -> Body {
+fn sample_append() -> MessageBody {
     let entries = vec![
         Entry::new(Position::new(8, 2), Bytes::from_static(b"old")),
         Entry::new(Position::new(9, 3), Bytes::from_static(b"")),
     ];
-    Body::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries })
+    MessageBody::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries })
 }
 
 #[test]
 fn raft_messages_have_their_golden_bytes() {
-    check_message(Body::PreVote { last: Position::new(9, 2) }, "0400000003000902");
-    check_message(Body::PreVoteReply { granted: true }, "03000000030101");
-    check_message(Body::Vote { last: Position::new(9, 2), transfer: false }, "050000000302090200");
-    check_message(Body::VoteReply { granted: false }, "03000000030300");
+    check_message(MessageBody::PreVote { last: Position::new(9, 2) }, "0400000003000902");
+    check_message(MessageBody::PreVoteReply { granted: true }, "03000000030101");
+    check_message(MessageBody::Vote { last: Position::new(9, 2), transfer: false }, "050000000302090200");
+    check_message(MessageBody::VoteReply { granted: false }, "03000000030300");
     check_message(sample_append(), "150000000304040702060202fcdc60d94b0303fc68424fbf006f6c64");
     check_message(
-        Body::AppendReply(AppendOutcome::Accepted { matched: Index(9), full: false }),
+        MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(9), full: false }),
         "0400000003050900",
     );
     let conflict = Some(Position::new(4, 1));
     let rejected = AppendOutcome::Rejected { number: 4, prev: Index(7), last: Index(5), conflict };
-    check_message(Body::AppendReply(rejected), "080000000306040705010401");
-    check_message(Body::Heartbeat { commit: Index(300), round: 70_000 }, "0a0000000307fb2c01fc70110100");
-    check_message(Body::HeartbeatReply { round: 70_000, stuck: true }, "080000000308fc7011010001");
-    check_message(Body::TimeoutNow, "020000000309");
-    check_message(Body::Call { start: Start { count: 7, mark: 5 } }, "04000000030a0705");
+    check_message(MessageBody::AppendReply(rejected), "080000000306040705010401");
+    check_message(
+        MessageBody::Heartbeat { commit: Index(300), round: 70_000 },
+        "0a0000000307fb2c01fc70110100",
+    );
+    check_message(MessageBody::HeartbeatReply { round: 70_000, stuck: true }, "080000000308fc7011010001");
+    check_message(MessageBody::TimeoutNow, "020000000309");
+    check_message(MessageBody::Call { start: Start { count: 7, mark: 5 } }, "04000000030a0705");
     let voters = vec![Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) }];
     let known = Some(Known { followed: true, term: Term(3), voted: Term(2), held: Index(9) });
     let greeting = Greeting { to: Start { count: 7, mark: 5 }, last: Position::new(9, 2), voters, known };
     check_message(
-        Body::Greeting(Box::new(greeting)),
+        MessageBody::Greeting(Box::new(greeting)),
         "1d000000030b070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10101030209",
     );
 }
@@ -112,7 +119,8 @@ fn large_entry_payloads_are_encoded_in_order_without_a_copy() {
         .zip(&payloads)
         .map(|(index, payload)| Entry::new(Position::new(index, 2), payload.clone()))
         .collect();
-    let body = Body::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries });
+    let body =
+        MessageBody::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries });
     let message = Message { term: Term(3), body };
     let parts = peer::encode_parts(&message).expect("encodes").expect("is sent");
     for large in &payloads[1..3] {
@@ -138,13 +146,15 @@ fn an_entry_with_a_wrong_checksum_fails_to_decode() {
 #[test]
 fn an_install_snapshot_message_has_no_wire_encoding() {
     let snapshot = SnapshotId { position: Position::new(1, 1), length: 1, digest: [0; 32] };
-    let body =
-        Body::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&BTreeSet::new())) };
+    let body = MessageBody::InstallSnapshot {
+        snapshot,
+        configuration: Arc::new(Configuration::first(&BTreeSet::new())),
+    };
     assert_eq!(peer::encode(&Message { term: Term(1), body }), Ok(None));
 }
 
-fn sample_hello() -> Hello {
-    Hello {
+fn sample_hello() -> MemberHello {
+    MemberHello {
         protocol_min: Version::V1,
         protocol_max: Version::V1,
         features: 0,
@@ -166,7 +176,7 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
         hex(&bytes),
         "01010001010101010101010101010101010101020303030303030303030303030303030304000505050505050505050505050505050505050505050505050505050505050505076e6f6465732031"
     );
-    assert_eq!(Hello::decode(&bytes), Ok(hello));
+    assert_eq!(MemberHello::decode(&bytes), Ok(hello));
     let announcement = SnapshotAnnouncement {
         term: Term(3),
         snapshot: SnapshotId { position: Position::new(9, 2), length: 1_000, digest: [6; 32] },
@@ -180,13 +190,16 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
     assert_eq!(SnapshotAnnouncement::decode(&bytes), Ok(announcement.clone()));
     for (changes_after, more) in [(None, &[][..]), (Some(7), &[1, 7])] {
         let (offer, bytes) = (
-            super::peer::TransferOffer { announcement: announcement.clone(), changes_after },
+            super::peer::SnapshotTransferOffer { announcement: announcement.clone(), changes_after },
             [&bytes, more].concat(),
         );
         assert_eq!(offer.encode().expect("encodes"), bytes);
-        assert_eq!(super::peer::TransferOffer::decode(&bytes), Ok(offer));
+        assert_eq!(super::peer::SnapshotTransferOffer::decode(&bytes), Ok(offer));
     }
-    assert!(super::peer::TransferOffer::decode(&[&bytes[..], &[2, 7]].concat()).is_err(), "a later version");
+    assert!(
+        super::peer::SnapshotTransferOffer::decode(&[&bytes[..], &[2, 7]].concat()).is_err(),
+        "a later version"
+    );
 }
 
 /// Without an extension a handshake is the hello that released versions read, and an extension stands behind that.
@@ -209,14 +222,14 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
     for (source, code) in
         [(ClusterIdSource::Entry, 0), (ClusterIdSource::Configuration, 1), (ClusterIdSource::Replacement, 2)]
     {
-        let connected = ProcessInfo { id: 8, address: "c:3".parse().expect("an address") };
+        let connected = NodeProcessInfo { id: 8, address: "c:3".parse().expect("an address") };
         let full = HandshakeExtension {
             cluster_id: Some((ClusterUuid::from_bytes([0xab; 16]), source)),
             parent_id: Some(ClusterUuid::from_bytes([0xcd; 16])),
             has_writes: true,
             awaits_leader: false,
             multi_voter_configuration: Some(Position::new(9, 2)),
-            receiver: ReceiverInfo {
+            receiver: HandshakeReceiverInfo {
                 is_in_command_line: true,
                 disk: Some(DiskId([0xd3; 16])),
                 address: Some("b:2".parse().expect("an address")),
@@ -233,13 +246,13 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
 /// The handshake extension of an empty node that has heard of a cluster.
 fn sample_extension() -> HandshakeExtension {
     HandshakeExtension {
-        process: ProcessInfo { id: 7, address: "a:1".parse().expect("an address") },
+        process: NodeProcessInfo { id: 7, address: "a:1".parse().expect("an address") },
         cluster_id: None,
         parent_id: None,
         has_writes: false,
         awaits_leader: true,
         multi_voter_configuration: None,
-        receiver: ReceiverInfo::default(),
+        receiver: HandshakeReceiverInfo::default(),
         memory: None,
     }
 }
@@ -264,25 +277,26 @@ fn write_batches_and_their_responses_have_their_golden_bytes() {
 
 #[test]
 fn turn_requests_and_responses_have_their_golden_bytes() {
-    use super::turn::{TurnId, TurnKeys, TurnRequest};
-    use crate::kv::{Keys, Transact, Transaction, WantedKey};
+    use super::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
+    use crate::kv::{Keys, SelectedKey, Transact, Transaction};
 
-    let (ticket, turn) = (TurnId(9), |request: TurnRequest| RequestBody::Turn(request.into()));
-    let cover = TurnKeys { keys: vec![WantedKey("k".into())], ranges: vec![Keys::prefix("p")] };
+    let (ticket, turn) =
+        (TransactionTurnId(9), |request: TransactionTurnRequest| RequestBody::Turn(request.into()));
+    let cover = TransactionTurnKeys { keys: vec![SelectedKey("k".into())], ranges: vec![Keys::prefix("p")] };
     let id = crate::kv::RequestId { session: crate::kv::SessionId(1), sequence: 2, acked_below: 2 };
     check_request(RequestBody::ReadAtLeader { at_least: Index(7), query: Query::Len }, "05140702");
     check_request(
-        turn(TurnRequest::Take { turn_id: ticket, keys: cover, length_ms: 100 }),
+        turn(TransactionTurnRequest::Take { turn_id: ticket, keys: cover, length_ms: 100 }),
         "0515000901016b0100017064",
     );
     check_request(
-        turn(TurnRequest::Commit {
+        turn(TransactionTurnRequest::Commit {
             turn_id: ticket,
             transact: Transact { id, transaction: Transaction::new() },
         }),
         "051501090102020000",
     );
-    check_request(turn(TurnRequest::End(ticket)), "05150209");
+    check_request(turn(TransactionTurnRequest::End(ticket)), "05150209");
     check_response(Ok(ResponseBody::Queued), "050017");
 }
 
@@ -349,7 +363,7 @@ fn notes_between_peers_have_their_golden_bytes() {
     check(handshake(None), &format!("00{plain}00"));
     check(handshake(Some(sample_extension())), &format!("00{plain}010703613a3100000001000000000000"));
     let mark = CommitMark { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
-    let report = super::table_report::TableReport {
+    let report = super::table_report::MemberTableReport {
         base: 5,
         map_bytes: Some(6),
         disk_space: Some(7),
@@ -373,7 +387,7 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
         incarnation: Incarnation { id: NodeId(3), disk },
         address: "a:1".parse().expect("an address"),
     };
-    let init = |count| RequestBody::Init(InitRequest { members: vec![member.clone(); count] });
+    let init = |count| RequestBody::Init(ClusterInitRequest { members: vec![member.clone(); count] });
     check_request(init(1), &format!("05100103{on}03613a31"));
     for (count, is_read) in [(MEMBERS_MAX, true), (MEMBERS_MAX + 1, false)] {
         let bytes = encode_request(&Request { id: 5, body: init(count) }).expect("encodes");
@@ -407,9 +421,9 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
 #[test]
 fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     let id = ReportedClusterId::Id(ClusterUuid::from_bytes([0xab; 16]));
-    let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster, timing: None };
+    let welcome = |era, cluster| ServerWelcome { node: NodeId(7), era, cluster, timing: None };
     let timing = Some(super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
-    let newest = |cluster| Welcome { timing, ..welcome(3, cluster) };
+    let newest = |cluster| ServerWelcome { timing, ..welcome(3, cluster) };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));
     let of_newest = format!("04{}0a32", &with_id[2..]);
@@ -428,7 +442,7 @@ fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     ] {
         let bytes = newest(cluster).encode(&hello).expect("encodes");
         assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [client_hello, response]);
-        assert_eq!(Welcome::decode(&bytes), Ok(read));
+        assert_eq!(ServerWelcome::decode(&bytes), Ok(read));
     }
     assert_eq!(
         hex(&newest(id).encode_notice(&ClientHello::CURRENT).expect("encodes")),
@@ -436,9 +450,9 @@ fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     );
     let notice = newest(id).encode_notice(&up_to(3)).expect("encodes");
     assert_eq!(hex(&notice), format!("0002{with_id}"));
-    assert_eq!(Welcome::decode_notice(&notice), Some(welcome(3, id)));
+    assert_eq!(ServerWelcome::decode_notice(&notice), Some(welcome(3, id)));
     assert!(decode_response(&notice).is_err());
-    assert!(Welcome::decode(&[1, 7, 3]).is_err());
+    assert!(ServerWelcome::decode(&[1, 7, 3]).is_err());
 }
 
 #[test]
@@ -545,12 +559,12 @@ fn transactions_and_atomic_reads_have_their_golden_bytes() {
         Transact { id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 }, transaction };
     check_request(RequestBody::Transact(transact), "050c0702010100016b090100016b017600");
     let conditions = vec![Condition::present("k")];
-    let keys = Wanted::Keys(vec![WantedKey(Bytes::from_static(b"k"))]);
-    let select = Select { conditions: conditions.clone(), wanted: keys };
+    let keys = SelectTarget::Keys(vec![SelectedKey(Bytes::from_static(b"k"))]);
+    let select = ConditionalSelect { conditions: conditions.clone(), wanted: keys };
     check_request(RequestBody::Read(Query::Select(select)), "0503030101016b0001016b");
-    let page = Wanted::Page(Scan { limit: 9, ..Scan::prefix("k") });
+    let page = SelectTarget::Page(Scan { limit: 9, ..Scan::prefix("k") });
     check_request(
-        RequestBody::Read(Query::Select(Select { conditions, wanted: page })),
+        RequestBody::Read(Query::Select(ConditionalSelect { conditions, wanted: page })),
         "0503030101016b0100016b0009",
     );
     let index = Index(9);
@@ -559,14 +573,14 @@ fn transactions_and_atomic_reads_have_their_golden_bytes() {
     let undone = Err(Aborted { step: 1, why: AbortReason::NoNumber });
     check_response(Ok(ResponseBody::Transacted { index, result: undone }), "05000d09010100");
     let found = Some(Versioned { value: Bytes::from_static(b"v"), version: 8 });
-    let selected = Selected::Values(vec![found, None]);
+    let selected = SelectResult::Values(vec![found, None]);
     check_response(Ok(ResponseBody::Selected { index, selected }), "05000e0900020101760800");
     check_response(
-        Ok(ResponseBody::Selected { index, selected: Selected::Page(Page::default()) }),
+        Ok(ResponseBody::Selected { index, selected: SelectResult::Page(Page::default()) }),
         "05000e09010000",
     );
-    check_response(Ok(ResponseBody::Selected { index, selected: Selected::Unmet }), "05000e0902");
-    check_response(Ok(ResponseBody::Selected { index, selected: Selected::TooLong }), "05000e0903");
+    check_response(Ok(ResponseBody::Selected { index, selected: SelectResult::Unmet }), "05000e0902");
+    check_response(Ok(ResponseBody::Selected { index, selected: SelectResult::TooLong }), "05000e0903");
 }
 
 #[test]
@@ -634,7 +648,7 @@ fn watch_and_ttl_messages_have_their_golden_bytes() {
     let watch = WatchRequest {
         keys: Keys::prefix("p"),
         after: 7,
-        through: LoadedThrough::Key("q".into()),
+        through: MirrorLoadProgress::Key("q".into()),
         wait_ms: 9,
     };
     check_request(
@@ -653,13 +667,16 @@ fn watch_and_ttl_messages_have_their_golden_bytes() {
         "05000f07090208016b0101760008016b0001010000",
     );
 
-    let select = Select { conditions: Vec::new(), wanted: Wanted::Ttls(vec![WantedKey("k".into())]) };
+    let select = ConditionalSelect {
+        conditions: Vec::new(),
+        wanted: SelectTarget::Ttls(vec![SelectedKey("k".into())]),
+    };
     check_request(RequestBody::Read(Query::Select(select)), "050303000201016b");
     let living = WithTtl {
         found: Versioned { value: "v".into(), version: 2 },
         left: Some(std::time::Duration::from_secs(3)),
     };
-    let selected = Selected::Ttls(vec![Some(living), None]);
+    let selected = SelectResult::Ttls(vec![Some(living), None]);
     check_response(Ok(ResponseBody::Selected { index: Index(4), selected }), "05000e0404020101760201030000");
     let transaction = Transaction::new().replace("k", "v");
     check_request(
@@ -699,28 +716,31 @@ fn read_snapshot_messages_have_their_golden_bytes() {
     let id = ReadSnapshotId { index: Index(6), token: 7 };
     let scan = || Scan { keys: Keys::prefix("p"), after: Some("q".into()), limit: 9 };
     for (request, golden) in [
-        (SnapshotRequest::Open { token: 7 }, "0007"),
-        (SnapshotRequest::Read(id, SnapshotRead::Keys(vec![WantedKey("k".into())])), "0106070001016b"),
-        (SnapshotRequest::Read(id, SnapshotRead::Page(scan())), "0106070100017001017109"),
-        (SnapshotRequest::Read(id, SnapshotRead::PageBack(scan())), "0106070200017001017109"),
-        (SnapshotRequest::Read(id, SnapshotRead::Count(scan())), "0106070300017001017109"),
-        (SnapshotRequest::Close(id), "020607"),
+        (ReadSnapshotRequest::Open { token: 7 }, "0007"),
+        (
+            ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Keys(vec![SelectedKey("k".into())])),
+            "0106070001016b",
+        ),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Page(scan())), "0106070100017001017109"),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::PageBack(scan())), "0106070200017001017109"),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Count(scan())), "0106070300017001017109"),
+        (ReadSnapshotRequest::Close(id), "020607"),
     ] {
         let body = RequestBody::Read(Query::Snapshot(request.into()));
         assert!(body.needs_release_0_3());
         check_request(body, &format!("050306{golden}"));
     }
     for (response, golden) in [
-        (SnapshotResponse::Opened, "00"),
-        (SnapshotResponse::TooMany, "01"),
-        (SnapshotResponse::Gone, "02"),
+        (ReadSnapshotResponse::Opened, "00"),
+        (ReadSnapshotResponse::TooMany, "01"),
+        (ReadSnapshotResponse::Gone, "02"),
         (
-            SnapshotResponse::Values(vec![Some(Versioned { value: "v".into(), version: 2 }), None]),
+            ReadSnapshotResponse::Values(vec![Some(Versioned { value: "v".into(), version: 2 }), None]),
             "03020101760200",
         ),
-        (SnapshotResponse::TooLong, "04"),
-        (SnapshotResponse::Page(Page::default()), "050000"),
-        (SnapshotResponse::Counted { pairs: 3, last: Some("k".into()) }, "060301016b"),
+        (ReadSnapshotResponse::TooLong, "04"),
+        (ReadSnapshotResponse::Page(Page::default()), "050000"),
+        (ReadSnapshotResponse::Counted { pairs: 3, last: Some("k".into()) }, "060301016b"),
     ] {
         check_response(
             Ok(ResponseBody::Snapshot { index: Index(6), response }),

@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
 use raftmap::raft::Version;
-use raftmap::raft::{Append, AppendOutcome, Body, Message};
+use raftmap::raft::{Append, AppendOutcome, Message, MessageBody};
 use raftmap::wire::cluster::CommitMark;
 use raftmap::wire::handshake::{Handshake, PeerNote};
-use raftmap::wire::hello::Hello;
-use raftmap::wire::{KIND_NOTE, KIND_RAFT, peer};
+use raftmap::wire::hello::MemberHello;
+use raftmap::wire::{FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 use raftmap_storage::snapshot::file_name;
 use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term};
 use support::{eventually, pause};
@@ -46,13 +46,13 @@ async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
 }
 
 /// The hello of node 1: that of the others, with its own id.
-fn valid_hello(arena: &Arena) -> Hello {
+fn valid_hello(arena: &Arena) -> MemberHello {
     let cluster = raftmap::net::Identity::load(&arena.path("n1")).unwrap().cluster();
     let members = (1..=3).map(NodeId).collect();
     let limits = Bytes::from(raftmap::Limits::default().encode().unwrap());
     let bootstrap =
-        raftmap::raft::entry::Bootstrap { cluster: ClusterId(cluster.0), voters: members, limits };
-    Hello {
+        raftmap::raft::entry::BootstrapEntry { cluster: ClusterId(cluster.0), voters: members, limits };
+    MemberHello {
         protocol_min: Version::V1,
         protocol_max: Version::V1,
         features: 0,
@@ -90,11 +90,11 @@ impl HostilePeer {
     /// be new on this connection.
     async fn wait_until_processed(&mut self, question: u64) -> Option<()> {
         let prev = Position::new(question, 0);
-        let body = Body::Append(Append { number: 1, prev, commit: Index(0), entries: vec![] });
+        let body = MessageBody::Append(Append { number: 1, prev, commit: Index(0), entries: vec![] });
         self.send_message(&Message { term: Term(0), body }).await;
         loop {
             match self.receive_message().await?.body {
-                Body::AppendReply(AppendOutcome::Rejected { prev, .. }) if prev.0 == question => {
+                MessageBody::AppendReply(AppendOutcome::Rejected { prev, .. }) if prev.0 == question => {
                     return Some(());
                 }
                 _ => {}
@@ -104,7 +104,7 @@ impl HostilePeer {
 
     async fn send_message(&mut self, message: &Message) {
         let bytes = peer::encode(message).unwrap().unwrap();
-        let _closed_or_not = self.send.write_all(&frame(KIND_RAFT, &bytes)).await;
+        let _closed_or_not = self.send.write_all(&frame(FRAME_KIND_RAFT, &bytes)).await;
     }
 
     /// The next message on the stream of the log; `None` where the connection has ended.
@@ -134,14 +134,14 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
     run_under_attack(&[2, 3], async |arena| {
         let sound = valid_hello(arena);
         let cases = [
-            ("certificate of node 1, hello of node 2", Hello { node: NodeId(2), ..sound.clone() }),
-            ("node 1 is of 0909", Hello { cluster: ClusterId([9; 16]), ..sound.clone() }),
-            ("different bootstrap settings", Hello { bootstrap: [9; 32], ..sound.clone() }),
+            ("certificate of node 1, hello of node 2", MemberHello { node: NodeId(2), ..sound.clone() }),
+            ("node 1 is of 0909", MemberHello { cluster: ClusterId([9; 16]), ..sound.clone() }),
+            ("different bootstrap settings", MemberHello { bootstrap: [9; 32], ..sound.clone() }),
             (
                 "upgrade the older one",
-                Hello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() },
+                MemberHello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() },
             ),
-            ("we are group 0", Hello { group: u64::MAX, ..sound }),
+            ("we are group 0", MemberHello { group: u64::MAX, ..sound }),
         ];
         for (message, hello) in cases {
             let before = arena.stats(2).refused;
@@ -207,13 +207,13 @@ fn malformed_handshakes_and_notes_close_their_connection() {
         arena.exchange("a handshake that is too long", ("n1", EXTENDED_PEER, 2), greet).await;
         for (number, bytes) in notes.iter().enumerate() {
             let note = async |mad: HostilePeer| {
-                mad.is_closed_for(&frame(KIND_NOTE, bytes), &["malformed note"]).await
+                mad.is_closed_for(&frame(FRAME_KIND_PEER_NOTE, bytes), &["malformed note"]).await
             };
             exchange_as_member(arena, 2, &format!("note {number}"), note).await;
         }
         let all_absurd = async |mut mad: HostilePeer| {
             for note in &absurd {
-                mad.send.write_all(&frame(KIND_NOTE, &note.encode().unwrap())).await.ok()?;
+                mad.send.write_all(&frame(FRAME_KIND_PEER_NOTE, &note.encode().unwrap())).await.ok()?;
             }
             mad.wait_until_processed(1).await
         };
@@ -234,7 +234,7 @@ fn a_member_that_opens_all_streams_and_sends_nothing_blocks_no_other_traffic() {
         }
         for _ in 0..4 {
             let mut send = mad.connection.open_uni().await.ok()?;
-            send.write_all(&frame(KIND_RAFT, b"hi")[..9]).await.ok()?;
+            send.write_all(&frame(FRAME_KIND_RAFT, b"hi")[..9]).await.ok()?;
             one_way.push(send);
         }
         pause(Duration::from_secs(2)).await;
@@ -264,30 +264,30 @@ fn extreme_messages() -> Vec<Message> {
         let rejected =
             AppendOutcome::Rejected { number: 1, prev: Index(number), last: Index(number), conflict };
         let bodies = [
-            Body::PreVote { last },
-            Body::PreVoteReply { granted: true },
-            Body::PreVoteReply { granted: false },
-            Body::Vote { last, transfer: true },
-            Body::Vote { last, transfer: false },
-            Body::VoteReply { granted: true },
-            Body::Append(Append { number: 1, prev: last, commit: Index(number), entries: vec![] }),
-            Body::Append(Append {
+            MessageBody::PreVote { last },
+            MessageBody::PreVoteReply { granted: true },
+            MessageBody::PreVoteReply { granted: false },
+            MessageBody::Vote { last, transfer: true },
+            MessageBody::Vote { last, transfer: false },
+            MessageBody::VoteReply { granted: true },
+            MessageBody::Append(Append { number: 1, prev: last, commit: Index(number), entries: vec![] }),
+            MessageBody::Append(Append {
                 number: 1,
                 prev: Position::new(number.saturating_sub(1), 1),
                 commit: Index(number),
                 entries,
             }),
-            Body::AppendReply(outcome),
-            Body::AppendReply(rejected),
-            Body::Heartbeat { commit: Index(number), round: number },
-            Body::HeartbeatReply { round: number, stuck: true },
-            Body::TimeoutNow,
+            MessageBody::AppendReply(outcome),
+            MessageBody::AppendReply(rejected),
+            MessageBody::Heartbeat { commit: Index(number), round: number },
+            MessageBody::HeartbeatReply { round: number, stuck: true },
+            MessageBody::TimeoutNow,
         ];
         messages.extend(bodies.map(|body| Message { term, body }));
     }
     // Of term 1, which is over or is the leader's own: gaps in the log.
     for index in [1_000_000, 1 << 40, 1 << 62, u64::MAX] {
-        let body = Body::Append(Append {
+        let body = MessageBody::Append(Append {
             number: 1,
             prev: Position::new(index, 1),
             commit: Index(index),
@@ -296,7 +296,7 @@ fn extreme_messages() -> Vec<Message> {
         messages.push(Message { term: Term(0), body });
         messages.push(Message {
             term: Term(0),
-            body: Body::Vote { last: Position::new(index, 0), transfer: false },
+            body: MessageBody::Vote { last: Position::new(index, 0), transfer: false },
         });
     }
     messages
@@ -365,8 +365,9 @@ fn messages_with_false_length_fields_close_their_connection() {
     run_under_attack(&[2, 3], async |arena| {
         for (number, bytes) in cases.iter().enumerate() {
             let before = arena.stats(2).malformed;
-            let lie =
-                async |mad: HostilePeer| mad.is_closed_for(&frame(KIND_RAFT, bytes), &BAD_MESSAGE).await;
+            let lie = async |mad: HostilePeer| {
+                mad.is_closed_for(&frame(FRAME_KIND_RAFT, bytes), &BAD_MESSAGE).await
+            };
             exchange_as_member(arena, 2, &format!("case {number}"), lie).await;
             assert!(arena.stats(2).malformed > before, "case {number}: it is counted");
         }

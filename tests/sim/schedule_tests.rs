@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use raftmap::cluster::StopReason;
-use raftmap::node::replica::Input;
-use raftmap::node::tables::sizes::TableSizes;
+use raftmap::node::replica::ReplicaInput;
+use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::membership::request::{AdminRequest, WantedRole};
-use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Start, Status};
+use raftmap::raft::{AppendOutcome, Message, MessageBody, RoleKind, Start, Status};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::peer;
@@ -50,7 +50,7 @@ fn setup_without_faults(seed: u64, nodes: usize) -> Setup {
     (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
     setup.wake_delay_max = WAKE_DELAY_MAX;
     setup.sizes.writes_before_batching =
-        raftmap::node::start::sizes::NodeSizes::new(None, 0).writes_before_batching;
+        raftmap::node::start::sizes::NodeSizeLimits::new(None, 0).writes_before_batching;
     setup
 }
 
@@ -195,7 +195,7 @@ fn a_graceful_stop_of_the_leader_costs_no_election_timeout() {
         for round in 0..12 {
             let (leader, term) = (world.leader().expect("a leader"), world.checker.max_term);
             let asked = world.now;
-            world.push_input(leader, Input::BeginShutdown);
+            world.push_input(leader, ReplicaInput::BeginShutdown);
             step_until(&mut world, |world| world.leader().is_some_and(|next| next != leader));
             let took = world.now - asked;
             assert!(took < millis(50), "seed {seed}, round {round}: {took:?} without a leader");
@@ -471,7 +471,7 @@ fn an_acknowledgement_of_unsent_entries_commits_nothing() {
         run_until(&mut world, Duration::from_secs(3) + millis(150));
         let Status { term, last, committed, .. } = raft_status(&world, leader);
         assert!(last.index > committed, "seed {seed}: nothing waits for a majority");
-        let body = Body::AppendReply(AppendOutcome::Accepted { matched: last.index, full: false });
+        let body = MessageBody::AppendReply(AppendOutcome::Accepted { matched: last.index, full: false });
         let bytes = peer::encode(&Message { term, body }).unwrap().unwrap();
         let disk = world.nodes[away].incarnation().disk;
         world.schedule_after(
@@ -760,7 +760,7 @@ fn a_snapshot_that_arrives_together_with_a_failed_sync_stops_the_node_cleanly() 
         "the snapshot has left the inbox"
     );
     world.allow_disk_failures(away);
-    world.push_input(away, Input::Failed(StopReason::Storage("a sync failed".into())));
+    world.push_input(away, ReplicaInput::Failed(StopReason::Storage("a sync failed".into())));
     assert_eq!(world.run_to_end().marks["a node stopped by itself"], 1);
 }
 
@@ -777,7 +777,8 @@ fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directo
     world.crash(1, Crash::Kill);
     world.schedule_after(millis(100), Event::Start(1));
     step_until(&mut world, |world| world.is_connected_to_later_process(0, 1, dead));
-    let (term, body) = (raft_status(&world, 0).term, Body::Call { start: Start { count: 1, mark: 0 } });
+    let (term, body) =
+        (raft_status(&world, 0).term, MessageBody::Call { start: Start { count: 1, mark: 0 } });
     let call = peer::encode(&Message { term, body }).unwrap().unwrap();
     let inputs =
         |world: &World| world.nodes[0].process.as_ref().expect("it runs").inbox.drain().unwrap().len();
@@ -838,7 +839,8 @@ fn a_leader_whose_cold_read_hangs_keeps_its_term_and_answers_other_calls() {
     (setup.tables, setup.max_raft_state) = (Some(TableFaultRates::default()), Some(16_000));
     (setup.fault_duration, setup.load.keys, setup.load.reads_per_mille) = (Duration::from_secs(12), 16, 500);
     let (map_bytes, tree_bytes, cache_bytes, block_bytes) = (300, 1_000, 0, 64);
-    setup.sizes.tables = TableSizes { map_bytes, tree_bytes, cache_bytes, block_bytes, ..setup.sizes.tables };
+    setup.sizes.tables =
+        TableSizeLimits { map_bytes, tree_bytes, cache_bytes, block_bytes, ..setup.sizes.tables };
     let mut world = World::new(setup);
     world.nodes.iter_mut().for_each(|node| node.table_rng = None);
     run_until(&mut world, Duration::from_secs(3));

@@ -11,16 +11,16 @@ use super::Membership;
 use super::files::StateFile;
 use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
-use crate::raft::{Body, EvictedEntries, Incarnation, Lookup, Message, Raft, RoleKind};
+use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, MessageBody, Raft, RoleKind};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::PeerNote;
 
 /// Ticks between two writes of `COMMIT`. None is synced, and no client waits for one.
-const WRITE_INTERVAL_TICKS: u64 = 10;
+const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
 
 /// The marks of one run.
 #[derive(Debug, Default)]
-pub(super) struct CommitMarks {
+pub(super) struct CommitMarkTracker {
     /// The mark that this run started with, until this node knows again that the entry is committed.
     unconfirmed: Option<CommitMark>,
     /// The latest append from a leader that has not confirmed the mark yet.
@@ -33,7 +33,7 @@ pub(super) struct CommitMarks {
     written: Option<CommitMark>,
 }
 
-impl CommitMarks {
+impl CommitMarkTracker {
     /// The marks of a run that starts with this one, whose entry is in the log.
     pub(super) fn new(mark: Option<CommitMark>) -> Self {
         Self { unconfirmed: mark, ..Self::default() }
@@ -62,7 +62,7 @@ impl Membership {
     }
 
     pub(super) fn maybe_store_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
-        if self.now_tick.is_multiple_of(WRITE_INTERVAL_TICKS) {
+        if self.now_tick.is_multiple_of(COMMIT_FILE_WRITE_INTERVAL_TICKS) {
             self.store_commit_mark(false, raft, host);
         }
     }
@@ -91,40 +91,40 @@ impl Membership {
     }
 
     /// The mark, if `peer` can confirm it and has not yet.
-    fn mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommitMark> {
+    fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommitMark> {
         let mark = self.commit_marks.unconfirmed?;
         let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_confirmed_mark)?;
         peer.contact.as_ref()?.extension().map(|_| mark)
     }
 
     /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
-    pub fn request_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
-        let mark = self.mark_unconfirmed_by(peer);
+    pub fn request_commit_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
+        let mark = self.commit_mark_unconfirmed_by(peer);
         mark.into_iter().for_each(|mark| host.send_note(peer, PeerNote::CompareMark(mark)));
         mark.is_some()
     }
 
     /// The message, unless it is from a leader that has yet to confirm the mark.
-    pub(super) fn hold_until_mark_confirmed(
+    pub(super) fn hold_until_commit_mark_confirmed(
         &mut self,
         from: Incarnation,
         message: Message,
         host: &mut impl MembershipEffects,
     ) -> Option<Message> {
         let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
-        let leads = matches!(message.body, Body::Append(_) | Body::Heartbeat { .. })
+        let leads = matches!(message.body, MessageBody::Append(_) | MessageBody::Heartbeat { .. })
             && message.term >= mark.position.term;
-        if !leads || !self.request_mark_confirmation(from.id, host) {
+        if !leads || !self.request_commit_mark_confirmation(from.id, host) {
             return Some(message);
         }
-        if matches!(message.body, Body::Append(_)) {
+        if matches!(message.body, MessageBody::Append(_)) {
             self.commit_marks.held_append = Some((from, message));
         }
         None
     }
 
     /// Responds to peers that asked to confirm a mark, unless the entry is still being read from disk.
-    pub fn answer_mark_comparisons(
+    pub fn answer_commit_mark_comparisons(
         &mut self,
         raft: &Raft,
         evicted: &mut dyn EvictedEntries,
@@ -133,10 +133,10 @@ impl Membership {
         let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.mark_to_compare?)));
         for (peer, mark) in asked.collect::<Vec<_>>() {
             let is_absent = match raft.look_up(mark.position, evicted) {
-                Ok(Lookup::Reading) => continue,
-                Ok(Lookup::Entry(checksum)) => checksum != mark.checksum,
-                Ok(Lookup::Absent) => true,
-                Ok(Lookup::Compacted) => false,
+                Ok(EntryLookup::Reading) => continue,
+                Ok(EntryLookup::Entry(checksum)) => checksum != mark.checksum,
+                Ok(EntryLookup::Absent) => true,
+                Ok(EntryLookup::Compacted) => false,
                 Err(error) => return self.fault = Some(StopReason::Storage(chain(&error))),
             };
             let state = raft.soft_state();
@@ -147,8 +147,8 @@ impl Membership {
     }
 
     /// A peer's log has the entry of `mark`.
-    pub(super) fn on_mark_confirmed(&mut self, peer: NodeId, mark: CommitMark, raft: &mut Raft) {
-        if self.mark_unconfirmed_by(peer) != Some(mark) {
+    pub(super) fn on_commit_mark_confirmed(&mut self, peer: NodeId, mark: CommitMark, raft: &mut Raft) {
+        if self.commit_mark_unconfirmed_by(peer) != Some(mark) {
             return;
         }
         self.peer_mut(peer).has_confirmed_mark = true;
@@ -158,14 +158,14 @@ impl Membership {
     }
 
     /// The leader of `term` lacks the entry of `mark`.
-    pub(super) fn on_mark_contradicted(
+    pub(super) fn on_commit_mark_contradicted(
         &mut self,
         leader: NodeId,
         term: Term,
         mark: CommitMark,
         host: &mut impl MembershipEffects,
     ) {
-        if self.mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
+        if self.commit_mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
             return;
         }
         // A cluster that is still bootstrapping is refused once it has its own id. Until then its leader is not followed.

@@ -6,9 +6,9 @@ use super::*;
 use crate::node::log::evicted::SegmentJob;
 use crate::raft::{Append, ReadError};
 
-fn stale_read_input(id: u64) -> Input {
+fn stale_read_input(id: u64) -> ReplicaInput {
     let request = Request { id, body: RequestBody::Stale(Query::Len) };
-    Input::Client { client: CLIENT, owner: OWNER, request }
+    ReplicaInput::Client { client: CLIENT, owner: OWNER, request }
 }
 
 /// Only a leader can say which entries on the disk are committed. Without them some writes are missing.
@@ -21,11 +21,17 @@ fn a_stale_read_after_a_restart_waits_until_the_recovered_log_is_applied() {
         let _wholly = replica.advance(now, &mut host).expect("no disk");
         assert_eq!(host.replies, []);
         // The leader has the whole log, or has never had its end.
-        let entries = (shown.index.0 + 1..=end).map(|index| Entry::new(Position::new(index, 2), no_op()));
+        let entries =
+            (shown.index.0 + 1..=end).map(|index| Entry::new(Position::new(index, 2), no_op_payload()));
         let commit = Index(end);
         replica.step(
             now,
-            from_leader(Body::Append(Append { number: 1, prev: shown, commit, entries: entries.collect() })),
+            from_leader(MessageBody::Append(Append {
+                number: 1,
+                prev: shown,
+                commit,
+                entries: entries.collect(),
+            })),
             &mut host,
         );
         let _wholly = replica.advance(now, &mut host).expect("no disk");
@@ -44,7 +50,7 @@ fn a_stale_read_after_a_restart_is_refused_if_no_leader_appears() {
     while replica.soft_state().role == RoleKind::Follower {
         assert_eq!(host.replies, []);
         now += TICK;
-        replica.step(now, Input::Tick, &mut host);
+        replica.step(now, ReplicaInput::Tick, &mut host);
         let _wholly = replica.advance(now, &mut host).expect("no disk");
     }
     replica.step(now, stale_read_input(2), &mut host);
@@ -58,11 +64,15 @@ fn a_stale_read_after_a_restart_is_refused_if_no_leader_appears() {
 fn a_stale_read_after_a_restart_is_refused_if_a_hanging_disk_prevents_an_election() {
     let (mut replica, mut host, from_leader) = restarted_follower();
     let now = Duration::ZERO;
-    replica.step(now, from_leader(Body::Vote { last: Position::new(5, 1), transfer: false }), &mut host);
+    replica.step(
+        now,
+        from_leader(MessageBody::Vote { last: Position::new(5, 1), transfer: false }),
+        &mut host,
+    );
     let _wholly = replica.advance(now, &mut host).expect("no disk");
     replica.step(now, stale_read_input(1), &mut host);
     for _ in 0..100 {
-        replica.step(now, Input::Tick, &mut host);
+        replica.step(now, ReplicaInput::Tick, &mut host);
         let _wholly = replica.advance(now, &mut host).expect("no disk");
     }
     replica.step(now, stale_read_input(2), &mut host);
@@ -90,9 +100,9 @@ fn leader_of_a_sealed_log() -> TestCluster {
 #[track_caller]
 fn finish_evicted_read(cluster: &mut TestCluster, entries: Result<std::ops::RangeInclusive<u64>, ReadError>) {
     let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
-    assert!(matches!(jobs.as_slice(), [Job::ReadEvicted(SegmentJob::Read(_))]), "{jobs:?}");
-    let entry = |index| Entry::new(Position::new(index, 1), no_op());
-    cluster.step(0, Input::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
+    assert!(matches!(jobs.as_slice(), [BackgroundJob::ReadEvicted(SegmentJob::Read(_))]), "{jobs:?}");
+    let entry = |index| Entry::new(Position::new(index, 1), no_op_payload());
+    cluster.step(0, ReplicaInput::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
     cluster.run_until_idle();
 }
 
@@ -104,20 +114,23 @@ fn a_follower_that_needs_an_unreadable_old_entry_is_sent_the_snapshot() {
     let position = cluster.nodes[0].0.map().applied();
     assert_eq!(position.index, Index(6));
     let snapshot = SnapshotId { position, length: 1 << 20, digest: [0; 32] };
-    cluster.step(0, Input::SnapshotWritten(Ok(snapshot)));
+    cluster.step(0, ReplicaInput::SnapshotWritten(Ok(snapshot)));
     cluster.run_until_idle();
     cluster.partitioned.clear();
     cluster.run_ticks(10);
     finish_evicted_read(&mut cluster, Err(ReadError::store("a bad sector")));
     let jobs = cluster.nodes[0].1.jobs.as_slice();
-    assert!(matches!(jobs, [Job::SendSnapshot { peer: Incarnation { id: NodeId(3), .. }, .. }]), "{jobs:?}");
+    assert!(
+        matches!(jobs, [BackgroundJob::SendSnapshot { peer: Incarnation { id: NodeId(3), .. }, .. }]),
+        "{jobs:?}"
+    );
 }
 
 #[test]
 fn an_unreadable_entry_that_no_snapshot_covers_stops_the_node() {
     let mut cluster = leader_of_a_sealed_log();
     let (replica, host) = &mut cluster.nodes[0];
-    replica.step(cluster.now, Input::EvictedRead(Err(ReadError::store("a bad sector"))), host);
+    replica.step(cluster.now, ReplicaInput::EvictedRead(Err(ReadError::store("a bad sector"))), host);
     let fault = replica.advance(cluster.now, host).expect_err("it has no other copy");
     assert!(fault.to_string().contains("a bad sector"), "{fault}");
 }
@@ -126,8 +139,8 @@ fn an_unreadable_entry_that_no_snapshot_covers_stops_the_node() {
 #[test]
 fn a_node_is_fenced_if_a_leader_contradicts_its_committed_entries() {
     let (mut replica, mut host, from_leader) = restarted_follower();
-    let entry = |index, term| Entry::new(Position::new(index, term), no_op());
-    let append = |prev, entries| Body::Append(Append { number: 1, prev, commit: Index(5), entries });
+    let entry = |index, term| Entry::new(Position::new(index, term), no_op_payload());
+    let append = |prev, entries| MessageBody::Append(Append { number: 1, prev, commit: Index(5), entries });
     replica.step(Duration::ZERO, from_leader(append(Position::new(5, 1), vec![])), &mut host);
     let _wholly = replica.advance(Duration::ZERO, &mut host).expect("the same log");
     replica.step(Duration::ZERO, from_leader(append(Position::new(1, 1), vec![entry(2, 2)])), &mut host);

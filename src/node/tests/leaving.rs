@@ -22,7 +22,8 @@ fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
     for _ in 0..1_000 {
         let _under_way = cluster.call(leader, join.clone());
         cluster.run_snapshot_jobs(leader);
-        if cluster.nodes[leader].0.raft().is_changing_members() && cluster.nodes[joiner].0.raft().has_begun()
+        if cluster.nodes[leader].0.raft().is_changing_members()
+            && cluster.nodes[joiner].0.raft().is_bootstrapped()
         {
             return (cluster, [leader, follower, joiner]);
         }
@@ -42,7 +43,7 @@ impl TestCluster {
 
     /// Stops a node in order. Returns the ticks that it took.
     fn shut_down_node(&mut self, at: usize, mut meanwhile: impl FnMut(&mut Self)) -> u32 {
-        self.step(at, Input::BeginShutdown);
+        self.step(at, ReplicaInput::BeginShutdown);
         let mut ticks = 0;
         while !self.nodes[at].0.is_ready_to_stop() {
             meanwhile(self);

@@ -7,14 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
-use raftmap::node::membership::{Admission, LocalNode, Membership, MembershipSettings, RecoveredMembership};
+use raftmap::node::membership::{
+    LocalNodeFacts, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
+};
 use raftmap::raft::Version;
-use raftmap::raft::entry::Bootstrap;
+use raftmap::raft::entry::BootstrapEntry;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
 use raftmap::raft::membership::request::WantedRole;
-use raftmap::raft::{Raft, Restored};
-use raftmap::wire::handshake::{Handshake, ProcessInfo};
-use raftmap::wire::hello::Hello;
+use raftmap::raft::{PersistedRaftState, Raft};
+use raftmap::wire::handshake::{Handshake, NodeProcessInfo};
+use raftmap::wire::hello::MemberHello;
 use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
 use raftmap_net::identity::read_certificate;
 use raftmap_net::{Name, Role};
@@ -50,33 +52,34 @@ fn text(bytes: &[u8], read: fn(&str)) {
 }
 
 fn check_size(text: &str) {
-    let Ok(bytes) = size::parse(text) else { return };
+    let Ok(bytes) = size::parse_byte_size(text) else { return };
     let shown = size::format_bytes(bytes);
     if !shown.contains('.') {
-        assert_eq!(size::parse(&shown), Ok(bytes), "{text} is shown as {shown}");
+        assert_eq!(size::parse_byte_size(&shown), Ok(bytes), "{text} is shown as {shown}");
     }
-    assert_eq!(size::parse_or_never(text), Ok(size::SizeLimit(Some(bytes))));
-    match size::parse_with_unit_below::<1_024>(text) {
+    assert_eq!(size::parse_byte_size_or_never(text), Ok(size::SizeLimit(Some(bytes))));
+    match size::parse_byte_size_requiring_unit_below::<1_024>(text) {
         Ok(same) => assert_eq!(same, bytes, "{text}"),
         Err(_) => assert!(bytes < 1_024, "{text}"),
     }
 }
 
 fn check_duration(text: &str) {
-    let Ok(time) = duration::parse(text) else { return };
+    let Ok(time) = duration::parse_duration(text) else { return };
     assert!(time <= Duration::from_secs(365 * 24 * 3600), "{text} is {time:?}");
-    assert_eq!(duration::parse(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
-    assert_eq!(duration::parse_positive(text).is_ok(), !time.is_zero(), "{text}");
+    assert_eq!(duration::parse_duration(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
+    assert_eq!(duration::parse_positive_duration(text).is_ok(), !time.is_zero(), "{text}");
     assert!(duration::parse_millisecond_setting(text).ok().is_none_or(|same| same == time), "{text}");
 }
 
 fn check_member_list(text: &str) {
-    let listed: Result<Vec<_>, _> = text.split(',').map(members::parse).collect();
+    let listed: Result<Vec<_>, _> = text.split(',').map(members::parse_member_id_and_address).collect();
     let Ok(listed) = listed else { return };
-    let Ok(members) = members::collect_by_id(listed.clone()) else { return };
+    let Ok(members) = members::collect_addresses_by_id(listed.clone()) else { return };
     assert_eq!(members.len(), listed.len(), "{text}: a member is missing");
     let shown: Vec<_> = members.iter().map(|(id, address)| format!("{id}={address}")).collect();
-    let again: Result<Vec<_>, _> = shown.iter().map(|member| members::parse(member)).collect();
+    let again: Result<Vec<_>, _> =
+        shown.iter().map(|member| members::parse_member_id_and_address(member)).collect();
     assert!(again.unwrap().into_iter().eq(members.clone()), "{text} is shown as {shown:?}");
     for id in members.keys().chain([&0, &1]) {
         let config = NodeConfig::new(*id, "d", SocketAddr::from(([127, 0, 0, 1], 1)));
@@ -167,7 +170,7 @@ fn item(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 
 /// Two members exchange hellos. Input: the fields of the first, and how the second differs.
 fn hellos(mut input: Input<'_>) {
-    let ours = Hello {
+    let ours = MemberHello {
         protocol_min: Version(input.below(4) as u32),
         protocol_max: Version(input.below(4) as u32),
         features: input.number(),
@@ -199,10 +202,10 @@ fn hellos(mut input: Input<'_>) {
     }
     theirs.features = input.number();
     let bytes = theirs.encode().unwrap();
-    assert_eq!(Hello::decode(&bytes).as_ref(), Ok(&theirs));
+    assert_eq!(MemberHello::decode(&bytes).as_ref(), Ok(&theirs));
     let admission = admission(&ours, authenticated);
     let ours = admission.hello_for(authenticated);
-    let only_joins = |hello: &Hello| !hello.has_log() && hello.protocol_min > Version::V1;
+    let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min > Version::V1;
     let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
     // Logs that name their origins are told apart by those; the others by the entry that they began with.
     let same_log = match (ours.origin_bits(), theirs.origin_bits()) {
@@ -222,7 +225,7 @@ fn hellos(mut input: Input<'_>) {
 }
 
 /// The admission of a node with this hello. Its log is empty, or has the hello's origin and `peer` among its voters.
-fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
+fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
     let configuration = hello.origin_bits().map(|mark| {
         let mut origin = [0; 32];
         origin[..4].copy_from_slice(&(mark as u32).to_be_bytes());
@@ -235,15 +238,18 @@ fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
             }),
         )
     });
-    let restored = Restored { configurations: configuration.into_iter().collect(), ..Restored::default() };
+    let restored = PersistedRaftState {
+        configurations: configuration.into_iter().collect(),
+        ..PersistedRaftState::default()
+    };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
-    let process = ProcessInfo { id: 1, address: "a:1".parse().unwrap() };
+    let process = NodeProcessInfo { id: 1, address: "a:1".parse().unwrap() };
     let settings = MembershipSettings {
         listen: None,
-        local: LocalNode { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
+        local: LocalNodeFacts { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
         dir: String::new(),
         wanted_role: WantedRole::Copy,
-        bootstrap: Bootstrap {
+        bootstrap: BootstrapEntry {
             cluster: hello.cluster,
             voters: [hello.node].into(),
             limits: Default::default(),

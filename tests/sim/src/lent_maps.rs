@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use raftmap::clerk::machine::{LentMap, ReadFloor, Reads};
-use raftmap::raft::{Append, Body, Outbound};
+use raftmap::clerk::machine::{LentMap, ReadFreshnessFloor, Reads};
+use raftmap::raft::{Append, MessageBody, Outbound};
 use raftmap::storage::types::Index;
 
 use crate::incarnations;
@@ -15,7 +15,7 @@ const STALENESS_BOUNDS: [Duration; 2] = [Duration::from_millis(20), Duration::fr
 
 /// The index of the state that a linearizable read finds in this loan, if the loan serves one.
 pub fn linearizable_read_index(lent: &LentMap) -> Option<Index> {
-    lent.is_fresh_enough(Reads::Newest, ReadFloor::default(), Duration::default)
+    lent.is_fresh_enough(Reads::Newest, ReadFreshnessFloor::default(), Duration::default)
         .then(|| lent.map.applied_index())
 }
 
@@ -34,8 +34,10 @@ impl World {
     pub fn check_lent_map_covers_commit(&self, node_index: usize, outbound: &Outbound) {
         let lent =
             self.nodes[node_index].process.as_ref().and_then(|process| process.lent_linearizable_index);
-        if let (Some(index), Body::Append(Append { commit, .. }) | Body::Heartbeat { commit, .. }) =
-            (lent, &outbound.message.body)
+        if let (
+            Some(index),
+            MessageBody::Append(Append { commit, .. }) | MessageBody::Heartbeat { commit, .. },
+        ) = (lent, &outbound.message.body)
         {
             let id = self.nodes[node_index].id();
             assert!(

@@ -6,17 +6,19 @@ mod text;
 
 use std::net::SocketAddr;
 
-use raftmap::status::{Row, add_readiness, answered, clusters, members, object};
+use raftmap::status::{
+    NodeStatusRow, add_readiness, newest_members, responding_nodes, servers_by_cluster_id, status_json,
+};
 use raftmap::{Address, admin};
 use serde_json::Value;
 
-use self::text::table;
-use crate::cli::args::cluster::{ClusterArgs, cluster_id_mismatch_message, resolve};
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::wording::translate_to_flags;
+use self::text::format_status_table;
+use crate::cli::args::cluster::{ClusterConnectionArgs, cluster_id_mismatch_message, resolve_server_address};
+use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::terminal::output::{self, OutputStyle};
+use crate::cli::terminal::wording::replace_option_names_with_flags;
 
-const HELP: &str = "\
+const STATUS_HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
 in the leader's log that are not yet on this node's disk, and `free` is the space left on that disk. The lines below the table show how many more voters may fail without \
 stopping writes, and what a membership change is waiting for; `raftmap member list` has details.
@@ -35,8 +37,8 @@ reach the leader too.
 Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct Args {
+#[command(after_help = STATUS_HELP)]
+pub(crate) struct StatusArgs {
     /// Exit with 1 unless every server is ready; the same verdict as /readyz
     #[arg(long)]
     ready: bool,
@@ -44,31 +46,35 @@ pub(crate) struct Args {
     #[arg(long, hide = true, conflicts_with = "ready")]
     digests: bool,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    cluster: ClusterConnectionArgs,
 }
 
 /// One row for each address of the name.
-async fn query_name(server: Address, cluster: ClusterArgs) -> Vec<Row> {
-    let addresses = match resolve(&server).await {
+async fn query_status_by_host_name(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
+    let addresses = match resolve_server_address(&server).await {
         Ok(addresses) => addresses,
-        Err(why) => return vec![Row::silent(server, why)],
+        Err(why) => return vec![NodeStatusRow::silent(server, why)],
     };
     let mut queries = tokio::task::JoinSet::new();
     for address in addresses {
-        queries.spawn(query_address(server.clone(), address, cluster.clone()));
+        queries.spawn(query_status_at_address(server.clone(), address, cluster.clone()));
     }
     let mut rows = queries.join_all().await;
     rows.sort_by_key(|row| row.address.socket());
     rows
 }
 
-async fn query_address(server: Address, address: SocketAddr, cluster: ClusterArgs) -> Row {
+async fn query_status_at_address(
+    server: Address,
+    address: SocketAddr,
+    cluster: ClusterConnectionArgs,
+) -> NodeStatusRow {
     let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
         Ok(report) => report,
         Err(error) => {
-            return Row {
+            return NodeStatusRow {
                 address: address.into(),
-                ..Row::silent(server, server_error_text(address, &error))
+                ..NodeStatusRow::silent(server, server_error_text(address, &error))
             };
         }
     };
@@ -78,28 +84,33 @@ async fn query_address(server: Address, address: SocketAddr, cluster: ClusterArg
     {
         // Discard its leader and members, so that they are not mistaken for those of the pinned cluster.
         let why = cluster_id_mismatch_message(&server, Some(found), pinned);
-        return Row { address: address.into(), info, is_refused: true, ..Row::silent(server, why) };
+        return NodeStatusRow {
+            address: address.into(),
+            info,
+            is_refused: true,
+            ..NodeStatusRow::silent(server, why)
+        };
     }
-    Row::of(server, address.into(), report)
+    NodeStatusRow::of(server, address.into(), report)
 }
 
 /// Queries all servers concurrently and prints their status.
-pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> Outcome {
     // Fail early on an unusable identity, instead of reporting every server as unreachable.
     args.cluster.connect()?;
     if args.digests {
-        return digests::run(&args.cluster).await;
+        return digests::compare_member_digests(&args.cluster).await;
     }
-    let mut rows = query_servers(args.cluster.servers()?, &args.cluster).await?;
+    let mut rows = query_server_statuses(args.cluster.servers()?, &args.cluster).await?;
     let moved = moved_member_addresses(&rows);
-    rows.extend(query_servers(moved, &args.cluster).await?);
+    rows.extend(query_server_statuses(moved, &args.cluster).await?);
     let verdicts = if args.ready { readiness_verdicts(&rows, &args.cluster).await } else { Vec::new() };
     let is_ready = verdicts.iter().all(Option::is_none);
     let report = match style {
-        Style::Human => table(&rows),
-        Style::Json => with_verdicts(object(&rows), &verdicts).to_string(),
+        OutputStyle::Human => format_status_table(&rows),
+        OutputStyle::Json => with_readiness_verdicts(status_json(&rows), &verdicts).to_string(),
     };
-    output::print_line(&translate_to_flags(&report))?;
+    output::print_line(&replace_option_names_with_flags(&report))?;
     for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
         why.iter()
             .for_each(|why| output::print_note(&format!("raftmap: {} is not ready: {why}", row.address)));
@@ -107,19 +118,21 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
         output::print_note(&format!("raftmap: {error}"));
     }
-    if let Some(pinned) = args.cluster.cluster_id.filter(|pinned| !clusters(&rows).contains_key(pinned)) {
+    if let Some(pinned) =
+        args.cluster.cluster_id.filter(|pinned| !servers_by_cluster_id(&rows).contains_key(pinned))
+    {
         output::print_note(&format!("raftmap: no server reported cluster id {pinned}"));
-        return Ok(Exit::NotDone);
+        return Ok(CliExitCode::NotDone);
     }
-    Ok(match exit_code(&rows) {
-        Exit::Done if !is_ready => Exit::No,
+    Ok(match status_exit_code(&rows) {
+        CliExitCode::Done if !is_ready => CliExitCode::No,
         exit => exit,
     })
 }
 
 /// For each row, why its server is not ready; `None` if it is.
-async fn readiness_verdicts(rows: &[Row], cluster: &ClusterArgs) -> Vec<Option<String>> {
-    let check = |row: &Row| {
+async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionArgs) -> Vec<Option<String>> {
+    let check = |row: &NodeStatusRow| {
         let (options, timeout) = (cluster.options(), cluster.timeout);
         let (address, failed) = (row.address.socket(), row.answer.clone().err());
         tokio::spawn(async move {
@@ -137,7 +150,7 @@ async fn readiness_verdicts(rows: &[Row], cluster: &ClusterArgs) -> Vec<Option<S
     verdicts
 }
 
-fn with_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
+fn with_readiness_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
     for (at, why) in verdicts.iter().enumerate() {
         add_readiness(&mut object["nodes"][at], why.clone());
     }
@@ -147,32 +160,38 @@ fn with_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
     object
 }
 
-async fn query_servers(servers: Vec<Address>, cluster: &ClusterArgs) -> Result<Vec<Row>, Failure> {
-    let queries =
-        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(query_name(server, cluster.clone()))));
+async fn query_server_statuses(
+    servers: Vec<Address>,
+    cluster: &ClusterConnectionArgs,
+) -> Result<Vec<NodeStatusRow>, CliFailure> {
+    let queries = Vec::from_iter(
+        servers.into_iter().map(|server| tokio::spawn(query_status_by_host_name(server, cluster.clone()))),
+    );
     let mut rows = Vec::new();
     for row in queries {
-        rows.extend(row.await.map_err(|error| Failure::not_done(format!("cannot ask: {error}")))?);
+        rows.extend(row.await.map_err(|error| CliFailure::not_done(format!("cannot ask: {error}")))?);
     }
     Ok(rows)
 }
 
 /// The addresses of members without a row, if an unreachable server is at no member's address, which means `--servers` is stale.
-fn moved_member_addresses(rows: &[Row]) -> Vec<Address> {
-    let members = members(rows);
+fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
+    let members = newest_members(rows);
     if !rows.iter().any(|row| row.answer.is_err() && row.expected(members).is_none()) {
         return Vec::new();
     }
-    let id = |row: &Row| row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.expected(members));
+    let id = |row: &NodeStatusRow| {
+        row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.expected(members))
+    };
     let missing = members.members.iter().filter(|member| rows.iter().all(|row| id(row) != Some(member.id)));
     missing.filter_map(|member| member.address.clone()).collect()
 }
 
-fn exit_code(rows: &[Row]) -> Exit {
-    match answered(rows).next() {
-        None => Exit::NotDone,
-        Some(_) if clusters(rows).len() > 1 => Exit::No,
-        Some(_) => Exit::Done,
+fn status_exit_code(rows: &[NodeStatusRow]) -> CliExitCode {
+    match responding_nodes(rows).next() {
+        None => CliExitCode::NotDone,
+        Some(_) if servers_by_cluster_id(rows).len() > 1 => CliExitCode::No,
+        Some(_) => CliExitCode::Done,
     }
 }
 

@@ -1,17 +1,18 @@
 //! The text of `raftmap status`: a row for each server, and the lines below them.
 
 use raftmap::status::{
-    Row, answered, bootstrap_state, cluster_version, clusters, lag, leader, members, seat, usage,
+    NodeStatusRow, bootstrap_state, cluster_version, entries_behind_leader, find_leader, map_bytes_and_quota,
+    newest_members, responding_nodes, role_in_configuration, servers_by_cluster_id,
 };
 use raftmap::{Members, NodeStatus};
 
 use super::tables;
 use crate::cli::args::size;
-use crate::cli::commands::member::tolerance_text;
+use crate::cli::commands::member::fault_tolerance_text;
 use crate::cli::commands::quota;
 use crate::cli::terminal::output;
 
-const HEADING: [&str; 14] = [
+const NODE_STATUS_HEADING: [&str; 14] = [
     "id",
     "address",
     "role",
@@ -28,12 +29,12 @@ const HEADING: [&str; 14] = [
     "lag",
 ];
 
-pub(super) fn table(rows: &[Row]) -> String {
-    let (leader, members) = (leader(answered(rows)), members(rows));
+pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
+    let (leader, members) = (find_leader(responding_nodes(rows)), newest_members(rows));
     let body: Vec<Vec<String>> = rows
         .iter()
         .map(|row| match &row.answer {
-            Ok(node) => node_cells(row, node, leader, members),
+            Ok(node) => node_status_cells(row, node, leader, members),
             Err(_) => {
                 let state = if row.is_refused { "other cluster" } else { "unreachable" };
                 let id = row.expected(members).map_or("?".into(), |id| id.to_string());
@@ -43,27 +44,30 @@ pub(super) fn table(rows: &[Row]) -> String {
             }
         })
         .collect();
-    let mut lines = vec![output::format_table(&HEADING, &body, 3)];
+    let mut lines = vec![output::format_text_table(&NODE_STATUS_HEADING, &body, 3)];
     lines.extend(tables::table_status_lines(rows));
     match members.level {
         0 => {}
-        1 => {
-            lines.push(format!("cluster version 1; {}; {}", tolerance_text(members), version_1_reason(rows)))
-        }
+        1 => lines.push(format!(
+            "cluster version 1; {}; {}",
+            fault_tolerance_text(members),
+            why_cluster_version_is_1(rows)
+        )),
         _ => lines.push(format!(
             "cluster version {}; {}",
             cluster_version(rows, members),
-            tolerance_text(members)
+            fault_tolerance_text(members)
         )),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.extend(
-        usage(rows).map(|(used, quota)| quota::usage_text(used, quota, raftmap::status::quota_source(rows))),
+        map_bytes_and_quota(rows)
+            .map(|(used, quota)| quota::quota_usage_text(used, quota, raftmap::status::quota_source(rows))),
     );
-    lines.extend(cluster_lines(rows));
+    lines.extend(cluster_summary_lines(rows));
     lines
         .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
-    for Row { address, about, .. } in rows {
+    for NodeStatusRow { address, about, .. } in rows {
         let Some(about) = about else { continue };
         lines.extend(
             about
@@ -76,7 +80,7 @@ pub(super) fn table(rows: &[Row]) -> String {
     lines.join("\n")
 }
 
-pub(super) fn version_1_reason(rows: &[Row]) -> String {
+pub(super) fn why_cluster_version_is_1(rows: &[NodeStatusRow]) -> String {
     let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
     let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
     match older.is_empty() {
@@ -85,8 +89,13 @@ pub(super) fn version_1_reason(rows: &[Row]) -> String {
     }
 }
 
-fn node_cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
-    let seat = seat(row, node, members).filter(|seat| *seat != "voter");
+fn node_status_cells(
+    row: &NodeStatusRow,
+    node: &NodeStatus,
+    leader: Option<&NodeStatus>,
+    members: &Members,
+) -> Vec<String> {
+    let seat = role_in_configuration(row, node, members).filter(|seat| *seat != "voter");
     let full = node.no_space.then_some("disk full");
     let filled = row
         .install_progress()
@@ -113,13 +122,13 @@ fn node_cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members
         node.snapshot.to_string(),
         sync_time(node.fsync_p50_us),
         sync_time(node.fsync_p99_us),
-        lag(node, leader).map_or("?".into(), |entries| entries.to_string()),
+        entries_behind_leader(node, leader).map_or("?".into(), |entries| entries.to_string()),
     ]
 }
 
 /// The cluster id, and what nodes say about their bootstrap.
-fn cluster_lines(rows: &[Row]) -> Vec<String> {
-    let clusters = clusters(rows);
+fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
+    let clusters = servers_by_cluster_id(rows);
     let mut lines: Vec<String> = match clusters.len() {
         0 | 1 => clusters.keys().map(|id| format!("cluster id {id}")).collect(),
         count => {
@@ -131,7 +140,7 @@ fn cluster_lines(rows: &[Row]) -> Vec<String> {
             std::iter::once(heading).chain(each).collect()
         }
     };
-    for Row { address, info, .. } in rows {
+    for NodeStatusRow { address, info, .. } in rows {
         let Some(info) = info else { continue };
         lines.extend(bootstrap_state(info.state).1.map(|state| format!("{address}: {state}")));
         if info.advises_join {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cli::torture::report::Report;
+use crate::cli::torture::report::TortureReport;
 
-pub(super) struct DemoSummary(pub(super) Report);
+pub(super) struct DemoSummary(pub(super) TortureReport);
 
 impl DemoSummary {
     /// Whether the run is clean and exercised enough to be conclusive.
@@ -47,7 +47,7 @@ impl DemoSummary {
 
     /// Values that were not measured are `null`.
     pub(super) fn json(&self) -> Value {
-        let Report { seed, nodes, clients, stats, kept, .. } = &self.0;
+        let TortureReport { seed, nodes, clients, stats, kept, .. } = &self.0;
         json!({
             "passed": self.passed(),
             "says_nothing": self.why_inconclusive(),
@@ -155,13 +155,13 @@ fn milliseconds(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{Budget, Checks};
+    use raftmap::check::{CheckCounts, SearchBudgetUse};
 
     use super::*;
-    use crate::cli::torture::stats::RunStats;
+    use crate::cli::torture::stats::TortureStats;
 
     fn passing_summary() -> DemoSummary {
-        let stats = RunStats {
+        let stats = TortureStats {
             load: Duration::from_secs(2),
             acknowledged_writes: 3,
             unknown: 1,
@@ -171,10 +171,13 @@ mod tests {
             leaders_killed: 1,
             failovers: vec![Duration::from_millis(400)],
             replicas_equal: Some(true),
-            checks: Checks { answers: Budget { checks: 1_999, unknown: 1 }, ..Checks::default() },
-            ..RunStats::default()
+            checks: CheckCounts {
+                answers: SearchBudgetUse { checks: 1_999, unknown: 1 },
+                ..CheckCounts::default()
+            },
+            ..TortureStats::default()
         };
-        DemoSummary(Report { seed: 7, stats, complete: true, ..Report::default() })
+        DemoSummary(TortureReport { seed: 7, stats, complete: true, ..TortureReport::default() })
     }
 
     #[test]
@@ -188,7 +191,7 @@ mod tests {
     #[test]
     fn any_single_failed_check_fails_the_demo() {
         assert!(passing_summary().passed(), "{}", passing_summary());
-        let failing: [fn(&mut Report); 11] = [
+        let failing: [fn(&mut TortureReport); 11] = [
             |report| report.complete = false,
             |report| report.stats.leaders_killed = 0,
             |report| report.stats.acknowledged_writes = 0,
@@ -219,7 +222,7 @@ mod tests {
         );
         let mut unseen = passing_summary();
         unseen.0.stats.failovers.clear();
-        unseen.0.stats.checks = Checks::default();
+        unseen.0.stats.checks = CheckCounts::default();
         let json = unseen.json();
         for name in ["failover_p50_ms", "failover_max_ms", "lost", "stale_reads"] {
             assert_eq!(json[name], Value::Null, "{name}");

@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use raftmap_net::{Class, Peers};
+use raftmap_net::{Peers, TrafficClass};
 use raftmap_storage::types::NodeId;
 
-use crate::raft::{Body, Message, Outbound};
+use crate::raft::{Message, MessageBody, Outbound};
 use crate::wire::handshake::PeerNote;
-use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT, peer};
+use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 
 /// Sends to members.
 #[derive(Clone)]
-pub struct PeerOutput {
+pub struct PeerSender {
     /// The network.
     pub peers: Arc<Peers>,
 }
 
-impl PeerOutput {
+impl PeerSender {
     /// Sends a message, or drops it: Raft retries what matters.
     pub fn send(&self, outbound: &Outbound) {
         match peer::encode_parts(&outbound.message) {
@@ -36,42 +36,45 @@ impl PeerOutput {
     /// Sends a note. If the send queue is full, closes the connection: the next handshake repeats everything that notes have
     /// said.
     pub fn send_note(&self, to: NodeId, note: &PeerNote) {
-        if !note.encode().is_ok_and(|bytes| self.peers.send(to.0, Class::Urgent, KIND_NOTE, &[bytes])) {
+        if !note
+            .encode()
+            .is_ok_and(|bytes| self.peers.send(to.0, TrafficClass::Urgent, FRAME_KIND_PEER_NOTE, &[bytes]))
+        {
             self.peers.disconnect(to.0, "a note could not be sent");
         }
     }
 }
 
 /// Entries and their acknowledgements are bulk traffic. The messages that maintain leadership must never queue after them.
-fn traffic_class(message: &Message) -> Class {
+fn traffic_class(message: &Message) -> TrafficClass {
     match message.body {
-        Body::Append(_) | Body::AppendReply(_) => Class::Log,
-        Body::PreVote { .. }
-        | Body::PreVoteReply { .. }
-        | Body::Vote { .. }
-        | Body::VoteReply { .. }
-        | Body::Heartbeat { .. }
-        | Body::HeartbeatReply { .. }
-        | Body::InstallSnapshot { .. }
-        | Body::TimeoutNow
-        | Body::Call { .. }
-        | Body::Greeting(_) => Class::Urgent,
+        MessageBody::Append(_) | MessageBody::AppendReply(_) => TrafficClass::Log,
+        MessageBody::PreVote { .. }
+        | MessageBody::PreVoteReply { .. }
+        | MessageBody::Vote { .. }
+        | MessageBody::VoteReply { .. }
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::InstallSnapshot { .. }
+        | MessageBody::TimeoutNow
+        | MessageBody::Call { .. }
+        | MessageBody::Greeting(_) => TrafficClass::Urgent,
     }
 }
 
 /// Messages that version 0.1.0 does not know use a frame kind that it ignores.
 fn frame_kind(message: &Message) -> u8 {
     match message.body {
-        Body::Call { .. } | Body::Greeting(_) => KIND_GREETING,
-        Body::Append(_)
-        | Body::AppendReply(_)
-        | Body::PreVote { .. }
-        | Body::PreVoteReply { .. }
-        | Body::Vote { .. }
-        | Body::VoteReply { .. }
-        | Body::Heartbeat { .. }
-        | Body::HeartbeatReply { .. }
-        | Body::InstallSnapshot { .. }
-        | Body::TimeoutNow => KIND_RAFT,
+        MessageBody::Call { .. } | MessageBody::Greeting(_) => FRAME_KIND_GREETING,
+        MessageBody::Append(_)
+        | MessageBody::AppendReply(_)
+        | MessageBody::PreVote { .. }
+        | MessageBody::PreVoteReply { .. }
+        | MessageBody::Vote { .. }
+        | MessageBody::VoteReply { .. }
+        | MessageBody::Heartbeat { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::InstallSnapshot { .. }
+        | MessageBody::TimeoutNow => FRAME_KIND_RAFT,
     }
 }

@@ -6,28 +6,29 @@
 use bytes::Bytes;
 use raftmap_storage::types::{Index, Position, SPAN_MAX};
 
-use crate::kv::{LogTime, Operation, SpanBuilder, WriteRef};
-use crate::node::replica::{Host, Replica};
+use crate::kv::{LogTime, MultiWriteSpanBuilder, WriteOperation, WriteRef};
+use crate::node::replica::{Replica, ReplicaHost};
 use crate::node::start::sizes::entry_payload_max;
-use crate::raft::entry::{self, COMMAND};
+use crate::raft::entry::{self, COMMAND_ENTRY_TAG};
 use crate::wire::client::Refusal;
 
 /// The writes that have a position, and are not proposed yet. Empty between rounds.
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct OpenSpan {
-    writes: SpanBuilder,
+pub(in crate::node::replica) struct OpenMultiWriteSpan {
+    writes: MultiWriteSpanBuilder,
     /// The payload bytes that it may reach.
     bytes_max: u64,
     /// How many more appends and clears it may take.
     amplifying_writes_left: usize,
 }
 
-impl OpenSpan {
-    fn has_room(&self, operation: Operation<'_>) -> bool {
+impl OpenMultiWriteSpan {
+    fn has_room(&self, operation: WriteOperation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
             && self.amplifying_writes_left > 0
-            && entry::span_len(count, self.writes.bytes_bound_with(operation)) as u64 <= self.bytes_max
+            && entry::multi_write_payload_len(count, self.writes.bytes_bound_with(operation)) as u64
+                <= self.bytes_max
     }
 }
 
@@ -37,22 +38,23 @@ impl Replica {
         &mut self,
         at: LogTime,
         write: WriteRef<'_>,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         let may_join = !write.operation.is_transaction()
-            || self.raft.settled_configuration().cluster_version.has_transactions_in_spans();
+            || self.raft.settled_configuration().cluster_version.has_transactions_in_multi_write_entries();
         if !may_join && self.open_span.writes.count() > 0 {
             sometimes!("a transaction ended a span below cluster version 4");
         }
         if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
             self.propose_span(host);
             // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
-            let room = self.raft.room_for_span().min(entry_payload_max(self.map.limits()) as u64);
+            let room =
+                self.raft.room_for_multi_write_entry().min(entry_payload_max(self.map.limits()) as u64);
             (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
                 (room, self.quota_accounting.strictest_limits.amplifying_writes);
         }
         if !(may_join && self.open_span.has_room(write.operation)) {
-            return self.append_outside_span(write.encode_entry_payload(COMMAND, at).into(), host);
+            return self.append_outside_span(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), host);
         }
         self.open_span.writes.push(at, write);
         if self.map_exceeds_a_voters_memory() || self.raft.configuration().quota.is_some() {
@@ -66,7 +68,7 @@ impl Replica {
     pub(super) fn append_outside_span(
         &mut self,
         payload: Bytes,
-        host: &mut impl Host,
+        host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         self.propose_span(host);
         self.reserve_log_space(payload.len(), host)?;
@@ -74,15 +76,15 @@ impl Replica {
     }
 
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
-    pub(super) fn propose_span(&mut self, host: &mut impl Host) {
+    pub(super) fn propose_span(&mut self, host: &mut impl ReplicaHost) {
         let writes = &mut self.open_span.writes;
         let payload = match writes.single_write() {
             None if writes.count() == 0 => return,
             None => {
                 sometimes!("several writes shared an entry");
-                entry::span_of(writes.count(), writes.bytes())
+                entry::multi_write_payload(writes.count(), writes.bytes())
             }
-            Some((at, write)) => write.encode_entry_payload(COMMAND, at).into(),
+            Some((at, write)) => write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(),
         };
         writes.clear();
         let proposed = self.append_payload(payload);

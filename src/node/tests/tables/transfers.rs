@@ -1,15 +1,15 @@
 //! What a member with tables is sent, and what it does with a snapshot that comes too late.
 
 use raftmap_storage::snapshot::parse_file_name;
-use raftmap_storage::table::{Changes, Table};
+use raftmap_storage::table::{MergedTableView, Table};
 
 use super::*;
-use crate::node::snapshot::stream::OutgoingStream;
+use crate::node::snapshot::stream::OutgoingSnapshotStream;
 
 #[test]
 fn a_follower_that_lags_by_a_few_tables_is_sent_the_log() {
     let adjust = |config| ReplicaConfig {
-        tables: TableSizes { trailing_bytes: 1 << 20, ..small_table_sizes() },
+        tables: TableSizeLimits { trailing_bytes: 1 << 20, ..small_table_sizes() },
         ..config
     };
     let mut cluster =
@@ -39,7 +39,7 @@ fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
     let (from, term) = (member_at(leader).id, cluster.replica(leader).soft_state().term);
     cluster.cluster.step(
         follower,
-        Input::SnapshotArrived(
+        ReplicaInput::SnapshotArrived(
             ReceivedSnapshot { from, term, snapshot, configuration, map, streamed_bytes: None }.into(),
         ),
     );
@@ -73,12 +73,14 @@ fn the_table_of_a_late_snapshot_replaces_older_tables_both_on_disk_and_in_the_ma
     let mut names = fs.list(Path::new(DIR)).unwrap();
     names.retain(|name| parse_file_name(name).is_some());
     let newest = Path::new(DIR).join(names.iter().max().unwrap());
-    let snapshot = *Reader::of_file(fs.open(&newest, false).unwrap(), &newest).unwrap().id();
-    let changes = Changes::since(leader.map().tables(), 0).unwrap();
-    let stream = Some(OutgoingStream::new(changes).into());
+    let snapshot = *SnapshotFileReader::of_file(fs.open(&newest, false).unwrap(), &newest).unwrap().id();
+    let changes = MergedTableView::since(leader.map().tables(), 0).unwrap();
+    let stream = Some(OutgoingSnapshotStream::new(changes).into());
     let (peer, tables) = (member_at(follower), Vec::new());
-    cluster
-        .run_job(cluster.leader, Job::SendSnapshot { peer, term, snapshot, tables, stream, configuration });
+    cluster.run_job(
+        cluster.leader,
+        BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration },
+    );
     cluster.run_ticks_and_jobs(5);
     let in_map: Vec<_> = cluster.replica(follower).map().tables().iter().map(Table::name).collect();
     assert_eq!(in_map, [TableName { after: 0, through: snapshot.position.index.0 }]);
@@ -98,13 +100,17 @@ fn a_snapshot_transfer_waits_for_the_table_report_of_a_newly_connected_member() 
     cluster.cluster.nodes[follower].1.notes = delayed;
     cluster.run_ticks_with_reports(200);
     let transfer = cluster.take_transfer();
-    assert!(matches!(&transfer, Job::SendSnapshot { stream: Some(stream), .. } if stream.base_index() > 0));
+    assert!(
+        matches!(&transfer, BackgroundJob::SendSnapshot { stream: Some(stream), .. } if stream.base_index() > 0)
+    );
 }
 
 #[test]
 fn a_leader_keeps_all_tombstones_while_it_streams_a_snapshot() {
-    let adjust =
-        |config| ReplicaConfig { tables: TableSizes { slack_bytes: 0, ..small_table_sizes() }, ..config };
+    let adjust = |config| ReplicaConfig {
+        tables: TableSizeLimits { slack_bytes: 0, ..small_table_sizes() },
+        ..config
+    };
     let mut cluster =
         TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
     cluster.make_follower_lag();
@@ -135,6 +141,6 @@ fn the_table_of_a_late_snapshot_that_overlaps_two_tables_is_added_to_the_map() {
     let name = TableName { after: boundary - 1, through: boundary + 1 };
     let late = cluster.disks[0].1.receive(name, boundary).unwrap().publish().unwrap();
     assert_eq!(map.replace_tables(&late).map(|replaced| replaced.len()), Some(0));
-    let on_disk = cluster.disks[0].1.open_cover(map.applied_index().0).unwrap();
+    let on_disk = cluster.disks[0].1.open_snapshot_tables(map.applied_index().0).unwrap();
     assert!(map.tables().iter().map(Table::name).eq(on_disk.iter().map(Table::name)));
 }

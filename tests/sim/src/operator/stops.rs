@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftmap::node::membership::{MemberLocation, PeerHandshake, check_may_quarantine};
-use raftmap::raft::Body;
+use raftmap::raft::MessageBody;
 use raftmap::raft::membership::configuration::LOST_DISK;
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, set_aside};
@@ -92,7 +92,7 @@ impl World {
         let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
         let is_child =
             parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(node_index));
-        let is_successor = is_at_a_voters && is_child;
+        let may_succeed_silent_server = is_at_a_voters && is_child;
         let is_other = is_other && !is_child;
 
         let reasons = [
@@ -108,13 +108,13 @@ impl World {
                 is_same && is_alone && is_here && has_grown && node.volume.is_copy,
                 "a member of its grown cluster",
             ),
-            (is_successor && raft.is_in_startup_check(), "its cluster's successor"),
+            (may_succeed_silent_server && raft.is_in_startup_check(), "its cluster's successor"),
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
         let may =
             !is_same && !is_child && (lacks_founder || process.fencing.has_bootstrapped_alone && is_alone)
-                || is_successor && state.leader.is_none();
+                || may_succeed_silent_server && state.leader.is_none();
         let original = self
             .connected_node(other, node.id())
             .filter(|first| *first != node_index && self.nodes[*first].disk_id == node.disk_id);
@@ -153,7 +153,7 @@ impl World {
         };
         run.must_be_fenced = run.must_be_fenced.or(must);
         run.may_be_fenced |= may;
-        run.met_successor_in = run.met_successor_in.or(is_successor.then_some(state.term));
+        run.met_successor_in = run.met_successor_in.or(may_succeed_silent_server.then_some(state.term));
         if refused_by.is_some() {
             run.refused_by = refused_by;
             self.trace.sometimes("a copy was refused beside its original");
@@ -221,7 +221,7 @@ impl World {
     }
 
     /// A copy that a voter refuses takes no part, for as long as that voter is connected to the original.
-    pub(super) fn check_refused_copy_is_passive(&self, node_index: usize, body: &Body) {
+    pub(super) fn check_refused_copy_is_passive(&self, node_index: usize, body: &MessageBody) {
         let node = &self.nodes[node_index];
         let Some(RefusedCopy { voter, connection, when, has_processed_refusal: true }) =
             node.process.as_ref().and_then(|process| process.fencing.refused_by)
@@ -231,7 +231,7 @@ impl World {
         // Messages that waited for the disk may still be sent.
         let stands = self.connection_number(voter, node.id()) == Some(connection)
             && self.now < when + REFUSED_COPY_BACKOFF;
-        let is_new = matches!(body, Body::HeartbeatReply { .. }) && self.now > when + FENCING_TIMEOUT;
+        let is_new = matches!(body, MessageBody::HeartbeatReply { .. }) && self.now > when + FENCING_TIMEOUT;
         assert!(
             !(stands && is_new),
             "a copy of node {} takes part, while a voter refuses it for its original",
