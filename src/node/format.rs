@@ -16,7 +16,7 @@ fn directory_format_for_version(version: Version) -> Option<Format> {
     if version >= Version::V4 {
         Some(Format::Fourth)
     } else {
-        version.has_multi_write_entries().then_some(Format::Spans)
+        version.has_multi_write_spans().then_some(Format::Spans)
     }
 }
 

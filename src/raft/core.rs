@@ -277,8 +277,8 @@ impl RaftCore {
 
     /// The log's size limit, if it has been reached. A follower cannot take half a span, so space for one is held in reserve.
     pub(super) fn log_bound_reached(&self) -> Option<u64> {
-        let reserve = if self.configuration().cluster_version.has_multi_write_entries() {
-            self.multi_write_frame_max()
+        let reserve = if self.configuration().cluster_version.has_multi_write_spans() {
+            self.multi_write_span_frame_max()
         } else {
             0
         };
@@ -286,8 +286,8 @@ impl RaftCore {
     }
 
     /// The size of the largest span in the log.
-    fn multi_write_frame_max(&self) -> u64 {
-        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::MULTI_WRITE_FRAME_BYTES_MAX)
+    fn multi_write_span_frame_max(&self) -> u64 {
+        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::MULTI_WRITE_SPAN_FRAME_BYTES_MAX)
     }
 
     /// Whether both the log's size limit and the disk leave room for more entries.
@@ -328,8 +328,8 @@ impl RaftCore {
     }
 
     /// The payload bytes of a span that fits within the log's size limit and on the disk, and that every member accepts.
-    pub(super) fn room_for_multi_write_entry(&self) -> u64 {
-        let in_log = if self.log_bound_reached().is_some() { 0 } else { self.multi_write_frame_max() };
+    pub(super) fn room_for_multi_write_span(&self) -> u64 {
+        let in_log = if self.log_bound_reached().is_some() { 0 } else { self.multi_write_span_frame_max() };
         let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
         frame.saturating_sub(frame_len(FRAME_ALIGN)).min(self.config.payload_max as u64)
     }

@@ -26,7 +26,7 @@ pub const ENCODED_LIMITS_BYTES_MAX: usize = 4096;
 /// limit must bound.
 pub const BYTES_PER_LOG_INDEX_MIN: usize = 64;
 /// Bytes of a span before its commands.
-pub const MULTI_WRITE_HEADER_BYTES: usize = 2;
+pub const MULTI_WRITE_SPAN_HEADER_BYTES: usize = 2;
 
 const NO_OP_ENTRY_TAG: u8 = 0;
 /// The first byte of a command's payload.
@@ -34,7 +34,7 @@ pub(crate) const COMMAND_ENTRY_TAG: u8 = 1;
 const BOOTSTRAP_ENTRY_TAG: u8 = 2;
 /// The first byte of a configuration entry.
 pub const CONFIGURATION: u8 = 3;
-const MULTI_WRITE_ENTRY_TAG: u8 = 4;
+const MULTI_WRITE_SPAN_TAG: u8 = 4;
 const BOOTSTRAP_VERSION: u8 = 1;
 
 /// The kind of a log entry.
@@ -83,12 +83,12 @@ pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
         [COMMAND_ENTRY_TAG, ..] => Ok(EntryKind::Command),
         [BOOTSTRAP_ENTRY_TAG, ..] => Ok(EntryKind::Bootstrap),
         [CONFIGURATION, ..] => Ok(EntryKind::Configuration),
-        [MULTI_WRITE_ENTRY_TAG, 1..=u8::MAX, ..]
+        [MULTI_WRITE_SPAN_TAG, 1..=u8::MAX, ..]
             if payload.len() as u64 >= index_count(payload) * BYTES_PER_LOG_INDEX_MIN as u64 =>
         {
             Ok(EntryKind::Span)
         }
-        [MULTI_WRITE_ENTRY_TAG, ..] => Err(EntryKindError::SpanTooShort(payload.len())),
+        [MULTI_WRITE_SPAN_TAG, ..] => Err(EntryKindError::SpanTooShort(payload.len())),
         [reserved, ..] => Err(EntryKindError::Reserved(*reserved)),
     }
 }
@@ -96,7 +96,7 @@ pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
 /// The number of indexes that an entry with this payload spans.
 pub fn index_count(payload: &[u8]) -> u64 {
     match payload {
-        [MULTI_WRITE_ENTRY_TAG, earlier, ..] => u64::from(*earlier) + 1,
+        [MULTI_WRITE_SPAN_TAG, earlier, ..] => u64::from(*earlier) + 1,
         _ => 1,
     }
 }
@@ -113,27 +113,27 @@ pub fn positions(entry: &Entry) -> impl Iterator<Item = Position> + use<> {
 }
 
 /// The payload bytes of a span of `count` commands that take `body_len` bytes.
-pub fn multi_write_payload_len(count: usize, body_len: usize) -> usize {
-    (MULTI_WRITE_HEADER_BYTES + body_len).max(count * BYTES_PER_LOG_INDEX_MIN)
+pub fn multi_write_span_payload_len(count: usize, body_len: usize) -> usize {
+    (MULTI_WRITE_SPAN_HEADER_BYTES + body_len).max(count * BYTES_PER_LOG_INDEX_MIN)
 }
 
 /// The most bytes of a span's frame. Beyond that, sharing a frame saves nothing.
-pub(super) const MULTI_WRITE_FRAME_BYTES_MAX: u64 = 64 << 10;
+pub(super) const MULTI_WRITE_SPAN_FRAME_BYTES_MAX: u64 = 64 << 10;
 
 /// The payload of a span of `count` commands, from 2 to [`SPAN_MAX`](raftmap_storage::types::SPAN_MAX). [`entry_kind`] refuses the
 /// result of another count.
-pub fn multi_write_payload(count: usize, body: &[u8]) -> Bytes {
-    let length = multi_write_payload_len(count, body.len());
+pub fn multi_write_span_payload(count: usize, body: &[u8]) -> Bytes {
+    let length = multi_write_span_payload_len(count, body.len());
     let mut payload = Vec::with_capacity(length);
-    payload.extend_from_slice(&[MULTI_WRITE_ENTRY_TAG, u8::try_from(count.wrapping_sub(1)).unwrap_or(0)]);
+    payload.extend_from_slice(&[MULTI_WRITE_SPAN_TAG, u8::try_from(count.wrapping_sub(1)).unwrap_or(0)]);
     payload.extend_from_slice(body);
     payload.resize(length, 0);
     payload.into()
 }
 
 /// The number of commands in a span, and their bytes with the padding.
-pub fn split_multi_write_payload(payload: &[u8]) -> (usize, &[u8]) {
-    (index_count(payload) as usize, payload.get(MULTI_WRITE_HEADER_BYTES..).unwrap_or_default())
+pub fn split_multi_write_span_payload(payload: &[u8]) -> (usize, &[u8]) {
+    (index_count(payload) as usize, payload.get(MULTI_WRITE_SPAN_HEADER_BYTES..).unwrap_or_default())
 }
 
 /// The payload of a no-op.
@@ -331,19 +331,19 @@ mod tests {
         check(&[2], Ok(EntryKind::Bootstrap));
         check(&[3, 1], Ok(EntryKind::Configuration));
         check(&[4], Err(EntryKindError::SpanTooShort(1)));
-        check(&multi_write_payload(1, b"a"), Err(EntryKindError::SpanTooShort(64)));
-        check(&multi_write_payload(2, b"ab"), Ok(EntryKind::Span));
-        check(&multi_write_payload(2, b"ab")[..127], Err(EntryKindError::SpanTooShort(127)));
-        check(&multi_write_payload(256, b"ab"), Ok(EntryKind::Span));
-        check(&multi_write_payload(257, b"ab"), Err(EntryKindError::SpanTooShort(257 * 64)));
+        check(&multi_write_span_payload(1, b"a"), Err(EntryKindError::SpanTooShort(64)));
+        check(&multi_write_span_payload(2, b"ab"), Ok(EntryKind::Span));
+        check(&multi_write_span_payload(2, b"ab")[..127], Err(EntryKindError::SpanTooShort(127)));
+        check(&multi_write_span_payload(256, b"ab"), Ok(EntryKind::Span));
+        check(&multi_write_span_payload(257, b"ab"), Err(EntryKindError::SpanTooShort(257 * 64)));
         check(&[5], Err(EntryKindError::Reserved(5)));
         check(&[255, 1], Err(EntryKindError::Reserved(255)));
     }
 
     #[test]
     fn span_encoding_matches_the_golden_bytes() {
-        assert_eq!(multi_write_payload(3, b"abc"), [&[4, 2][..], b"abc", &[0; 187]].concat());
-        assert_eq!(multi_write_payload(2, &[7; 200]), [&[4, 1][..], &[7; 200]].concat());
+        assert_eq!(multi_write_span_payload(3, b"abc"), [&[4, 2][..], b"abc", &[0; 187]].concat());
+        assert_eq!(multi_write_span_payload(2, &[7; 200]), [&[4, 1][..], &[7; 200]].concat());
     }
 
     #[test]

@@ -275,9 +275,9 @@ impl Raft {
 
     /// The payload bytes of the largest [span](entry) that [`Raft::propose`] accepts now, without passing any limit. 0 on a node
     /// that does not lead, and below cluster version 3.
-    pub fn room_for_multi_write_entry(&self) -> u64 {
+    pub fn room_for_multi_write_span(&self) -> u64 {
         match &self.role {
-            RaftRole::Leader(leader) => leader.room_for_multi_write_entry(&self.core),
+            RaftRole::Leader(leader) => leader.room_for_multi_write_span(&self.core),
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => 0,
         }
     }

@@ -221,7 +221,7 @@ pub(super) fn decode_proposals(
             vec![(entry.position, proposal.map_err(|error| unsupported_entry(entry, error))?)]
         }
         EntryKind::Span => {
-            let (count, body) = entry::split_multi_write_payload(&entry.payload);
+            let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
             let span =
                 MultiWriteSpan::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;
             entry::positions(entry).zip(span.proposals()).collect()

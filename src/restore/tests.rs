@@ -203,7 +203,7 @@ fn committed_span(first: u64, last: u64) -> Entry {
         let operation = crate::kv::WriteOperation::Command((&write.command).into());
         span.push(proposal.at, crate::kv::WriteRef { owner, id: write.id, operation });
     }
-    Entry::new(committed_entry(last).position, entry::multi_write_payload(span.count(), span.bytes()))
+    Entry::new(committed_entry(last).position, entry::multi_write_span_payload(span.count(), span.bytes()))
 }
 
 #[test]

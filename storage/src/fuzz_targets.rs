@@ -310,7 +310,7 @@ fn wal_templates() -> &'static [WalTemplate] {
     TEMPLATES.get_or_init(|| {
         (0..4)
             .map(build_wal_template)
-            .chain([wal_with_recycled_segments(), wal_with_multi_write_entries()])
+            .chain([wal_with_recycled_segments(), wal_with_multi_write_spans()])
             .map(made)
             .collect()
     })
@@ -408,7 +408,7 @@ fn wal_with_recycled_segments() -> Option<ModelFs> {
     Some(fs.kill())
 }
 
-fn wal_with_multi_write_entries() -> Option<ModelFs> {
+fn wal_with_multi_write_spans() -> Option<ModelFs> {
     let fs = ModelFs::new(5);
     let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
     wal.allow_spans(|payload| if payload.first() > Some(&1) { 3 } else { 1 });

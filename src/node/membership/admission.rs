@@ -282,8 +282,8 @@ impl PeerAdmission {
         }
         // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs.
         let version = self.log.committed.cluster_version;
-        if version.has_multi_write_entries() && contact.extension().is_none()
-            || version.has_transactions_in_multi_write_entries() && !theirs.can_read_cluster_version_4()
+        if version.has_multi_write_spans() && contact.extension().is_none()
+            || version.has_transactions_in_multi_write_spans() && !theirs.can_read_cluster_version_4()
         {
             return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
                 "this cluster has cluster version {version}, for which node {} is too old: upgrade it",

@@ -49,11 +49,11 @@ impl Membership {
         if !ids.is_empty() {
             return Err(AdminError::Older { ids });
         }
-        if raft.configuration().cluster_version.has_multi_write_entries() {
+        if raft.configuration().cluster_version.has_multi_write_spans() {
             return Ok(());
         }
         let keeps_it_open = |id| match self.max_protocol_of(id) {
-            Some(protocol) if protocol.has_multi_write_entries() => None,
+            Some(protocol) if protocol.has_multi_write_spans() => None,
             Some(protocol) => Some(format!(
                 "node {id} keeps it open with `NodeOptions::max_protocol` {protocol}: restart that node without the limit first"
             )),

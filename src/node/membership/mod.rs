@@ -356,7 +356,7 @@ impl Membership {
         let has_other_log = (before.cluster_id, before.has_log(), before.awaits_leader)
             != (view.cluster_id, view.has_log(), view.awaits_leader);
         // A member that has just started learns only now that it must not replicate to an older release.
-        let is_raised = view.committed.cluster_version.has_multi_write_entries()
+        let is_raised = view.committed.cluster_version.has_multi_write_spans()
             && view.committed.cluster_version > before.committed.cluster_version;
         if !before.is_same_as(&view) {
             self.admission_mut().log = view;

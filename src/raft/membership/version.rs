@@ -39,12 +39,12 @@ impl Version {
     }
 
     /// Whether an entry may span several indexes.
-    pub fn has_multi_write_entries(self) -> bool {
+    pub fn has_multi_write_spans(self) -> bool {
         self >= Self::V3
     }
 
     /// Whether a span may hold transactions.
-    pub fn has_transactions_in_multi_write_entries(self) -> bool {
+    pub fn has_transactions_in_multi_write_spans(self) -> bool {
         self >= Self::V4
     }
 

@@ -111,12 +111,12 @@ impl Leader {
         self.uncommitted_bytes.max(core.disk.in_flight_bytes())
     }
 
-    /// See [`Raft::room_for_multi_write_entry`](crate::raft::Raft::room_for_multi_write_entry).
-    pub(in crate::raft) fn room_for_multi_write_entry(&self, core: &RaftCore) -> u64 {
+    /// See [`Raft::room_for_multi_write_span`](crate::raft::Raft::room_for_multi_write_span).
+    pub(in crate::raft) fn room_for_multi_write_span(&self, core: &RaftCore) -> u64 {
         if self.is_transferring_leadership() || !allows_spans(core) {
             return 0;
         }
-        core.room_for_multi_write_entry()
+        core.room_for_multi_write_span()
             .min(core.config.uncommitted_bytes_max.saturating_sub(self.pending_bytes(core)))
     }
 
@@ -504,7 +504,7 @@ pub(in crate::raft) fn inflight_limits(core: &RaftCore) -> EntryBatchLimits {
 
 /// Whether every member can read spans, by a configuration that cannot be rolled back.
 fn allows_spans(core: &RaftCore) -> bool {
-    core.configurations.settled(core.committed).cluster_version.has_multi_write_entries()
+    core.configurations.settled(core.committed).cluster_version.has_multi_write_spans()
 }
 
 /// The last entry that a follower may be sent.

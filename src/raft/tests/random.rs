@@ -197,8 +197,8 @@ fn propose(cluster: &mut Cluster, id: NodeId, step: usize, size: usize) {
     let mut body = format!("{step} ").into_bytes();
     body.resize(body.len() + size, b'.');
     if let Some(raft) = cluster.raft(id) {
-        let span = entry::multi_write_payload(2 + size % 3, &body);
-        if step.is_multiple_of(2) && span.len() as u64 <= raft.room_for_multi_write_entry() {
+        let span = entry::multi_write_span_payload(2 + size % 3, &body);
+        if step.is_multiple_of(2) && span.len() as u64 <= raft.room_for_multi_write_span() {
             raft.propose(span).expect("there is room for it");
         } else {
             let _busy_or_follower = raft.propose(entry::command_payload(&body));

@@ -50,8 +50,8 @@ fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait(
         run(cluster, ticks);
         let raft = leader(cluster);
         let version = raft.configuration().cluster_version;
-        assert_eq!(raft.room_for_multi_write_entry() > 0, version == Version::V3);
-        let refusal = raft.propose(entry::multi_write_payload(2, b"")).err();
+        assert_eq!(raft.room_for_multi_write_span() > 0, version == Version::V3);
+        let refusal = raft.propose(entry::multi_write_span_payload(2, b"")).err();
         assert_eq!(refusal, (version != Version::V3).then_some(ProposeError::OwnKind));
         version
     };
@@ -102,7 +102,7 @@ fn an_acknowledgement_inside_a_span_does_not_advance_the_match_index() {
     let mut cluster = three_members(Version::V3);
     let id = cluster.leader().unwrap();
     let from = cluster.incarnation(NodeId(id.0 % 3 + 1));
-    let last = leader(&mut cluster).propose(entry::multi_write_payload(3, b"")).unwrap();
+    let last = leader(&mut cluster).propose(entry::multi_write_span_payload(3, b"")).unwrap();
     cluster.process_ready(id);
     let raft = leader(&mut cluster);
     let mut matched_after = |matched| {
@@ -123,7 +123,7 @@ fn a_deposed_leader_whose_log_ends_inside_a_span_of_its_successor_catches_up() {
     cluster.network.clear();
     cluster.crash(deposed, usize::MAX);
     run(&mut cluster, 100);
-    let last = leader(&mut cluster).propose(entry::multi_write_payload(8, b"")).unwrap();
+    let last = leader(&mut cluster).propose(entry::multi_write_span_payload(8, b"")).unwrap();
     run(&mut cluster, 10);
     cluster.start(deposed);
     assert_eq!(cluster.raft(deposed).unwrap().status().last, lost);
@@ -139,9 +139,9 @@ fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
     let raft = leader(&mut cluster);
     raft.core.config.log_bytes_max = Some(4_000);
     while let Some(body_len) =
-        (raft.room_for_multi_write_entry() as usize).checked_sub(entry::MULTI_WRITE_HEADER_BYTES)
+        (raft.room_for_multi_write_span() as usize).checked_sub(entry::MULTI_WRITE_SPAN_HEADER_BYTES)
     {
-        raft.propose(entry::multi_write_payload(2, &vec![1; body_len])).unwrap();
+        raft.propose(entry::multi_write_span_payload(2, &vec![1; body_len])).unwrap();
     }
     assert!((3_500..=4_000).contains(&raft.raft_state_bytes()), "{}", raft.raft_state_bytes());
 }
@@ -159,7 +159,8 @@ fn a_follower_commits_and_matches_only_whole_spans() {
         raft.check_invariants();
         (raft.status().last.index.0, raft.status().committed.0)
     };
-    let span = |last, count| vec![Entry::new(Position::new(last, 2), entry::multi_write_payload(count, b""))];
+    let span =
+        |last, count| vec![Entry::new(Position::new(last, 2), entry::multi_write_span_payload(count, b""))];
     assert_eq!(append(Position::new(1, 1), 1, span(3, 3)), (1, 0), "its index and its span disagree");
     assert_eq!(append(Position::new(1, 1), 3, span(4, 3)), (4, 1));
     assert_eq!(append(Position::new(3, 2), 3, span(5, 2)), (4, 1), "no entry ends at index 3");
@@ -173,7 +174,7 @@ fn a_follower_with_small_limits_takes_a_span_of_the_largest_size() {
         let mut raft = follower_of_two(&[1], 1000);
         raft.core.config.payload_max = 33_000;
         let entries =
-            vec![Entry::new(Position::new(3, 2), entry::multi_write_payload(2, &vec![1; body_len]))];
+            vec![Entry::new(Position::new(3, 2), entry::multi_write_span_payload(2, &vec![1; body_len]))];
         let append = Append { number: 1, prev: Position::new(1, 1), commit: Index(1), entries };
         from_leader(&mut raft, 2, MessageBody::Append(append));
         assert_eq!(raft.status().last.index, Index(expected));

@@ -84,7 +84,7 @@ fn entries(input: &mut Input<'_>, prev: Position, term: Term) -> Vec<Entry> {
             let payload = match shape % 8 {
                 0 => entry::no_op_payload(),
                 1 => bytes::Bytes::copy_from_slice(input.take(usize::from(shape / 8))),
-                2 => entry::multi_write_payload(2 + usize::from(shape / 8 % 3), &[shape]),
+                2 => entry::multi_write_span_payload(2 + usize::from(shape / 8 % 3), &[shape]),
                 _ => entry::command_payload(&[shape; 40][..usize::from(shape % 41)]),
             };
             at.index.0 = at.index.0.saturating_add(entry::index_count(&payload) - 1);

@@ -9,9 +9,9 @@ use crate::memory;
 /// Input: a payload without its kind and its padding.
 pub(crate) fn span(data: &[u8]) {
     let Some((&earlier, body)) = data.split_first() else { return };
-    let payload = entry::multi_write_payload(usize::from(earlier) + 1, body);
+    let payload = entry::multi_write_span_payload(usize::from(earlier) + 1, body);
     assert_eq!(entry::entry_kind(&payload) == Ok(EntryKind::Span), earlier > 0);
-    let (count, body) = entry::split_multi_write_payload(&payload);
+    let (count, body) = entry::split_multi_write_span_payload(&payload);
     let decoded =
         memory::within(8 * payload.len() + memory::SLACK, "a span", || MultiWriteSpan::decode(count, body));
     let Ok(span) = decoded else { return };

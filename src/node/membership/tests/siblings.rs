@@ -3,7 +3,7 @@
 use super::*;
 use crate::kv::{LogTime, Proposal, Request, SessionId, SessionOwner};
 use crate::node::membership::files::tests::{DISK, check_golden_file};
-use crate::raft::entry::{command_payload, multi_write_payload};
+use crate::raft::entry::{command_payload, multi_write_span_payload};
 use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
 
 /// Node `id`, just restored from entry `index` of cluster `A`, and started with `--join` and the addresses of nodes 1 to 3.
@@ -274,9 +274,13 @@ fn session_and_log_time_entries_do_not_count_as_writes_of_a_restored_cluster() {
     let id = crate::kv::RequestId { session, sequence: 1, acked_below: 1 };
     let write = crate::kv::Write { id, command: crate::kv::Command::Delete { key: "key".into() } };
     assert!(
-        [proposed(Request::Write { owner, write }), multi_write_payload(2, &[0; 64]), command_payload(b"?")]
-            .into_iter()
-            .all(is_write)
+        [
+            proposed(Request::Write { owner, write }),
+            multi_write_span_payload(2, &[0; 64]),
+            command_payload(b"?")
+        ]
+        .into_iter()
+        .all(is_write)
     );
 }
 

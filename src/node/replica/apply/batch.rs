@@ -69,7 +69,7 @@ pub(super) fn apply_commands(
         }
         return Ok(0);
     }
-    let (count, body) = entry::split_multi_write_payload(&entry.payload);
+    let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
     let span = MultiWriteSpan::decode(count, body)
         .map_err(|error| ApplyBatchError::Entry(undecodable_entry_error(entry, &error)))?;
     for (position_in_batch, position) in entry::positions(entry).enumerate() {
@@ -101,7 +101,7 @@ impl ApplyBatch {
             self.entries.get(entries).filter(|_| entries == 0 || keys.len() < self.keys_max)
         {
             if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
-                let (count, body) = entry::split_multi_write_payload(&entry.payload);
+                let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
                 keys.extend(
                     MultiWriteSpan::decode(count, body)
                         .iter()

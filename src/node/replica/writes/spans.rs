@@ -27,7 +27,7 @@ impl OpenMultiWriteSpan {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
             && self.amplifying_writes_left > 0
-            && entry::multi_write_payload_len(count, self.writes.bytes_bound_with(operation)) as u64
+            && entry::multi_write_span_payload_len(count, self.writes.bytes_bound_with(operation)) as u64
                 <= self.bytes_max
     }
 }
@@ -41,15 +41,14 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         let may_join = !write.operation.is_transaction()
-            || self.raft.settled_configuration().cluster_version.has_transactions_in_multi_write_entries();
+            || self.raft.settled_configuration().cluster_version.has_transactions_in_multi_write_spans();
         if !may_join && self.open_span.writes.count() > 0 {
             sometimes!("a transaction ended a span below cluster version 4");
         }
         if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
             self.propose_span(host);
             // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
-            let room =
-                self.raft.room_for_multi_write_entry().min(entry_payload_max(self.map.limits()) as u64);
+            let room = self.raft.room_for_multi_write_span().min(entry_payload_max(self.map.limits()) as u64);
             (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
                 (room, self.quota_accounting.strictest_limits.amplifying_writes);
         }
@@ -82,7 +81,7 @@ impl Replica {
             None if writes.count() == 0 => return,
             None => {
                 sometimes!("several writes shared an entry");
-                entry::multi_write_payload(writes.count(), writes.bytes())
+                entry::multi_write_span_payload(writes.count(), writes.bytes())
             }
             Some((at, write)) => write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(),
         };
