@@ -163,7 +163,7 @@ impl Raft {
         leader.peers().values().any(|peer| peer.awaits_snapshot(now, timeout))
     }
 
-    /// Whether an entry with this payload is within the [`preallocated_bytes`](Self::places) that are left.
+    /// Whether an entry with this payload fits in the log files that are already preallocated.
     pub fn has_disk_space_for(&self, payload_len: usize) -> bool {
         self.core.has_disk_space_for(payload_len)
     }
