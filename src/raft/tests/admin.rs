@@ -167,6 +167,21 @@ fn a_leader_that_needs_a_snapshot_transfers_leadership_although_it_cannot_commit
     assert_eq!(cluster.leader(), Some(NodeId(2)));
 }
 
+#[test]
+fn a_leader_that_needs_a_snapshot_transfers_leadership_to_an_outgoing_voter() {
+    let mut cluster = dynamic_cluster(3);
+    node(&mut cluster, 2).set_no_space(true);
+    let mut next = configuration(&mut cluster);
+    next.members.remove(&NodeId(3));
+    request_change(&mut cluster, LEADER, next).unwrap();
+    settle(&mut cluster);
+    assert!(node(&mut cluster, 3).configuration().is_joint());
+    node(&mut cluster, 1).set_needs_snapshot(true);
+    assert!(node(&mut cluster, 1).transfer_leadership());
+    settle(&mut cluster);
+    assert_eq!(cluster.leader(), Some(NodeId(3)));
+}
+
 /// Proposals would be refused for an election timeout.
 #[test]
 fn no_leadership_transfer_begins_if_the_only_other_member_is_a_learner() {

@@ -97,6 +97,23 @@ fn a_snapshot_below_the_applied_index_does_not_repair_a_damaged_member() {
 }
 
 #[test]
+fn a_member_that_cannot_be_repaired_stops_when_a_read_needs_a_damaged_block() {
+    let adjust = |config| ReplicaConfig { tables: small_table_sizes(), repair_enabled: false, ..config };
+    let mut cluster =
+        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let [follower, _] = cluster.followers();
+    cluster.flip_value_bit(follower, UNCACHED_KEY);
+    cluster.cluster.send_request(follower, RequestBody::Stale(Query::Get { key: UNCACHED_KEY.into() }));
+    let Some(BackgroundJob::Tables(job)) = cluster.take_job(follower, is_read_job) else {
+        panic!("the value is in the cache")
+    };
+    let ((replica, host), now) = (&mut cluster.cluster.nodes[follower], cluster.cluster.now);
+    replica.step(now, job.run(&cluster.disks[follower].1, &NoReadAhead).unwrap(), host);
+    let Err(StopReason::Storage(why)) = replica.advance(now, host) else { panic!("the node still serves") };
+    assert!(why.ends_with("keep the directory, and replace this member"), "{why}");
+}
+
+#[test]
 fn a_damaged_member_applies_nothing_so_that_a_slow_transfer_can_end() {
     let mut cluster = TableCluster::of_three();
     let [follower, _] = cluster.followers();
