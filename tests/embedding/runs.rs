@@ -229,7 +229,15 @@ async fn two_of_three_voters_serve_when_the_first_stops_as_soon_as_it_reports_th
             nodes.spawn_with(id, |options| options.join(all.clone())).await;
         }
         // Without a pause, which would miss the joint consensus.
-        support::within_deadline(async { while nodes[1].members().await.unwrap().voters() < 3 {} }).await;
+        let mut members = nodes[1].members().await.unwrap();
+        let promoted = tokio::time::timeout(support::DEADLINE, async {
+            while members.voters() < 3 {
+                members = nodes[1].members().await.unwrap();
+            }
+        });
+        if promoted.await.is_err() {
+            panic!("the joiners have no vote: {members:#?}\n{}", nodes.describe().await);
+        }
         nodes.shutdown(1).await;
         assert!(nodes[2].get("key").await.unwrap().is_some());
     }

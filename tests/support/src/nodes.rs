@@ -145,6 +145,17 @@ impl Nodes {
         self.configs[&id].listen
     }
 
+    /// Each running node's own view, for the message of a failure.
+    pub async fn describe(&self) -> String {
+        let (options, timeout, mut text) = (ConnectOptions::default(), Duration::from_secs(5), String::new());
+        for &id in self.running.keys() {
+            let status = raftmap::admin::status(self.address(id), &options, timeout).await;
+            let info = raftmap::admin::node_info(self.address(id), &options, timeout).await;
+            text += &format!("node {id}: {status:?}\n{info:?}\n");
+        }
+        text
+    }
+
     /// A new client that reaches all nodes over the network.
     pub fn clerk(&self) -> Clerk {
         let servers = Vec::from_iter(self.configs.values().map(|config| config.listen));
