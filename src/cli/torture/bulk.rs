@@ -32,12 +32,12 @@ const BULK_WRITER_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Dura
 type ValueSeed = Option<u64>;
 
 /// All writers, between two cycles.
-pub(super) struct BulkWriters(Vec<BulkWriter>);
+pub(super) struct TortureBulkWriters(Vec<TortureBulkWriter>);
 
 /// The writers during a cycle.
-pub(super) struct RunningBulkWriters(JoinSet<Result<BulkWriter, Problem>>);
+pub(super) struct RunningTortureBulkWriters(JoinSet<Result<TortureBulkWriter, Problem>>);
 
-struct BulkWriter {
+struct TortureBulkWriter {
     clerk: Clerk,
     shared: Arc<TortureSharedState>,
     random: SeededRandom,
@@ -56,7 +56,7 @@ struct ExpectedValues {
     unknown_writes: Vec<(u64, ValueSeed)>,
 }
 
-impl BulkWriters {
+impl TortureBulkWriters {
     /// Stores all pairs.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ impl BulkWriters {
             }
             sleep(BULK_WRITER_PAUSES.1).await;
         }
-        let writer = |number: u64| BulkWriter {
+        let writer = |number: u64| TortureBulkWriter {
             clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
             shared: shared.clone(),
             random: SeededRandom::branch(seed, u64::MAX - 4 - number),
@@ -91,8 +91,8 @@ impl BulkWriters {
     }
 
     /// Overwrites, deletes and reads until the clients are told to stop.
-    pub(super) fn work(self) -> RunningBulkWriters {
-        RunningBulkWriters(self.0.into_iter().map(BulkWriter::work).collect())
+    pub(super) fn work(self) -> RunningTortureBulkWriters {
+        RunningTortureBulkWriters(self.0.into_iter().map(TortureBulkWriter::work).collect())
     }
 
     /// Reads all keys of a healed cluster, and counts the cycle's operations.
@@ -112,19 +112,19 @@ impl BulkWriters {
     }
 }
 
-impl RunningBulkWriters {
+impl RunningTortureBulkWriters {
     /// # Errors
     /// A read was wrong, or a write's outcome stayed unknown.
-    pub(super) async fn end(mut self) -> Result<BulkWriters, Problem> {
+    pub(super) async fn end(mut self) -> Result<TortureBulkWriters, Problem> {
         let mut writers = Vec::new();
         while let Some(ended) = self.0.join_next().await {
             writers.push(ended.map_err(|error| format!("a client ended early: {error}"))??);
         }
-        Ok(BulkWriters(writers))
+        Ok(TortureBulkWriters(writers))
     }
 }
 
-impl BulkWriter {
+impl TortureBulkWriter {
     async fn work(mut self) -> Result<Self, Problem> {
         while !self.shared.is_stopped() {
             let is_served = self.run_one_operation().await?.is_ok();

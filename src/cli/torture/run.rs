@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::audit::{self, TORTURE_CYCLES_WITH_KEYS, TortureAuditor};
-use super::bulk::{BulkWriters, RunningBulkWriters};
+use super::bulk::{RunningTortureBulkWriters, TortureBulkWriters};
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
 use super::cluster::nodes::{NodeProcesses, PeerFlags};
@@ -73,7 +73,7 @@ struct TortureWorkload {
     recipe_clerks: [Clerk; 2],
     auditor: TortureAuditor,
     /// With `--large`, between cycles.
-    bulk: Option<BulkWriters>,
+    bulk: Option<TortureBulkWriters>,
     plan: FaultPlan,
 }
 
@@ -141,7 +141,7 @@ impl TortureRun {
             status_line.show("making the map outgrow the nodes' memory");
             let clerk =
                 Clerk::connect(&addresses, &ConnectOptions::default()).map_err(|error| cannot(&error))?;
-            workload.bulk = Some(BulkWriters::load(&clerk, seed, &self.shared).await?);
+            workload.bulk = Some(TortureBulkWriters::load(&clerk, seed, &self.shared).await?);
             self.report.stats.tables.sample_counters(nodes).await;
         }
         let ended = self.run_cycles(workload).await;
@@ -192,7 +192,7 @@ impl TortureRun {
         let (status_line, shared, load) =
             (self.shared.status_line, self.shared.clone(), self.parameters.load);
         let working = workload.start_clients(cycle, CLUSTER_SETTLE_TIMEOUT);
-        let bulk = workload.bulk.take().map(BulkWriters::work);
+        let bulk = workload.bulk.take().map(TortureBulkWriters::work);
         let (begun, ends) = (Instant::now(), self.parameters.kill_every.is_some());
         let recipes = CoordinationWorkloads::new(
             &workload.recipe_clerks,
@@ -272,8 +272,8 @@ impl TortureRun {
 
     async fn check_bulk_writers(
         &mut self,
-        working: Option<RunningBulkWriters>,
-    ) -> Result<Option<BulkWriters>, Problem> {
+        working: Option<RunningTortureBulkWriters>,
+    ) -> Result<Option<TortureBulkWriters>, Problem> {
         let Some(working) = working else { return Ok(None) };
         let mut bulk = working.end().await?;
         bulk.audit(&mut self.report.stats.tables).await?;
