@@ -6,7 +6,7 @@
 //! Input from a disk or a peer is untrusted. Its length is checked first, no length inside it is trusted until that many bytes
 //! are present, and trailing bytes and non-canonical encodings are refused. Byte string fields use `octets` and text fields use
 //! `text`: both borrow from the slice and copy once, whereas `Vec<u8>` and `String` would allocate first. Lists, whose elements
-//! may take more memory than input bytes, use `at_most`.
+//! may take more memory than input bytes, use `deserialize_at_most`.
 
 use std::fmt;
 use std::marker::PhantomData;

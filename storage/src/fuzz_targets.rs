@@ -100,7 +100,7 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
 /// Returns the directory's size in bytes, for the memory check.
 ///
 /// Input: the number of the log to begin with, then edits of 8 bytes each, see `apply_edit`. An odd number above
-/// 127 stands for an empty directory and files given raw, see `raw_directory`.
+/// 127 stands for an empty directory and files given raw, see `directory_from_fuzz_input`.
 pub fn wal_open(data: &[u8]) -> u64 {
     let Some((&first, rest)) = data.split_first() else { return 0 };
     let (fs, damaged) = match first {

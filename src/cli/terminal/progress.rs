@@ -127,7 +127,7 @@ impl LatestBackupProgress {
         move |progress| *latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress)
     }
 
-    /// The current step, or `at_first` before there is one.
+    /// The current step, or `initial_text` before there is one.
     pub(in crate::cli) fn to_text(&self, initial_text: &str) -> String {
         let latest = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         latest.map_or(initial_text.into(), |it| {

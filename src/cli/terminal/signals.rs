@@ -158,7 +158,8 @@ pub(crate) fn send_signal(process: u32, signal: Signal) -> io::Result<bool> {
 pub(crate) async fn wait_for_stdin_eof() {
     let (ended, wait) = oneshot::channel::<()>();
     // A detached thread: on shutdown the runtime would wait for a blocking read that may never return.
-    std::thread::spawn(move || {
+    // If the thread cannot start, `ended` is dropped: the process must not outlive its parent unnoticed.
+    let _detached = std::thread::Builder::new().name("raftmap-stdin".into()).spawn(move || {
         let mut buffer = [0; 64];
         let mut stdin = io::stdin().lock();
         while matches!(stdin.read(&mut buffer), Ok(1..)) {}

@@ -230,7 +230,8 @@ impl Membership {
 
     fn store_peers(&self, host: &mut impl MembershipEffects) {
         let last_starts = self.admission.peers.last_starts(&self.admission.log.newest);
-        let _met_anew_if_lost = host.store_state_file(StateFile::Peers(last_starts));
+        // If the file is lost, the next handshake with each peer records it again.
+        let _best_effort = host.store_state_file(StateFile::Peers(last_starts));
     }
 
     fn on_handshake_refused(

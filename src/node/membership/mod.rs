@@ -148,7 +148,7 @@ pub struct Membership {
     proposed_cluster_id: Option<ClusterUuid>,
     has_writes: bool,
     has_advised_join: bool,
-    /// The [`sole_holder`](Self::sole_holder) at the latest tick.
+    /// The result of [`Self::sole_member_blocking_upgrade`] at the latest tick.
     version_holder: Option<NodeId>,
     join: JoinState,
     addresses: AddressBook,

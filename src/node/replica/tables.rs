@@ -1,5 +1,5 @@
 //! The life of a large map's tables: when the tree is frozen, which snapshot is recorded, and when replaced tables are unlinked and
-//! closed. [`merges`](self::merges) decides what is merged, and [`table_space`](self::space) what the disk has room for.
+//! closed. [`merges`](self::merges) decides what is merged, and [`space`](self::space) what the disk has room for.
 
 mod merges;
 pub(super) mod repair;

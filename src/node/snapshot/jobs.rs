@@ -275,9 +275,9 @@ fn start_file_worker<F: Fs>(
     threading: ThreadStartPolicy,
 ) -> std::io::Result<(WorkSender<FileWorkerTask>, WorkerJoinHandle)> {
     let (close, shared) = (CloseNodeOnDrop(shared.clone()), shared.clone());
-    worker::start_worker("raftmap-logread", threading, move |short| {
+    worker::start_worker("raftmap-files", threading, move |task| {
         let _owned = &close;
-        match short {
+        match task {
             FileWorkerTask::Segments(read_job) => run_segment_job(read_job, &shared.inbox),
             FileWorkerTask::StoreStateFiles => {
                 let waiting = std::mem::take(&mut *lock(&unwritten));

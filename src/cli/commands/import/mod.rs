@@ -219,8 +219,8 @@ impl ImportArgs {
     ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<ImportFileSummary, String>>) {
         let ((sender, batches), (ended, end)) = (mpsc::channel(1), oneshot::channel());
         let (options, from_line, if_absent) = (self.options(), self.from_line, self.if_absent);
-        // Detached: the thread may still be blocked on a pipe when the command ends.
-        std::thread::spawn(move || {
+        // Detached: the thread may still be blocked on a pipe when the command ends. If it cannot start, `ended` is dropped.
+        let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
             let (mut batch, mut bytes) = (Batch::new(), 0);
             let send = |batch| sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned());
             let end = format.read(input, &options, &mut |pair| {

@@ -91,7 +91,7 @@ impl FaultInjector<'_> {
     /// Counts the fault if the rebuilt member is a voter again, or else schedules another check.
     ///
     /// # Errors
-    /// Never fails: `await_filled` enforces the timeout.
+    /// Never fails: `await_rebuilt` enforces the timeout.
     pub(super) async fn check_rebuilt(&mut self) -> Result<(), Problem> {
         let Some(rebuild) = self.rebuild.clone() else { return Ok(()) };
         let MemberRebuild { node, variant, since, .. } = rebuild;

@@ -122,16 +122,16 @@ fn node_connected_to(setup: NodeSetup, process: &NodeSetup) -> TestNode {
 
 #[test]
 fn a_duplicate_process_suspends_itself_if_it_has_a_new_address_or_has_just_started() {
-    let check = |second: NodeSetup, peer: NodeSetup, first: NodeSetup, stands_back: bool| {
+    let check = |second: NodeSetup, peer: NodeSetup, first: NodeSetup, is_suspended: bool| {
         let mut node = second.start();
         assert_eq!(
             node.accept(&node_connected_to(peer, &first)),
-            stands_back.then_some(HandshakeRefusalCause::SecondProcess)
+            is_suspended.then_some(HandshakeRefusalCause::SecondProcess)
         );
-        assert_eq!(node.admission().is_suspended_as_duplicate(), stands_back);
+        assert_eq!(node.admission().is_suspended_as_duplicate(), is_suspended);
         assert_eq!(
             node.membership.is_held_in_startup_check(&node.raft),
-            second.is_in_startup_check && stands_back
+            second.is_in_startup_check && is_suspended
         );
     };
     let starting = |setup| NodeSetup { is_in_startup_check: true, ..setup };
