@@ -245,7 +245,7 @@ impl DurabilityTracker {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
-            | MessageBody::Call { .. }
+            | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => true,
         });
         self.held_back.len() < before

@@ -24,7 +24,7 @@ impl Raft {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow => term > self.core.term(),
-            MessageBody::Call { .. } | MessageBody::Greeting(_) => false,
+            MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_) => false,
         }
     }
 
@@ -58,7 +58,7 @@ impl Raft {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
-            | MessageBody::Call { .. }
+            | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => {}
         }
     }
@@ -117,7 +117,7 @@ impl Raft {
                     RoleTransition::Stay
                 }
             },
-            MessageBody::Call { .. } | MessageBody::Greeting(_) => RoleTransition::Stay, // see `greeting`
+            MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_) => RoleTransition::Stay, // see `greeting`
         }
     }
 

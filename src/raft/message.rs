@@ -80,11 +80,11 @@ pub enum MessageBody {
     /// Tells the target of a leadership transfer to campaign at once (thesis 3.10). Members of version 0.1.0 ignore it.
     TimeoutNow,
     /// Sent on each new connection: asks what the receiver remembers of the sender's data directory (see the startup check).
-    Call {
+    GreetingRequest {
         /// Identifies the sender's current run.
         start: Start,
     },
-    /// The response to a `Call`.
+    /// The response to a `GreetingRequest`.
     Greeting(Box<Greeting>),
 }
 
@@ -117,7 +117,7 @@ impl MessageBody {
             | Self::HeartbeatReply { .. }
             | Self::InstallSnapshot { .. }
             | Self::TimeoutNow
-            | Self::Call { .. }
+            | Self::GreetingRequest { .. }
             | Self::Greeting(_) => false,
         }
     }

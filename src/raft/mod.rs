@@ -219,7 +219,7 @@ impl Raft {
             self.core.dropped += 1;
             return;
         }
-        if let MessageBody::Call { start } = message.body {
+        if let MessageBody::GreetingRequest { start } = message.body {
             return self.send_greeting(from, start);
         }
         if let MessageBody::Greeting(greeting) = &message.body {

@@ -57,17 +57,17 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
         | MessageBody::VoteReply { granted: _ }
         | MessageBody::HeartbeatReply { round: _, stuck: _ }
         | MessageBody::TimeoutNow
-        | MessageBody::Call { start: _ } => true,
+        | MessageBody::GreetingRequest { start: _ } => true,
     }
 }
 
-/// Whether a node with an empty log handles this message: only a leader's messages, and a peer's `Call`.
+/// Whether a node with an empty log handles this message: only a leader's messages, and a peer's `GreetingRequest`.
 pub(super) fn is_allowed_on_empty_log(body: &MessageBody) -> bool {
     match body {
         MessageBody::Append(_)
         | MessageBody::Heartbeat { .. }
         | MessageBody::InstallSnapshot { .. }
-        | MessageBody::Call { .. } => true,
+        | MessageBody::GreetingRequest { .. } => true,
         MessageBody::PreVote { .. }
         | MessageBody::PreVoteReply { .. }
         | MessageBody::Vote { .. }
@@ -89,7 +89,7 @@ fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) ->
         | MessageBody::Heartbeat { .. }
         | MessageBody::InstallSnapshot { .. }
         | MessageBody::TimeoutNow
-        | MessageBody::Call { .. }
+        | MessageBody::GreetingRequest { .. }
         | MessageBody::Greeting(_) => true,
         MessageBody::PreVoteReply { .. }
         | MessageBody::VoteReply { .. }

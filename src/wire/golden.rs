@@ -102,7 +102,7 @@ fn raft_messages_have_their_golden_bytes() {
     );
     check_message(MessageBody::HeartbeatReply { round: 70_000, stuck: true }, "080000000308fc7011010001");
     check_message(MessageBody::TimeoutNow, "020000000309");
-    check_message(MessageBody::Call { start: Start { count: 7, mark: 5 } }, "04000000030a0705");
+    check_message(MessageBody::GreetingRequest { start: Start { count: 7, mark: 5 } }, "04000000030a0705");
     let voters = vec![Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) }];
     let known = Some(Known { followed: true, term: Term(3), voted: Term(2), held: Index(9) });
     let greeting = Greeting { to: Start { count: 7, mark: 5 }, last: Position::new(9, 2), voters, known };

@@ -80,7 +80,7 @@ enum RaftMessageWireBody {
         stuck: bool,
     },
     TimeoutNow,
-    Call {
+    GreetingRequest {
         start: Start,
     },
     Greeting {
@@ -218,7 +218,7 @@ fn to_wire_body(body: &MessageBody) -> Option<(RaftMessageWireBody, &[Entry])> {
         MessageBody::HeartbeatReply { round, stuck } => RaftMessageWireBody::HeartbeatReply { round, stuck },
         MessageBody::InstallSnapshot { .. } => return None,
         MessageBody::TimeoutNow => RaftMessageWireBody::TimeoutNow,
-        MessageBody::Call { start } => RaftMessageWireBody::Call { start },
+        MessageBody::GreetingRequest { start } => RaftMessageWireBody::GreetingRequest { start },
         MessageBody::Greeting(ref greeting) => {
             let Greeting { to, last, voters, known } = Greeting::clone(greeting);
             RaftMessageWireBody::Greeting { to, last, voters, known }
@@ -261,7 +261,7 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
         RaftMessageWireBody::Heartbeat { commit, round } => MessageBody::Heartbeat { commit, round },
         RaftMessageWireBody::HeartbeatReply { round, stuck } => MessageBody::HeartbeatReply { round, stuck },
         RaftMessageWireBody::TimeoutNow => MessageBody::TimeoutNow,
-        RaftMessageWireBody::Call { start } => MessageBody::Call { start },
+        RaftMessageWireBody::GreetingRequest { start } => MessageBody::GreetingRequest { start },
         RaftMessageWireBody::Greeting { to, last, voters, known } => {
             MessageBody::Greeting(Box::new(Greeting { to, last, voters, known }))
         }

@@ -3,7 +3,7 @@
 use raftmap::Clerk;
 use support::{AppendLoad, BulkPairs, Cluster, PAIRS_PER_MIB, SHORT_WAITS, eventually};
 
-const FOUNDERS: [u64; 3] = [1, 2, 3];
+const INITIAL_MEMBERS: [u64; 3] = [1, 2, 3];
 const JOINER_ID: u64 = 4;
 const MEMORY: u64 = 32 << 20;
 const PAIRS: u64 = 48 * PAIRS_PER_MIB;
@@ -11,8 +11,8 @@ const PAIRS: u64 = 48 * PAIRS_PER_MIB;
 /// Three members on tables, and a fourth node that does not run yet.
 async fn start_loaded_cluster() -> (Cluster, Clerk, BulkPairs) {
     let mut cluster = Cluster::prepare(JOINER_ID, &[&["--memory", "32MiB"][..], &SHORT_WAITS].concat());
-    cluster.founders = FOUNDERS.into();
-    cluster.spawn_each(&FOUNDERS);
+    cluster.initial_members = INITIAL_MEMBERS.into();
+    cluster.spawn_each(&INITIAL_MEMBERS);
     let (clerk, mut bulk) = (cluster.clerk(), BulkPairs::default());
     eventually("the quota to follow the disks", async || {
         clerk.quota().await.unwrap().limit > Some(4 * MEMORY)
@@ -20,7 +20,7 @@ async fn start_loaded_cluster() -> (Cluster, Clerk, BulkPairs) {
     .await;
     bulk.put(&clerk, 0..PAIRS).await;
     cluster.wait_all_applied().await;
-    assert!(FOUNDERS.iter().all(|id| cluster.has_tables(*id)));
+    assert!(INITIAL_MEMBERS.iter().all(|id| cluster.has_tables(*id)));
     (cluster, clerk, bulk)
 }
 
@@ -28,7 +28,7 @@ async fn start_loaded_cluster() -> (Cluster, Clerk, BulkPairs) {
 async fn members_are_restarted_in_turn_without_a_whole_transfer_or_an_error() {
     let (mut cluster, clerk, mut bulk) = start_loaded_cluster().await;
     let load = AppendLoad::start(&clerk, 16);
-    for id in FOUNDERS {
+    for id in INITIAL_MEMBERS {
         load.wait_for_more_writes(100).await;
         assert!(cluster.terminate(id).await.success());
         // More than a leader with this memory keeps of its log.

@@ -778,7 +778,7 @@ fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directo
     world.schedule_after(millis(100), Event::Start(1));
     step_until(&mut world, |world| world.is_connected_to_later_process(0, 1, dead));
     let (term, body) =
-        (raft_status(&world, 0).term, MessageBody::Call { start: Start { count: 1, mark: 0 } });
+        (raft_status(&world, 0).term, MessageBody::GreetingRequest { start: Start { count: 1, mark: 0 } });
     let call = peer::encode(&Message { term, body }).unwrap().unwrap();
     let inputs =
         |world: &World| world.nodes[0].process.as_ref().expect("it runs").inbox.drain().unwrap().len();

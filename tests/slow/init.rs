@@ -58,7 +58,7 @@ async fn init_refuses_while_a_listed_node_is_down_has_another_id_or_would_bootst
     let refused = CommandOutput::from_output(plain.output().unwrap()).expect_code(1);
     assert!(refused.stderr.contains("operator"), "{refused:?}");
 
-    cluster.founders = THREE_IDS.into();
+    cluster.initial_members = THREE_IDS.into();
     cluster.spawn(3);
     let refused = cluster.init(&THREE_IDS, TIMEOUT).expect_code(1);
     assert!(

@@ -111,11 +111,11 @@ fn has_rebuilt_member(ids: &[u64], id: u64, before: &Members) -> impl Fn(&Member
     move |members| is_settled(members) && disk(members) != old
 }
 
-/// Three founders of five that there will be, and their configuration.
+/// Three initial_members of five that there will be, and their configuration.
 async fn start_three_of_five() -> (Cluster, Members) {
     let flags = [&SHORT_WAITS[..], &["--max-protocol", "2", "--max-raft-state", "64KiB"]].concat();
     let mut cluster = Cluster::prepare(5, &flags);
-    cluster.founders = THREE_IDS.into();
+    cluster.initial_members = THREE_IDS.into();
     cluster.spawn_each(&THREE_IDS);
     let members = wait_for_members(&cluster.clerk(), "a new cluster", has_exactly_voters(&THREE_IDS)).await;
     (cluster, members)
@@ -124,7 +124,7 @@ async fn start_three_of_five() -> (Cluster, Members) {
 /// Node 1 runs alone, and so many nodes are prepared in all.
 fn start_first_of(nodes: u64) -> Cluster {
     let mut cluster = Cluster::prepare(nodes, &SHORT_WAITS);
-    cluster.founders = vec![1];
+    cluster.initial_members = vec![1];
     cluster.spawn(1);
     cluster
 }

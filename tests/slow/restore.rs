@@ -116,7 +116,7 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
     fs::remove_dir_all(cluster.node_dir(1)).unwrap();
     fs::rename(&new, cluster.node_dir(1)).unwrap();
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
-    cluster.founders = vec![1];
+    cluster.initial_members = vec![1];
     cluster.spawn(1);
     let clerk = cluster.clerk_of(&[1]);
     for (key, version) in &versions {
@@ -164,7 +164,7 @@ async fn a_client_that_has_seen_the_restored_cluster_refuses_the_old_cluster() {
     cluster.clerk_of(&[2]).put("color", "brown").await.unwrap();
     cluster.kill_all();
 
-    cluster.founders = vec![1];
+    cluster.initial_members = vec![1];
     cluster.spawn(1);
     let clerk = cluster.clerk_of(&[1, 2, 3]);
     clerk.put("color", "blue").await.unwrap();

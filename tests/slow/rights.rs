@@ -311,7 +311,7 @@ async fn every_subcommand_is_allowed_or_refused_according_to_the_certificate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_operator_certificate_can_bootstrap_a_cluster() {
     let mut cluster = prepare_cluster_with_identities();
-    cluster.founders.clear();
+    cluster.initial_members.clear();
     cluster.spawn(1);
     for (identity, _, _, may) in IDENTITIES.into_iter().rev() {
         let ended = run_as(&cluster, identity, "init --peers 1=SERVERS");

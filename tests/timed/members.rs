@@ -40,7 +40,7 @@ async fn a_single_node_on_a_reachable_address_serves_as_soon_as_it_has_started()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_founding_node_is_rebuilt_by_the_members_that_joined_it() {
     let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
-    cluster.founders = vec![1];
+    cluster.initial_members = vec![1];
     let line = ["--advertise", &format!("localhost:{}", cluster.addresses[&1].port())];
     cluster.spawn_with(1, &line);
     cluster.spawn_each(&[2, 3]);

@@ -59,7 +59,7 @@ impl InboxLane {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
-            | MessageBody::Call { .. }
+            | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => Self::Urgent(bytes),
         }
     }

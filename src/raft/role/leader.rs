@@ -372,7 +372,7 @@ impl Leader {
         peer.on_startup_check_request(incarnation.disk, core.now);
     }
 
-    /// The index that each follower has acknowledged since its `Call`, even if the follower is now suspected of data loss.
+    /// The index that each follower has acknowledged since its `GreetingRequest`, even if the follower is now suspected of data loss.
     pub(in crate::raft) fn acknowledged_indexes(&self) -> impl Iterator<Item = (Incarnation, Index)> {
         self.peers.iter().filter_map(|(id, peer)| {
             Some((Incarnation { id: *id, disk: peer.responding_disk_id()? }, peer.matched()))

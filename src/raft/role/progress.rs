@@ -90,7 +90,7 @@ pub(in crate::raft) struct FollowerProgress {
     heard: Option<(DiskId, u64)>,
     /// The tick at which tracking started.
     began: u64,
-    /// The follower has sent a response, not only a `Call`.
+    /// The follower has sent a response, not only a `GreetingRequest`.
     has_responded: bool,
     /// Appends sent in this term.
     appends: u64,
@@ -173,7 +173,7 @@ impl FollowerProgress {
         self.has_responded = true;
     }
 
-    /// Records a `Call` from the incarnation with this disk id.
+    /// Records a `GreetingRequest` from the incarnation with this disk id.
     pub(in crate::raft) fn on_startup_check_request(&mut self, disk: DiskId, now: u64) {
         self.heard = Some((disk, now));
     }

@@ -1,4 +1,4 @@
-//! Greetings detect stale data directories. Whenever two members connect, each sends the other a `Call`, and gets a `Greeting`
+//! Greetings detect stale data directories. Whenever two members connect, each sends the other a `GreetingRequest`, and gets a `Greeting`
 //! with what the peer remembers of the caller's data directory. A node that has less than the peer remembers runs from a stale
 //! copy or has lost data, and stops participating.
 
@@ -16,10 +16,10 @@ use crate::raft::message::MessageBody;
 use crate::raft::ready::StaleDirectoryReport;
 use crate::raft::{Raft, RaftRole, RoleTransition};
 
-/// The response to a `Call`.
+/// The response to a `GreetingRequest`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Greeting {
-    /// The run that sent the `Call`. Other runs from the same data directory ignore this greeting.
+    /// The run that sent the `GreetingRequest`. Other runs from the same data directory ignore this greeting.
     pub to: Start,
     /// The last entry of the sender's log.
     pub last: Position,
@@ -36,7 +36,7 @@ pub(in crate::raft) struct StartupGreetingState {
     startup_check: Option<StartupCheck>,
     /// In terms up to this one, the node may have cast a vote that its data directory has lost.
     lost_votes_through: Term,
-    /// Peers that were sent a `Call` and have not responded yet; a subset of the peers met.
+    /// Peers that were sent a `GreetingRequest` and have not responded yet; a subset of the peers met.
     called: BTreeSet<NodeId>,
     /// What this node remembers of its peers' data directories.
     pub(in crate::raft) others: LastKnownPeerStates,
@@ -92,7 +92,7 @@ impl RaftCore {
         }
     }
 
-    /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `Call`.
+    /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `GreetingRequest`.
     fn peer_states_including(&mut self, incarnation: Incarnation) -> &mut LastKnownPeerStates {
         let (others, configuration) = (&mut self.greetings.others, self.configurations.newest().1);
         if !others.has_record_of(incarnation) {
@@ -110,7 +110,7 @@ impl RaftCore {
 
     fn send_startup_check_request(&mut self, other: NodeId) {
         self.greetings.called.insert(other);
-        self.send(other, MessageBody::Call { start: self.config.start });
+        self.send(other, MessageBody::GreetingRequest { start: self.config.start });
     }
 
     /// Whether a node's protocol version supports greetings.
@@ -123,7 +123,7 @@ impl Raft {
     /// Records a hello from `incarnation`, which is connected from `address` and supports protocol versions up to `max_protocol`.
     /// No configuration has disk ids until all voters support version 2.
     ///
-    /// No [`MessageBody::Call`] of an earlier connection may be stepped after this. On a full disk the boot counter cannot be
+    /// No [`MessageBody::GreetingRequest`] of an earlier connection may be stepped after this. On a full disk the boot counter cannot be
     /// raised, so a dead process's call would be mistaken for a clone's, and the running member would be rebuilt needlessly.
     pub fn on_peer_connected(
         &mut self,
@@ -154,7 +154,7 @@ impl Raft {
         self.core.is_in_startup_check()
     }
 
-    /// Responds to a `Call` from the run `start` of `from`.
+    /// Responds to a `GreetingRequest` from the run `start` of `from`.
     pub(in crate::raft) fn send_greeting(&mut self, from: Incarnation, start: Start) {
         self.remember_followers();
         let core = &mut self.core;
@@ -181,7 +181,7 @@ impl Raft {
         }
     }
 
-    /// Handles the response to our `Call`.
+    /// Handles the response to our `GreetingRequest`.
     pub(in crate::raft) fn on_greeting(&mut self, by: Incarnation, term: Term, greeting: &Greeting) {
         let core = &mut self.core;
         if greeting.to != core.config.start {

@@ -99,7 +99,7 @@ pub(in crate::raft) struct LastKnownPeerStates(BTreeMap<NodeId, LastKnownPeerSta
 #[derive(Debug)]
 struct LastKnownPeerState {
     disk: DiskId,
-    /// The run that sent a `Call` on the newest connection.
+    /// The run that sent a `GreetingRequest` on the newest connection.
     calls: Option<Start>,
     /// The peer's latest process that went past its startup check and took part in Raft.
     took_part: Option<Start>,
@@ -109,7 +109,7 @@ struct LastKnownPeerState {
 }
 
 impl LastKnownPeerStates {
-    /// Records a `Call`. When the table is full, only the nodes for which `is_member` is true are kept.
+    /// Records a `GreetingRequest`. When the table is full, only the nodes for which `is_member` is true are kept.
     pub(in crate::raft) fn on_startup_check_request(
         &mut self,
         from: Incarnation,
@@ -133,7 +133,7 @@ impl LastKnownPeerStates {
         hellos.calls = Some(start);
     }
 
-    /// Records a new connection, perhaps from another process. Its responses may arrive before its `Call`, and must not be
+    /// Records a new connection, perhaps from another process. Its responses may arrive before its `GreetingRequest`, and must not be
     /// attributed to a copy that called earlier.
     pub(in crate::raft) fn on_connected(&mut self, incarnation: Incarnation) {
         if let Some(hellos) = self.0.get_mut(&incarnation.id).filter(|hellos| hellos.disk == incarnation.disk)

@@ -17,8 +17,9 @@ fn on_second_disk(id: u64) -> Incarnation {
 }
 
 fn called_peers(raft: &mut Raft) -> Vec<u64> {
-    let calls =
-        drain_messages(raft).into_iter().filter(|sent| matches!(sent.message.body, MessageBody::Call { .. }));
+    let calls = drain_messages(raft)
+        .into_iter()
+        .filter(|sent| matches!(sent.message.body, MessageBody::GreetingRequest { .. }));
     calls.map(|sent| sent.to.0).collect()
 }
 

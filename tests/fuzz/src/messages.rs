@@ -46,7 +46,7 @@ fn body(input: &mut Input<'_>, term: Term) -> MessageBody {
         9 => MessageBody::Heartbeat { commit: Index(input.number()), round: input.number() },
         10 => MessageBody::HeartbeatReply { round: input.number(), stuck: input.coin() },
         11 => installed(input),
-        12 => MessageBody::Call { start: Start { count: input.number(), mark: 0 } },
+        12 => MessageBody::GreetingRequest { start: Start { count: input.number(), mark: 0 } },
         13 => {
             let (to, last) = (Start { count: input.below(3) as u64, mark: 0 }, position(input));
             let [term, voted, held] = [(); 3].map(|()| input.number());

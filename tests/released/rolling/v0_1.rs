@@ -67,6 +67,6 @@ async fn a_member_wiped_during_an_upgrade_has_no_vote_until_it_has_caught_up() {
     }
     cluster.spawn_as(3, &new, &SHORT_WAITS);
     wait_until_applied(&cluster).await;
-    assert_eq!(cluster.clerk().members().await.unwrap().level, 2, "it has voted as a founder");
+    assert_eq!(cluster.clerk().members().await.unwrap().level, 2, "it has voted as an initial member");
     assert_eq!(read_all_pairs(&cluster.clerk()).await, written);
 }

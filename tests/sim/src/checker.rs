@@ -168,7 +168,7 @@ impl InvariantChecker {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
-            | MessageBody::Call { .. }
+            | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => Ok(()),
         }
     }

@@ -52,7 +52,9 @@ impl DirectoryFaults {
 
     /// A clone never takes part.
     pub fn check_may_send(&self, body: &MessageBody) -> Result<(), String> {
-        match !self.is_clone() || matches!(body, MessageBody::Call { .. } | MessageBody::Greeting(_)) {
+        match !self.is_clone()
+            || matches!(body, MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_))
+        {
             true => Ok(()),
             false => Err(format!("an older copy beside its original says {body:?}")),
         }

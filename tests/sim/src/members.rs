@@ -223,7 +223,7 @@ impl World {
         })
     }
 
-    /// Clients know the founders' places, and those of leaders since: one of them stays.
+    /// Clients know the initial_members' places, and those of leaders since: one of them stays.
     fn may_leave_its_address(&self, node_index: usize) -> bool {
         node_index > 0
     }

@@ -456,7 +456,7 @@ impl World {
         let message = peer::decode(bytes)
             .unwrap_or_else(|error| panic!("the simulated network corrupts nothing: {error}"));
         // No frame of a connection comes after the next one's hello. Calls alone rely on that: all else may be later.
-        if matches!(message.body, MessageBody::Call { .. })
+        if matches!(message.body, MessageBody::GreetingRequest { .. })
             && self.is_connected_to_later_process(to, from, process)
         {
             return;

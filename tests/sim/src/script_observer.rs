@@ -122,7 +122,7 @@ fn is_reply(body: &MessageBody) -> bool {
         | MessageBody::Heartbeat { .. }
         | MessageBody::InstallSnapshot { .. }
         | MessageBody::TimeoutNow
-        | MessageBody::Call { .. } => false,
+        | MessageBody::GreetingRequest { .. } => false,
     }
 }
 

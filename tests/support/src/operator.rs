@@ -26,7 +26,7 @@ impl Cluster {
     /// So many nodes that do not run yet, each with `--join` and the addresses of all.
     pub fn prepare_with_join(nodes: u64) -> Self {
         let mut cluster = Self::prepare(nodes, &SHORT_WAITS);
-        cluster.founders.clear();
+        cluster.initial_members.clear();
         cluster
     }
 

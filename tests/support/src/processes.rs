@@ -38,7 +38,7 @@ pub struct Cluster {
     layout: ClusterFiles,
     pub addresses: BTreeMap<u64, SocketAddr>,
     /// The initial members; the others join them. If there are none, each node has `--join` with the addresses of all.
-    pub founders: Vec<u64>,
+    pub initial_members: Vec<u64>,
     /// The nodes that join with `--learner`.
     pub learners: Vec<u64>,
     /// The program of a node, where that may be a release's.
@@ -82,14 +82,14 @@ impl Cluster {
     }
 
     fn new(dir: TempDir, layout: ClusterFiles, addresses: BTreeMap<u64, SocketAddr>, more: &[&str]) -> Self {
-        let founders = addresses.keys().copied().collect();
+        let initial_members = addresses.keys().copied().collect();
         let more = more.iter().map(|argument| (*argument).to_owned()).collect();
         let (learners, programs, roads, children) = Default::default();
         Self {
             dir,
             layout,
             addresses,
-            founders,
+            initial_members,
             learners,
             programs,
             address_overrides: roads,
@@ -112,7 +112,7 @@ impl Cluster {
 
     /// The nodes that command lines and clients name.
     fn seed_ids(&self) -> Vec<u64> {
-        if self.founders.is_empty() { self.ids() } else { self.founders.clone() }
+        if self.initial_members.is_empty() { self.ids() } else { self.initial_members.clone() }
     }
 
     pub fn address_seen_by(&self, from: u64, to: u64) -> SocketAddr {
@@ -131,7 +131,7 @@ impl Cluster {
     /// The same from another directory, at another address.
     pub fn serve_command_from(&self, id: u64, dir: &Path, listen: SocketAddr) -> Command {
         let peers: Vec<String> = self
-            .founders
+            .initial_members
             .iter()
             .map(|other| format!("{other}={}", self.address_seen_by(id, *other)))
             .collect();
@@ -139,7 +139,7 @@ impl Cluster {
         let mut command = program.command();
         command.args(["serve", "--exit-with-stdin", "--id", &id.to_string()]);
         command.arg("--dir").arg(dir).args(["--listen", &listen.to_string()]);
-        if self.founders.contains(&id) {
+        if self.initial_members.contains(&id) {
             command.args(["--peers", &peers.join(",")]);
         } else {
             let join: Vec<String> =

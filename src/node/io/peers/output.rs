@@ -57,7 +57,7 @@ fn traffic_class(message: &Message) -> TrafficClass {
         | MessageBody::HeartbeatReply { .. }
         | MessageBody::InstallSnapshot { .. }
         | MessageBody::TimeoutNow
-        | MessageBody::Call { .. }
+        | MessageBody::GreetingRequest { .. }
         | MessageBody::Greeting(_) => TrafficClass::Urgent,
     }
 }
@@ -65,7 +65,7 @@ fn traffic_class(message: &Message) -> TrafficClass {
 /// Messages that version 0.1.0 does not know use a frame kind that it ignores.
 fn frame_kind(message: &Message) -> u8 {
     match message.body {
-        MessageBody::Call { .. } | MessageBody::Greeting(_) => FRAME_KIND_GREETING,
+        MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_) => FRAME_KIND_GREETING,
         MessageBody::Append(_)
         | MessageBody::AppendReply(_)
         | MessageBody::PreVote { .. }

@@ -403,7 +403,7 @@ impl Cluster {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
-            | MessageBody::Call { .. }
+            | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => {}
         }
     }

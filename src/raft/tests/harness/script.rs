@@ -532,7 +532,9 @@ fn inject(cluster: &mut Cluster, args: &CommandArgs<'_>) {
             MessageBody::InstallSnapshot { snapshot, configuration }
         }
         "TimeoutNow" => MessageBody::TimeoutNow,
-        "Call" => MessageBody::Call { start: Start { count: args.number("start"), mark: 0 } },
+        "GreetingRequest" => {
+            MessageBody::GreetingRequest { start: Start { count: args.number("start"), mark: 0 } }
+        }
         unknown => panic!("message: {unknown}"),
     };
     let from = match args.named.get("disk") {

@@ -47,7 +47,7 @@ pub(in crate::raft::tests) fn describe(message: &Message) -> String {
             format!("InstallSnapshot {}", snapshot.position)
         }
         MessageBody::TimeoutNow => "TimeoutNow".into(),
-        MessageBody::Call { start } => format!("Call start={}", start.count),
+        MessageBody::GreetingRequest { start } => format!("GreetingRequest start={}", start.count),
         MessageBody::Greeting(greeting) => {
             let known = greeting.known.map_or(String::new(), |Known { followed, term, voted, held }| {
                 let followed = if followed { " followed" } else { "" };
@@ -146,7 +146,7 @@ impl Cluster {
             let follows = match (kind, leader) {
                 (RoleKind::Leader, _) => String::new(),
                 (_, Some(leader)) => format!(" of n{leader}"),
-                (_, None) => " of nobody".into(),
+                (_, None) => " without a leader".into(),
             };
             self.trace_line(format!("n{id} is {}{follows} in t{term}", role(kind)));
         }

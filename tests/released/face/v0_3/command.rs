@@ -138,7 +138,7 @@ async fn a_node_waits_for_init_and_notifies_its_service_manager() {
     let manager = UnixDatagram::bind(&socket).unwrap();
     manager.set_read_timeout(Some(DEADLINE)).unwrap();
     let mut cluster = ALONE.cluster(folder);
-    cluster.founders.clear();
+    cluster.initial_members.clear();
     let init = |cluster: &support::Cluster, timeout: &str, code, fields| {
         let command =
             raftmap_command(&["init", "--json", "--identity", "secrets/node-1", "--timeout", timeout]);

@@ -100,7 +100,7 @@ async fn write_after_snapshot(
     eventually("node 3 to be replaced", async || clerk.members().await.unwrap().get(3).is_none()).await;
     wipe(cluster, 3);
     cluster.addresses.remove(&3);
-    cluster.founders = vec![1, 2];
+    cluster.initial_members = vec![1, 2];
     wait_for_membership(cluster).await;
     call(cluster, program, &["member", "remove", "9"]);
     call(cluster, program, &["cert", "revoke", folder.join("secrets/node-3").to_str().unwrap()]);

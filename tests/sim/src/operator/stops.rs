@@ -76,7 +76,7 @@ impl World {
                 let logged = voter.address.as_ref().and_then(|address| address.socket());
                 logged.or(process.peers_and_join.0.get(&id.0).copied()) == Some(node_address(other))
             });
-        let lacks_founder = is_at_a_voters
+        let lacks_initial_member = is_at_a_voters
             && configuration.disk_of(peer.id()).is_some_and(|disk| {
                 disk == LOST_DISK || configuration.cluster_version.has_static_membership()
             });
@@ -97,8 +97,8 @@ impl World {
 
         let reasons = [
             (
-                is_other && lacks_founder && never_met && has_writes && expects,
-                "a founder that its cluster never had",
+                is_other && lacks_initial_member && never_met && has_writes && expects,
+                "an initial member that its cluster never had",
             ),
             (
                 is_other && process.fencing.has_bootstrapped_alone && is_alone && has_another_disk,
@@ -112,9 +112,10 @@ impl World {
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
-        let may =
-            !is_same && !is_child && (lacks_founder || process.fencing.has_bootstrapped_alone && is_alone)
-                || may_succeed_silent_server && state.leader.is_none();
+        let may = !is_same
+            && !is_child
+            && (lacks_initial_member || process.fencing.has_bootstrapped_alone && is_alone)
+            || may_succeed_silent_server && state.leader.is_none();
         let original = self
             .connected_node(other, node.id())
             .filter(|first| *first != node_index && self.nodes[*first].disk_id == node.disk_id);
