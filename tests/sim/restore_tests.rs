@@ -1,5 +1,5 @@
-//! Restores on every machine, and trials beside production, each in a world in which nothing else goes wrong. The operator's ledger
-//! checks safety meanwhile; these tests say how each case must end.
+//! Restores on every machine, and trial restores beside a production cluster, each in a world without other faults. The ledger of
+//! the operator's world checks safety meanwhile; these tests check how each case ends.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn running_cluster(seed: u64, layout: BootstrapLayout) -> World {
     (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![setup.sync_durations[0]; 3]);
     setup.clock_offsets = vec![Duration::ZERO; 3];
     setup.operator.iter_mut().for_each(|operator| (operator.layout, operator.late_from) = (layout, 3));
-    // A snapshot would count as a write, and hide whether the entries do.
+    // A snapshot would count as a write, and hide whether log entries are recognised as writes.
     setup.max_raft_state = None;
     let mut world = World::new(setup);
     run_until_one_cluster(&mut world, &ALL_NODES);
@@ -61,7 +61,7 @@ fn stop_clients(world: &mut World) {
     run_for(world, seconds(2));
 }
 
-/// The clients write for a while, and then no more.
+/// Lets the clients call for a while, and then stops them.
 fn serve_clients(world: &mut World) {
     for client in 0..world.clients.len() {
         if std::mem::take(&mut world.clients[client].stopped) {
@@ -93,7 +93,7 @@ fn is_fenced(world: &World, node_index: usize) -> bool {
     world.nodes[node_index].disk.peek(&world.nodes[node_index].dir().join("FENCED")).is_some()
 }
 
-/// A fenced machine is left as it is.
+/// Keeps the simulated operator from replacing the volume of a fenced machine.
 fn stop_operator_mistakes(world: &mut World) {
     world.faults_ended_at = Some(world.now);
 }
@@ -154,7 +154,7 @@ fn one_of_two_restored_siblings_with_writes_is_fenced() {
     run_until_one_cluster(&mut world, &[0, 2]);
 }
 
-/// As when release 0.3.0, which does not know `LINEAGE`, has run in between.
+/// The test puts the old `LINEAGE` file back, as if release 0.3.0, which does not know that file, had run in between.
 #[test]
 fn a_restored_copy_written_to_after_yielding_to_a_sibling_is_not_quarantined() {
     let mut world = running_cluster(14, BootstrapLayout::Init);
@@ -229,7 +229,7 @@ fn a_trial_restore_with_a_members_flags_fences_no_member_when_the_leader_stops()
         world.crash(leader, Crash::Kill);
         run_for(&mut world, seconds(3));
         run_until_one_cluster(&mut world, &others);
-        // Without a quorum, and with trials under the ids of both other voters.
+        // The last voter now has no quorum, while trials run under the ids of both other voters.
         world.crash(others[0], Crash::Kill);
         run_for(&mut world, seconds(10));
         ALL_NODES.into_iter().for_each(|at| world.start_node(at));

@@ -1,5 +1,5 @@
-//! Worlds in which one thing goes wrong by a schedule, again and again, where a draw of everything would show
-//! it too seldom to hold it to its rule.
+//! Worlds in which a script injects one fault, often repeatedly. Random worlds produce these situations too seldom to check their
+//! rules. The case numbers refer to `tests/FAULTS.md`.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use raftmap_sim::tables::TableFaultRates;
 use raftmap_sim::world::{Event, World};
 
 const SEEDS: std::ops::Range<u64> = 0..2;
-/// Longer than any test here drives a world.
+/// A fault phase that outlasts every test here.
 const LONGER_THAN_ANY_TEST: Duration = Duration::from_secs(1_000);
 
 const fn millis(millis: u64) -> Duration {
@@ -54,7 +54,7 @@ fn setup_without_faults(seed: u64, nodes: usize) -> Setup {
     setup
 }
 
-/// A world of them that ends where its test does.
+/// A world of three nodes without faults, which runs until its test ends.
 fn open_ended_world(seed: u64) -> World {
     World::new(Setup { fault_duration: LONGER_THAN_ANY_TEST, ..three_nodes_without_faults(seed) })
 }
@@ -74,7 +74,7 @@ fn step_until(world: &mut World, comes: impl Fn(&World) -> bool) {
     }
 }
 
-/// Case P2. From the leader's death to the next one.
+/// Case P2. The time is measured from the leader's crash to the election of the next leader.
 #[test]
 fn a_dead_leader_is_replaced_within_two_election_timeouts() {
     for seed in 0..20 {
@@ -91,8 +91,8 @@ fn a_dead_leader_is_replaced_within_two_election_timeouts() {
     }
 }
 
-/// Case P10. Two of three stand still; one of them goes on and has a majority with the third; then the other
-/// one, which may still take itself for the leader.
+/// Case P10. Two of three nodes are paused. One resumes and forms a majority with the third. Then the other resumes, and may
+/// still consider itself the leader.
 #[test]
 fn pausing_a_majority_of_nodes_in_turn_keeps_all_invariants() {
     for seed in SEEDS {
@@ -128,7 +128,7 @@ fn clients_fail_over_from_a_follower_whose_disk_hangs() {
             ..three_nodes_without_faults(seed)
         };
         (setup.inbox.clients, setup.load.clients, setup.load.filler_bytes_max) = (1, 12, 0);
-        // A connection that breaks, or a session that is opened, leads away by itself.
+        // A broken connection, or the opening of a session, would lead a client away from the follower by itself.
         (setup.net.broken, setup.runs_recipes) = (0, false);
         let mut world = World::new(setup);
         run_until(&mut world, Duration::from_secs(5));
@@ -139,7 +139,7 @@ fn clients_fail_over_from_a_follower_whose_disk_hangs() {
             world.nodes[follower].process.as_ref().is_some_and(|process| process.waits_for_disk)
         });
         world.setup.load.reads_per_mille = 1_000;
-        // New clerks begin anywhere. Few may happen to choose that follower, so they begin twice.
+        // A restarted client begins at a random server. Few may choose that follower, so the clients restart twice.
         for _ in 0..2 {
             (0..30).for_each(|_| world.restart_random_client());
             let late = world.now + Duration::from_secs(3);
@@ -182,8 +182,7 @@ fn a_rolling_restart_fails_no_call() {
     }
 }
 
-/// As above, with a graceful stop of the leader each time. It transfers leadership first, so no client waits for an election
-/// timeout.
+/// Each round stops the leader gracefully. The leader transfers leadership first, so no client waits for an election timeout.
 #[test]
 fn a_graceful_stop_of_the_leader_costs_no_election_timeout() {
     for seed in SEEDS {
@@ -209,7 +208,7 @@ fn a_graceful_stop_of_the_leader_costs_no_election_timeout() {
     }
 }
 
-/// Calls within ten seconds, the disk of one follower being so many times as slow.
+/// The number of calls answered in ten seconds, while one follower's disk is slowed down by the factor `slowness`.
 fn count_calls_with_faulty_follower(seed: u64, slowness: u32) -> u64 {
     let mut setup = three_nodes_without_faults(seed);
     setup.fault_duration = LONGER_THAN_ANY_TEST;
@@ -237,7 +236,7 @@ fn a_follower_with_a_slow_disk_does_not_slow_commits() {
     }
 }
 
-/// Case N4. Messages take long, overtake each other, and every second are slower or faster on the whole.
+/// Case N4. Messages are slow and reordered, and their base delay changes every second.
 #[test]
 fn delays_below_the_election_timeout_do_not_depose_the_leader() {
     for seed in SEEDS {
@@ -258,8 +257,8 @@ fn delays_below_the_election_timeout_do_not_depose_the_leader() {
     }
 }
 
-/// Case N9. Each partition begins before or just after the previous one has healed. The world bounds the terms for each, and at
-/// its end every client must be served.
+/// Case N9. Each partition begins before or just after the previous one has healed. The world checks that terms stay within a
+/// bound per partition, and that every client is served at the end.
 #[test]
 fn a_flapping_partition_causes_a_bounded_number_of_terms_and_heals() {
     let flapping = |seed| {
@@ -275,7 +274,7 @@ fn a_flapping_partition_causes_a_bounded_number_of_terms_and_heals() {
     assert!(tally.marks["the network was cut"] >= 50 * tally.worlds, "{:?}", tally.marks);
 }
 
-/// Case N9, for one follower: with pre-vote, its returns raise no term, however long it was away.
+/// Case N9, for one follower: with pre-vote, a returning follower raises no term, however long it was away.
 #[test]
 fn a_flapping_follower_does_not_depose_the_leader() {
     for seed in SEEDS {
@@ -300,7 +299,6 @@ fn a_flapping_follower_does_not_depose_the_leader() {
 const BOTH_WAYS: fn(usize, usize) -> [(LinkEnd, LinkEnd); 2] =
     |a, b| [(LinkEnd::Node(a), LinkEnd::Node(b)), (LinkEnd::Node(b), LinkEnd::Node(a))];
 
-/// A node's Raft status.
 fn raft_status(world: &World, node_index: usize) -> Status {
     world.nodes[node_index].process.as_ref().expect("it runs").replica.raft().status()
 }
@@ -343,7 +341,7 @@ fn a_follower_behind_a_fully_compacted_log_gets_a_snapshot() {
         let (leader, away) = isolate_a_follower(&mut world);
         run_until(&mut world, Duration::from_secs(5));
         world.clients[0].stopped = true;
-        // One large write at a time, until the last has left the log empty.
+        // The client makes one large write at a time, until the last one has left the log empty.
         let mut until = world.now;
         while raft_status(&world, leader).snapshot < raft_status(&world, leader).last.index {
             assert!(until < Duration::from_secs(60), "seed {seed}: the log is never empty");
@@ -359,15 +357,15 @@ fn a_follower_behind_a_fully_compacted_log_gets_a_snapshot() {
     }
 }
 
-/// A follower is away for five seconds, and then has fifteen to catch up while clients go on writing. Returns
-/// the world, the leader and the follower.
+/// Cuts a follower off for five seconds, and gives it fifteen to catch up while clients keep writing. Returns the world, the
+/// leader and the follower.
 fn isolate_and_reconnect_follower(setup: Setup) -> (World, usize, usize) {
     let mut world = World::new(Setup { fault_duration: LONGER_THAN_ANY_TEST, ..setup });
     run_until(&mut world, Duration::from_secs(3));
     let (leader, away) = isolate_a_follower(&mut world);
     run_for(&mut world, Duration::from_secs(5));
     world.links.heal_partitions();
-    // Bulk transfers to it are slow.
+    // Snapshot transfers to the follower are slow.
     world.links.degrade_link(
         LinkEnd::Node(leader),
         LinkEnd::Node(away),
@@ -411,7 +409,7 @@ fn slow_log_reads_for_a_lagging_follower_do_not_slow_commits() {
         let mut setup = three_nodes_without_faults(seed);
         (setup.max_raft_state, setup.sizes.tail_bytes, setup.read_slowdown) = (None, 0, 400);
         (setup.sizes.append_bytes, setup.sizes.append_entries) = (100_000, 64);
-        // Segments are full, and their entries off the heap, before it is back.
+        // Segments fill up, and their entries are evicted from memory, before the follower is back.
         (setup.sizes.log.segment_bytes, setup.load.filler_bytes_max, setup.load.reads_per_mille) =
             (32_768, 4_000, 0);
         let (world, leader, away) = isolate_and_reconnect_follower(setup);
@@ -424,8 +422,8 @@ fn slow_log_reads_for_a_lagging_follower_do_not_slow_commits() {
     }
 }
 
-/// Case S3. A leader whose disk hangs makes way while it sends a snapshot, and goes on sending; the next one
-/// sends its own to the same follower.
+/// Case S3. A leader whose disk hangs steps down while it sends a snapshot, and keeps sending. The next leader sends its own
+/// snapshot to the same follower.
 #[test]
 fn a_snapshot_transfer_that_overlaps_a_leader_change_keeps_all_invariants() {
     const MARK: &str = "a snapshot went on arriving when another leader was elected";
@@ -439,7 +437,7 @@ fn a_snapshot_transfer_that_overlaps_a_leader_change_keeps_all_invariants() {
         let (leader, away) = isolate_a_follower(&mut world);
         run_for(&mut world, Duration::from_secs(3));
         world.links.heal_partitions();
-        // Piece by piece, each a while after the other.
+        // A slow link delays each chunk, so that the transfer lasts long.
         let slower = LinkDegradation { extra_delay: millis(300), ..LinkDegradation::default() };
         world.links.degrade_link(LinkEnd::Node(leader), LinkEnd::Node(away), slower);
         step_until(&mut world, |world| !world.transfers.is_empty());
@@ -505,7 +503,7 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
         let leader = world.leader().expect("a leader");
         let follower = (leader + 1) % 5;
 
-        // The follower's disk is busy while the others elect.
+        // The follower's disk is busy while the other nodes elect a new leader.
         world.nodes[follower].disk_slowdown = 2_000;
         world.issue_scripted_call(0, "busy", RecordedCallKind::Put { value: "v".into() });
         step_until(&mut world, |world| {
@@ -522,7 +520,7 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
         let Status { term, last, .. } = raft_status(&world, leader);
         let process_number = world.nodes[leader].process_number;
         world.nodes[leader].process.as_mut().expect("it runs").paused = Some(Vec::new());
-        // The acknowledgement is to arrive when the first leader goes on.
+        // The acknowledgement must arrive after the first leader has resumed.
         let slower = LinkDegradation { extra_delay: millis(40), ..LinkDegradation::default() };
         world.links.degrade_link(LinkEnd::Node(follower), LinkEnd::Node(leader), slower);
 
@@ -613,7 +611,7 @@ fn a_leader_that_receives_no_messages_steps_down_without_an_election_storm() {
     }
 }
 
-/// Among crashes and cuts. At the end all hold the same map, and all but the learner vote.
+/// The changes happen amid crashes and partitions. At the end all members hold the same map, and all but the learner vote.
 #[test]
 fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
     for seed in 0..4 {
@@ -654,7 +652,8 @@ fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
     }
 }
 
-/// A learner first, whom the sole voter tells of commits, and crashes. With three voters the founder is paused while it leads.
+/// First a learner joins, to which the sole voter announces commits, and the voter crashes repeatedly. With three voters, the
+/// first one is paused while it leads.
 #[test]
 fn a_sole_voter_serves_local_reads_until_the_cluster_has_grown_to_three() {
     for seed in 0..4 {
@@ -697,7 +696,7 @@ fn a_sole_voter_serves_local_reads_until_the_cluster_has_grown_to_three() {
     }
 }
 
-/// The only founder leads until it is gone, so no redirect ever names the two that came later.
+/// The initial member leads until it is gone, so no redirect ever names the two members that joined later.
 #[test]
 fn clients_that_refresh_the_member_list_survive_the_loss_of_their_only_seed_server() {
     let calls_after_its_end = |keeps_up| {
@@ -722,7 +721,7 @@ fn clients_that_refresh_the_member_list_survive_the_loss_of_their_only_seed_serv
     assert!(calls_after_its_end(true) >= 20);
 }
 
-/// The leader reads a long log back from a slow disk, one entry at a time. A world waits for as long as the follower gains.
+/// The leader reads a long log back from a slow disk, one entry at a time. The world waits while the follower makes progress.
 #[test]
 fn a_membership_change_waits_for_a_member_that_catches_up_slowly() {
     let mut setup = Setup {
@@ -742,7 +741,7 @@ fn a_membership_change_waits_for_a_member_that_catches_up_slowly() {
     assert!(report.time > 22 * RECOVERY_TIMEOUT, "it had caught up after {:?} already", report.time);
 }
 
-/// The Raft core has taken the snapshot, and the node stops before its map does.
+/// The Raft core has accepted the snapshot, and the node stops before its map installs it.
 #[test]
 fn a_snapshot_that_arrives_together_with_a_failed_sync_stops_the_node_cleanly() {
     let mut setup = Setup { fault_duration: Duration::from_secs(10), ..three_nodes_without_faults(0) };
@@ -764,7 +763,8 @@ fn a_snapshot_that_arrives_together_with_a_failed_sync_stops_the_node_cleanly() 
     assert_eq!(world.run_to_end().marks["a node stopped by itself"], 1);
 }
 
-/// As in the real transport. On a full disk two starts have one boot counter, and the late call would pass for a copy's.
+/// The simulator drops the dead process's `Call`, as the real transport does. On a full disk two starts share one boot counter,
+/// so the late message would seem to come from a copy.
 #[test]
 fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directory() {
     let mut world = World::new(Setup {
@@ -789,7 +789,7 @@ fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directo
     }
 }
 
-/// The second machine then loses its disk as the faults end. It is the only one of its id, so the world must keep it.
+/// The second machine then loses its disk as the faults end. No other machine has its id, so the world must not retire it.
 #[test]
 fn a_second_machine_with_a_members_id_joins_once_the_first_is_replaced() {
     let mut world = World::new(Setup {
@@ -852,7 +852,7 @@ fn a_leader_whose_cold_read_hangs_keeps_its_term_and_answers_other_calls() {
     step_until(&mut world, |world| hanging(world) == 1);
     let cold_reads = |world: &World| world.trace.marks["a query went to a reader"];
     let (term, done, reads) = (world.checker.max_term, world.answered_calls, cold_reads(&world));
-    // Longer than a leader bears a disk that hangs.
+    // The read hangs for longer than a leader tolerates a hung disk.
     run_for(&mut world, Duration::from_secs(6));
     assert_eq!((world.leader(), world.checker.max_term, hanging(&world)), (Some(leader), term, 1));
     let (done, reads) = (world.answered_calls - done, cold_reads(&world) - reads);

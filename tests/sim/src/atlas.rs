@@ -14,16 +14,16 @@ use crate::shadow::{EntryFingerprint, ModelLog};
 pub enum DiskDamage {
     #[default]
     None,
-    /// The disk holds less than the page cache shows. The effect appears when the cache is dropped.
+    /// The disk holds less than the page cache shows. The damage appears when the cache is dropped.
     Latent,
-    /// The directory does not open any more. A copy from before the damage is kept.
+    /// The directory no longer opens. The variant holds a copy from before the damage.
     Unopenable(ModelFs),
 }
 
 /// The result of recovering a disk.
 #[derive(Debug)]
 pub enum RecoveryOutcome {
-    /// Everything that was durable.
+    /// Recovery finds everything that was durable.
     Intact,
     /// Durable state is missing, and recovery does not detect that.
     SilentLoss(ModelLog),
@@ -64,7 +64,7 @@ pub fn is_damage_survivable(
     }
 }
 
-/// Nodes whose directories do not open.
+/// The indexes of the nodes whose directories do not open.
 pub fn unopenable_nodes(nodes: &[SimNode]) -> impl Iterator<Item = usize> {
     nodes
         .iter()
@@ -73,7 +73,7 @@ pub fn unopenable_nodes(nodes: &[SimNode]) -> impl Iterator<Item = usize> {
         .map(|(at, _)| at)
 }
 
-/// The disks that are left can be read, and hold each committed entry between them.
+/// Checks that the remaining disks can be recovered, and that each committed entry is on at least one of them.
 pub fn check_one_copy_left(nodes: &[SimNode], committed: &[EntryFingerprint]) -> Result<(), String> {
     let sound = nodes.iter().filter(|node| !matches!(node.damage, DiskDamage::Unopenable(_)));
     let found = sound
@@ -83,7 +83,7 @@ pub fn check_one_copy_left(nodes: &[SimNode], committed: &[EntryFingerprint]) ->
     lost.map_or(Ok(()), |(at, _)| Err(format!("no disk that is left has entry {at}")))
 }
 
-/// The others, but for those whose directories do not open.
+/// The other nodes, except those whose directories do not open.
 fn undamaged_other_nodes(nodes: &[SimNode], node_index: usize) -> Vec<&SimNode> {
     let sound =
         |other: &usize| *other != node_index && !matches!(nodes[*other].damage, DiskDamage::Unopenable(_));
@@ -103,7 +103,8 @@ fn others_cover_loss(
         && others_cover_lost_entries(&others, &nodes[node_index], committed, found, majority)
 }
 
-/// Losing its term must not give a leader of an older term a majority, and losing its vote must not give another candidate one.
+/// Whether the node may lose its hard state. A lost term must not give a leader of an older term a majority, and a lost vote must
+/// not give another candidate one.
 fn others_cover_lost_vote(others: &[&SimNode], node: &SimNode, nodes: usize, found: &ModelLog) -> bool {
     let (had, has) = (node.shadow.durable.hard_state, found.hard_state);
     let beyond =
@@ -120,12 +121,12 @@ fn others_cover_lost_vote(others: &[&SimNode], node: &SimNode, nodes: usize, fou
         let state = other.shadow.durable.hard_state;
         state.term > had.term || (state.term == had.term && state.vote == Some(vote))
     });
-    // Those not bound, with this node's second vote, must be too few.
+    // The nodes that could still vote for another candidate, this one included, must not be a majority.
     nodes - bound.count() < majority_size(nodes)
 }
 
-/// Each lost entry is either on a majority without this node, or on no other node (not even in flight to a disk) and so
-/// uncounted.
+/// Whether each lost entry is either on a majority without this node, or on no other node (not even in flight to a disk) and so
+/// was never counted.
 fn others_cover_lost_entries(
     others: &[&SimNode],
     node: &SimNode,

@@ -19,11 +19,11 @@ use crate::node::SimNode;
 use crate::reads::ReadChecker;
 use crate::shadow::EntryFingerprint;
 
-/// Frames that may come on top of a full log: no-ops of new leaders, one each. Where there are more, they are
-/// counted.
+/// The number of no-op entries, one per new leader, by which a full log may always exceed its bound. Beyond that, the terms in
+/// the log are counted.
 const NO_OPS_ALLOWED: u64 = 16;
 
-/// See the module's description. A failed check returns its message as an error.
+/// The history that the safety invariants are checked against. A failed check returns its message as an error.
 #[derive(Debug, Default)]
 pub struct InvariantChecker {
     leaders: BTreeMap<Term, Incarnation>,
@@ -31,21 +31,20 @@ pub struct InvariantChecker {
     configurations: CommittedConfigurations,
     /// All entries that were ever seen committed, from index 1.
     committed: Vec<EntryFingerprint>,
-    /// The term in which each was.
+    /// The term in which each entry was first seen committed.
     committed_in: Vec<Term>,
     entries: WrittenEntries,
     pub reads: ReadChecker,
     digests: BTreeMap<Index, [u8; 32]>,
-    /// Maps that were compared with another node's at the same index.
+    /// The number of map digests that were compared with an earlier one at the same index.
     pub digests_compared: u64,
-    /// By index, and whether the file leaves its pairs to tables.
+    /// The first snapshot file seen for each index, separately for files whose pairs are in tables.
     snapshots: BTreeMap<(Index, bool), SnapshotId>,
-    /// For each node, the events since its whole log was checked.
+    /// For each node, the number of events since its whole log was checked.
     events_since_full_check: Vec<u64>,
-    /// Bytes of the largest entry so far.
     largest_entry_bytes: u64,
     largest_snapshot_bytes: u64,
-    /// Bytes of each entry with a configuration.
+    /// The size in bytes of the largest configuration entry at each index.
     configurations_written: BTreeMap<Index, u64>,
     pub max_term: Term,
     pub elections: u64,
@@ -54,7 +53,7 @@ pub struct InvariantChecker {
 type CheckResult = Result<(), String>;
 
 impl InvariantChecker {
-    /// A node writes this.
+    /// Adds a batch that a node submits to its shadow log, and checks Log Matching.
     pub fn check_submitted_batch(&mut self, node: &mut SimNode, number: u64, batch: &Batch) -> CheckResult {
         let id = node.id();
         let largest = batch.entries.iter().map(|entry| frame_len(entry.payload.len() as u64)).max();
@@ -70,7 +69,7 @@ impl InvariantChecker {
         self.entries.check_log_matching(id, &node.shadow.log, &batch.entries)
     }
 
-    /// A sole voter restarts in this term.
+    /// Forgets the terms after `term`, the one in which a sole voter has restarted.
     pub fn on_sole_voter_restart(&mut self, term: Term) {
         self.entries.forget_terms_above(term);
         self.reads.forget_terms_above(term);
@@ -91,8 +90,7 @@ impl InvariantChecker {
         self.leaders.last_key_value().is_some_and(|(latest, _)| *latest > term)
     }
 
-    /// At most one leader a term (election safety, Raft paper Figure 3), and it has everything that was
-    /// committed.
+    /// Checks Election Safety and Leader Completeness (Raft paper, Figure 3) when a node's role or term changes.
     pub fn check_soft_state(&mut self, now: Duration, node: &SimNode, state: SoftState) -> CheckResult {
         let (id, incarnation) = (node.id(), node.incarnation());
         self.max_term = self.max_term.max(state.term);
@@ -114,7 +112,7 @@ impl InvariantChecker {
         )
     }
 
-    /// A message reflects only durable state of its sender, and only real commits.
+    /// Checks that a message reflects only durable state of its sender, and announces only entries that are really committed.
     pub fn check_outbound_message(
         &self,
         nodes: &mut [SimNode],
@@ -173,7 +171,7 @@ impl InvariantChecker {
         }
     }
 
-    /// A write may be acknowledged once it is committed and on a majority of disks.
+    /// Checks that an acknowledged write is committed and on a majority of disks.
     pub fn check_write_response(
         &mut self,
         nodes: &[SimNode],
@@ -191,7 +189,8 @@ impl InvariantChecker {
         }
     }
 
-    /// A node has made progress. Its committed entries must equal those of every other node, and be on a majority of disks.
+    /// Checks a node after a replica step: its committed entries must equal those of every other node, and be on a majority of
+    /// disks. Returns the commit index that was checked.
     pub fn check_commit_progress(&mut self, nodes: &[SimNode], node_index: usize) -> Result<Index, String> {
         let node = &nodes[node_index];
         let Some(process) = &node.process else { return Ok(Index(0)) };
@@ -205,7 +204,7 @@ impl InvariantChecker {
             return Err(format!("{id} committed {} and now says {}", process.committed, status.committed));
         }
         let (snapshot, applied) = (status.snapshot, process.replica.map().applied_index());
-        // A node that stops in the turn in which a snapshot arrives never hands it to its map.
+        // A node that stops in the step in which a snapshot arrives never installs the snapshot in its map.
         let has_snapshot = snapshot <= applied || raft.has_ready();
         if !(has_snapshot && applied <= status.committed && status.committed <= status.last.index) {
             let (committed, last) = (status.committed, status.last);
@@ -215,14 +214,14 @@ impl InvariantChecker {
         }
         let leads = status.role == RoleKind::Leader && status.committed > process.committed;
         if leads && node.shadow.log.term_at(status.committed) != Some(status.term) {
-            // Thesis 3.6.2, Figure 8: copies of an old entry commit nothing.
+            // Thesis 3.6.2, Figure 8: counting replicas does not commit an entry of an earlier term.
             let found = node.shadow.log.term_at(status.committed);
             return Err(format!(
                 "{id} leads in term {} and commits {} of {found:?}",
                 status.term, status.committed
             ));
         }
-        // A node that cannot read its log stops midway. Entries that it has not handed out do not count.
+        // A node that cannot read its log stops in mid-step. Entries that it has not yet submitted to the disk do not count.
         let committed = match raft.has_ready() {
             true => status.committed.min(node.shadow.log.last()),
             false => status.committed,
@@ -248,7 +247,7 @@ impl InvariantChecker {
         Ok(committed)
     }
 
-    /// Checking a whole log costs its length, so it is done once in that many events.
+    /// Checking a whole log takes time in proportion to its length, so the check runs once every `length` events.
     fn is_full_log_check_due(&mut self, node_index: usize, length: u64) -> bool {
         self.events_since_full_check.resize(self.events_since_full_check.len().max(node_index + 1), 0);
         self.events_since_full_check[node_index] += 1;
@@ -259,7 +258,7 @@ impl InvariantChecker {
         due
     }
 
-    /// A node calls this entry committed, in this term.
+    /// Checks an entry that a node considers committed in `term`: no other entry was committed at its index, and a quorum has it.
     pub fn check_committed_entry(
         &mut self,
         nodes: &[SimNode],
@@ -296,13 +295,13 @@ impl InvariantChecker {
         Err(format!("entry {index} {mark:?} is on {holders} of {} disks, by {by:?}", nodes.len()))
     }
 
-    /// The most that a node's bound may have grown to.
+    /// The largest value that a node's log bound may have grown to.
     pub fn log_bound(&self, node: &SimNode) -> Option<u64> {
         let grown = if node.log_follows_map { self.largest_snapshot_bytes / 2 } else { 0 };
         node.config.max_raft_state.map(|bound| bound.max(grown))
     }
 
-    /// The log keeps to its bound, but for the last entry, configurations and the no-ops of new leaders.
+    /// Checks that the log is within twice its bound, plus the last entry, configurations and the no-ops of new leaders.
     pub fn check_log_size(&self, node: &SimNode, bytes: u64) -> CheckResult {
         let Some(bound) = self.log_bound(node) else { return Ok(()) };
         let full = 2 * bound + self.largest_entry_bytes;
@@ -323,7 +322,7 @@ impl InvariantChecker {
         Err(format!("{}: {bytes} bytes of Raft state, bound {bound}, at most {most}", node.id()))
     }
 
-    /// Equal logs make equal maps and sessions.
+    /// Checks that all nodes have the same map and sessions at the same applied index.
     pub fn check_map_digest(&mut self, id: NodeId, applied: Index, digest: [u8; 32]) -> CheckResult {
         let Some(first) = self.digests.insert(applied, digest) else { return Ok(()) };
         self.digests_compared += 1;
@@ -333,7 +332,7 @@ impl InvariantChecker {
         Err(format!("{id} has another map at {applied} than a node before it"))
     }
 
-    /// Equal maps make equal files: one with all pairs, and one that leaves them to tables.
+    /// Checks that all nodes write the same snapshot file for an index. Files with and without tables are compared separately.
     pub fn check_snapshot_id(&mut self, id: NodeId, snapshot: SnapshotId, has_tables: bool) -> CheckResult {
         let index = snapshot.position.index;
         self.largest_snapshot_bytes = self.largest_snapshot_bytes.max(snapshot.length);
@@ -343,7 +342,7 @@ impl InvariantChecker {
         Err(format!("{id} wrote another snapshot of {index} than a node before it"))
     }
 
-    /// Terms rise by elections, and elections take time.
+    /// Checks that no node has reached a term above `most`.
     pub fn check_term_at_most(&self, most: u64) -> CheckResult {
         if self.max_term.0 <= most {
             return Ok(());
@@ -351,8 +350,7 @@ impl InvariantChecker {
         Err(format!("term {} after {} elections, at most {most} expected", self.max_term, self.elections))
     }
 
-    /// All that was ever committed is on a majority of disks, those not counted whose directories do not
-    /// open.
+    /// Checks that every committed entry is on a quorum of disks, not counting directories that do not open.
     pub fn check_committed_entries_on_quorum(
         &self,
         nodes: &[SimNode],
@@ -373,13 +371,13 @@ impl InvariantChecker {
     }
 }
 
-/// The snapshot that a node goes by.
+/// The index of a node's current snapshot: the running process's, or else the shadow log's.
 fn snapshot_index_of(node: &SimNode) -> Index {
     let running = node.process.as_ref().map(|process| process.replica.raft().snapshot_index());
     running.unwrap_or(node.shadow.log.base.index)
 }
 
-/// The number of terms in its log after its snapshot.
+/// The number of distinct terms in a node's log after its snapshot.
 fn term_count_since_snapshot(node: &SimNode) -> u64 {
     let entries = node.shadow.log.entries.iter_from(snapshot_index_of(node).next());
     let mut terms: Vec<Term> = entries.map(|(_, mark)| mark.0).collect();
@@ -387,11 +385,11 @@ fn term_count_since_snapshot(node: &SimNode) -> u64 {
     terms.len() as u64
 }
 
-/// The requests that wait at a node are bounded.
+/// Checks that the number of pending requests at a node is within its limit.
 fn check_waiting_requests_bound(node: &SimNode) -> CheckResult {
     let Some(process) = &node.process else { return Ok(()) };
     let held = process.replica.held_counts();
-    // That many writes, and as many reads. With tables, the readers hold some more.
+    // The limit applies to writes and to reads separately. With tables, each reader thread holds one more.
     let readers = if node.table_rng.is_some() { node.sizes.tables.readers } else { 0 };
     let most = 2 * node.sizes.pending_requests + readers;
     if held.pending_requests <= most {

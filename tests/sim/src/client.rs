@@ -1,4 +1,4 @@
-//! Simulated clients: the real clerk, with calls drawn for it and its connections made up.
+//! Simulated clients: the real client state machine, with random calls and simulated connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,14 +24,14 @@ use crate::world::{Event, World};
 
 /// The time after which a client gives up connecting to an unreachable server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
-/// A connection on which nothing arrives any more is noticed after this.
+/// The time after which a client notices that a connection is dead.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Calls that a client has under way at most which does not wait for their ends.
+/// The maximum of calls in flight for a client that calls on a timer.
 const OPEN_LOOP_CALLS_MAX: usize = 8;
-/// Appends to a log before clients turn to the next one.
+/// The number of calls after which appends move on to a new set of keys, so that values stay small.
 const APPENDS_PER_KEY: u64 = 150;
 
-/// See the module's description.
+/// One simulated client.
 pub struct Client {
     pub machine: ClientMachine,
     pub rng: SimRng,
@@ -40,13 +40,13 @@ pub struct Client {
     connections: BTreeMap<ServerId, u64>,
     /// The cluster information that each server last reported.
     server_infos: BTreeMap<ServerId, ServerInfo>,
-    /// The pack that is being filled, by connection.
+    /// The pack of requests that is being filled, by connection.
     open_packs: BTreeMap<u64, Vec<u8>>,
     /// Calls in flight, each with its index in the history.
     calls: BTreeMap<CallId, usize>,
     tokens_issued: u64,
     wake_at: Option<Duration>,
-    /// How often it was restarted.
+    /// The number of restarts so far.
     pub process_number: u64,
     pub stopped: bool,
 }
@@ -87,7 +87,7 @@ impl Client {
 }
 
 impl World {
-    /// One call more.
+    /// Starts a random read or write.
     pub fn issue_random_call(&mut self, client_index: usize) {
         if self.clients[client_index].stopped {
             return;
@@ -162,7 +162,7 @@ impl World {
         self.run_client_outputs(client_index);
     }
 
-    /// Does what the clerk wants done.
+    /// Carries out the actions that the client's state machine has emitted, and schedules its next tick.
     pub fn run_client_outputs(&mut self, client_index: usize) {
         loop {
             let outputs = self.clients[client_index].machine.take_outputs();
@@ -228,7 +228,7 @@ impl World {
         self.clients[client].connections.insert(server, connection);
         let info = self.server_info(node);
         self.clients[client].server_infos.insert(server, info);
-        // Every other client is of an earlier release.
+        // Clients with an odd index act as an earlier release, which does not batch writes.
         self.clients[client]
             .machine
             .set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
@@ -248,7 +248,7 @@ impl World {
         ServerInfo { era, cluster, is_since_0_4: self.is_since_0_4(node) }
     }
 
-    /// The client refuses a server because of its cluster.
+    /// Closes the connection to a server that the client refuses because it belongs to another cluster.
     fn close_client_connection(&mut self, client: usize, server: ServerId) {
         if let Some(connection) = self.clients[client].connections.remove(&server) {
             self.connections.open.remove(&connection);
@@ -307,7 +307,7 @@ impl World {
         }
     }
 
-    /// The connection's pack leaves, if one is being filled.
+    /// Sends the connection's pack, if one is being filled.
     pub fn send_pack(&mut self, client: usize, number: u64) {
         if let Some(pack) = self.clients[client].open_packs.remove(&number) {
             self.send_frame(client, number, pack.into());
@@ -327,7 +327,7 @@ impl World {
         }
     }
 
-    /// A request as the node's network hands it in.
+    /// Decodes a request as the node's network layer does.
     pub fn decode_client_request(&mut self, bytes: &[u8]) -> Request {
         let mut request = decode_request(bytes).expect("it was encoded");
         if self.setup.planted_bug == Some(PlantedBug::StaleReads)
@@ -340,7 +340,7 @@ impl World {
 
     pub fn on_client_response(&mut self, number: u64, response: Response, info: ServerInfo) {
         let Some(connection) = self.connections.open.get(&number).copied() else { return };
-        // The notice that precedes a response where the node has got its id since the welcome.
+        // A node that has learnt its cluster id since the welcome sends a notice before the response.
         let client = &mut self.clients[connection.client];
         if info.cluster.id().is_some() && client.server_infos.insert(connection.server, info) != Some(info) {
             client.machine.on_server_info(self.now, connection.server, info);
@@ -349,7 +349,7 @@ impl World {
         self.run_client_outputs(connection.client);
     }
 
-    /// A client's process crashes and restarts. Its calls are never retried, and its session is abandoned.
+    /// Crashes and restarts a random client. Its calls are never retried, and its session is abandoned.
     pub fn restart_random_client(&mut self) {
         let at = self.fault_rng.index_below(self.clients.len());
         self.trace.sometimes("a client began anew");
@@ -444,7 +444,7 @@ impl World {
         self.schedule_after(think, Event::IssueCall(client_index));
     }
 
-    /// Asks again under the same number, or never knows.
+    /// Retries the call with the same sequence number, or abandons it with an unknown outcome.
     fn retry_or_abandon_unknown_call(&mut self, client_index: usize, call: CallId) {
         self.trace.sometimes("a call ended as unknown");
         let client = &mut self.clients[client_index];
@@ -526,5 +526,5 @@ fn draw_write(
     }
 }
 
-/// Whose sessions all simulated clients use.
+/// The owner of the sessions of all simulated clients.
 pub const SESSION_OWNER: SessionOwner = SessionOwner([3; 16]);

@@ -12,14 +12,14 @@ use crate::world::{Event, World};
 /// A clock jump, and the campaigns that followed.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockJump {
-    /// The process in which it happened. The next process has its own timers.
+    /// The process whose clock jumped. The next process has its own timers.
     pub process_number: u64,
     pub until: Duration,
     pub campaigns: u64,
 }
 
 impl World {
-    /// One leaps, or stands still.
+    /// Makes a random node's clock jump forward or freeze.
     pub fn inject_clock_fault(&mut self) {
         let at = self.fault_rng.index_below(self.nodes.len());
         if self.nodes[at].process.is_none() {
@@ -44,7 +44,7 @@ impl World {
         self.schedule_after(time, Event::UnfreezeClock(node_index, number));
     }
 
-    /// From where it stood.
+    /// Lets a frozen clock continue from the reading at which it stopped.
     pub fn unfreeze_clock(&mut self, node_index: usize, number: u64) {
         let node = &mut self.nodes[node_index];
         if let Some(process) = node.process.as_mut().filter(|_| node.process_number == number)
@@ -56,7 +56,7 @@ impl World {
 
     fn jump_clock_forward(&mut self, node_index: usize) {
         let ahead = self.fault_rng.duration_between(Duration::from_millis(100), Duration::from_secs(3_600));
-        // Some ticks are made up for at once (`node::driver`), and a timer counts them.
+        // The node's `Ticker` delivers some missed ticks at once, and they count towards the election timeout.
         let shortest = self.nodes[node_index]
             .to_true_duration(self.setup.timing.election_min.saturating_sub(TICK * CATCH_UP_TICKS_MAX));
         let node = &mut self.nodes[node_index];
@@ -68,7 +68,7 @@ impl World {
         self.schedule_wake(node_index, Duration::ZERO);
     }
 
-    /// A node is about to write: it may be a vote for itself that its log does not have yet.
+    /// Counts a campaign if the batch has a new vote of the node for itself, shortly after a clock jump.
     pub fn count_campaign_after_clock_jump(&mut self, node_index: usize, batch: &Batch) {
         let node = &mut self.nodes[node_index];
         let (id, before) = (node.id(), node.shadow.log.hard_state);
@@ -84,7 +84,6 @@ impl World {
     }
 }
 
-/// At most one campaign may come of a leap.
 pub fn check_at_most_one_campaign(leap: ClockJump) -> Result<(), String> {
     if leap.campaigns <= 1 {
         return Ok(());

@@ -22,13 +22,13 @@ use crate::world::{Event, World};
 /// An operation on a stopped node's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DirectorySwap {
-    /// An older copy replaces it.
+    /// An older copy replaces the directory.
     RolledBack,
-    /// It is emptied.
+    /// The directory is wiped.
     Emptied,
-    /// A current copy replaces it, and the original is gone.
+    /// A current copy replaces the directory, and the original is gone.
     Copied,
-    /// After damage: the copy from before it is brought back.
+    /// A damaged directory is replaced by its copy from before the damage.
     Restored,
 }
 
@@ -41,9 +41,9 @@ impl World {
         no_atlas || is_damage_survivable(&self.nodes, node_index, self.checker.committed(), found)
     }
 
-    // ---- Harm that shows when the cache is gone ----
+    // ---- Damage that shows once the page cache is dropped ----
 
-    /// A running node's disk turns bits over, lies about a sync, or puts a sector elsewhere.
+    /// Makes a running node's disk flip a bit, skip a sync, misdirect a write or misread a segment.
     pub fn damage_running_node(&mut self) {
         let at = self.fault_rng.index_below(self.nodes.len());
         if self.nodes[at].process.is_none() || !matches!(self.nodes[at].damage, DiskDamage::None) {
@@ -71,9 +71,10 @@ impl World {
         node.disk.fail(Fault { on: Some(FsOperation::SyncData), after, effect, lasting: false });
     }
 
-    /// The next mapped segments show a flipped bit. A node that reads that entry stops, and finds it intact after a restart.
+    /// Flips a bit in the next segment that is memory-mapped. A node that reads that entry stops, and finds it intact after a
+    /// restart.
     fn inject_misread(&mut self, node_index: usize, seed: u64) {
-        // Seen when the entry is read back, perhaps much later.
+        // The flipped bit is noticed only when the entry is read back, perhaps much later.
         self.nodes[node_index].allowance.is_disk_damaged = true;
         let misread = Fault {
             on: Some(FsOperation::Map),
@@ -120,7 +121,8 @@ impl World {
         self.nodes[node_index].disk = disk;
     }
 
-    /// The disk is this one now, and `found` on it.
+    /// Gives the node the damaged `disk`, and records `found`, the result of recovering it. `sound` is the copy before the
+    /// damage.
     pub fn adopt_damaged_disk(
         &mut self,
         node_index: usize,
@@ -150,7 +152,7 @@ impl World {
         }
     }
 
-    // ---- Harm while the node does not run ----
+    // ---- Damage while the node is down ----
 
     /// Stops a node, and damages its disk.
     pub fn stop_and_damage_node(&mut self) {
@@ -164,7 +166,7 @@ impl World {
         let disk = self.nodes[at].disk.kill();
         if let Some(what) = damage_random_file(&disk, &mut self.fault_rng) {
             let found = recovery_outcome(&self.nodes[at], &disk);
-            // More may go with a sector or a file, witnesses and all.
+            // A lost sector or file may also remove the frames that prove a sync, so only bit flips are checked.
             if let RecoveryOutcome::SilentLoss(found) = &found
                 && BIT_FLIP_MARKS.contains(&what)
             {
@@ -184,7 +186,7 @@ impl World {
         self.schedule_after(Duration::from_millis(50), Event::Start(at));
     }
 
-    /// A node with a damaged directory has refused to start. It must name the file, and change no file.
+    /// Checks that a node that refused to start has named the damaged file and changed no file. Then schedules a repair.
     pub fn check_refused_start(&mut self, node_index: usize, before: &[(PathBuf, Vec<u8>)], error: &str) {
         assert!(
             error.contains("/disk/"),
@@ -198,10 +200,10 @@ impl World {
         );
         self.trace.sometimes("a damaged node refused to start and said where");
         if unopenable_nodes(&self.nodes).count() == self.nodes.len() {
-            return; // total damage, and nobody has a sound copy
+            return; // after total damage, no node has an intact copy
         }
         let repairs: &[DirectorySwap] = if self.faults_ended_at.is_some() {
-            &[DirectorySwap::Restored] // what rotted earlier was found out only now
+            &[DirectorySwap::Restored] // the damage was injected earlier, and is detected only now
         } else {
             &[DirectorySwap::Restored, DirectorySwap::Emptied]
         };
@@ -219,7 +221,7 @@ impl World {
         if !matches!(self.nodes[at].damage, DiskDamage::None) || self.nodes[at].is_held_down {
             return;
         }
-        // Two nodes or one cannot spare what an older directory lacks.
+        // A cluster of one or two nodes cannot survive the loss of what an older directory lacks.
         let what = match self.nodes.len() {
             1 | 2 => DirectorySwap::Copied,
             _ => {
@@ -235,7 +237,7 @@ impl World {
         self.stop_for_directory_swap(at, what);
     }
 
-    /// The swap happens as soon as the fault atlas permits it.
+    /// Stops the node, and swaps its directory as soon as the fault atlas permits.
     pub fn stop_for_directory_swap(&mut self, node_index: usize, swap: DirectorySwap) {
         let crash = self.draw_crash();
         self.crash(node_index, crash);
@@ -252,7 +254,7 @@ impl World {
             && tries < SWAP_RETRIES_MAX
             && (self.faults_ended_at.is_none() || self.nodes[node_index].has_bootstrapped_again)
         {
-            // Until the others hold what would be lost.
+            // The swap waits until the other nodes hold what would be lost.
             return self.schedule_after(
                 Duration::from_millis(100),
                 Event::SwapDirectory(node_index, swap, tries + 1),
@@ -305,7 +307,7 @@ impl World {
         if node.process.is_none() {
             return;
         }
-        // Where calls of this disk were made to fail, one of the stranger's may.
+        // On a disk with injected faults, the second open may fail with an I/O error instead.
         let refuses = |message: &Result<(), String>, why| {
             message.as_ref().is_err_and(|message| node.allowance.allows_failure() || message.contains(why))
         };
@@ -325,7 +327,7 @@ impl World {
     }
 }
 
-/// Every file as readers see it, on another disk.
+/// Copies every file to a new disk, as readers see it through the page cache.
 pub fn copy_disk(disk: &ModelFs, seed: u64) -> ModelFs {
     let copy = ModelFs::new(seed);
     for path in disk.files() {
@@ -336,7 +338,7 @@ pub fn copy_disk(disk: &ModelFs, seed: u64) -> ModelFs {
     copy
 }
 
-/// The files that count, with their bytes.
+/// The paths and contents of the segments, the snapshot files and `NODE`.
 pub fn log_and_snapshot_files(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
     let counts = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();

@@ -25,7 +25,7 @@ use crate::world::{Event, World};
 #[derive(Debug, Default)]
 pub struct DirectoryFaults {
     active: Option<DirectoryFault>,
-    /// It was rolled back, damaged or cloned. No other directory may be reported as stale.
+    /// Whether the directory was rolled back, damaged or cloned. No other directory may be reported as stale.
     pub was_tampered_with: bool,
     /// Messages of earlier processes are dropped, as they would be with their connections.
     pub first_valid_process: u64,
@@ -37,11 +37,11 @@ pub struct DirectoryFaults {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DirectoryFault {
-    /// It holds less than before, and nothing on it shows that.
+    /// The directory holds less than before, and nothing in it shows the loss.
     RolledBack { term: Term },
-    /// An older copy that runs beside its original. This process of a leader knows the original's later state.
+    /// An older copy runs beside its original. `witness` is a leader whose process knows the original's later state.
     Clone { witness: usize, process_number: u64, term: Term },
-    /// It does not open. The others have shown that they can do without it once they commit more than this.
+    /// The directory does not open. The other members prove that they can do without it by committing beyond `committed`.
     Damaged { committed: usize },
 }
 
@@ -50,7 +50,7 @@ impl DirectoryFaults {
         matches!(self.active, Some(DirectoryFault::Clone { .. }))
     }
 
-    /// A clone never takes part.
+    /// Checks that a clone sends nothing but the messages of the startup check.
     pub fn check_may_send(&self, body: &MessageBody) -> Result<(), String> {
         match !self.is_clone() || matches!(body, MessageBody::Call { .. } | MessageBody::Greeting(_)) {
             true => Ok(()),
@@ -84,7 +84,7 @@ impl World {
         }
     }
 
-    /// Strikes a voter's directory, if the cluster has a failure to spare.
+    /// Rolls back, damages or clones a voter's directory, if the cluster can tolerate one more failure.
     pub fn inject_directory_fault(&mut self, node_index: usize) -> bool {
         let Some(configuration) = self.checker.committed_configuration().cloned() else { return false };
         let agree = self
@@ -153,7 +153,8 @@ impl World {
         Some(what)
     }
 
-    /// Members remember each other for as long as they run: after a restart of all, the roll call alone is left.
+    /// Sometimes restarts all nodes. Running members remember each other's progress, so only after such a restart does detection
+    /// depend on the startup check alone.
     fn maybe_restart_all_nodes(&mut self) {
         if self.fault_rng.below(2) == 0 {
             for at in self.existing_machines().collect::<Vec<_>>() {
@@ -189,7 +190,8 @@ impl World {
         Some("an older copy was started beside its original")
     }
 
-    /// After each turn of a replica, in which `ticks` have passed.
+    /// Updates the node's directory fault after a replica step of `ticks` ticks. A rollback ends once the node has caught up, and
+    /// a node whose startup check is about to time out is restarted.
     pub fn update_directory_fault(&mut self, node_index: usize, ticks: u32) {
         self.stop_undetectable_clone();
         let node = &mut self.nodes[node_index];
@@ -210,7 +212,7 @@ impl World {
         }
     }
 
-    /// A clone that no member can distinguish from its original counts as two failures at once.
+    /// Retires a clone that no member can distinguish from its original any more, because that would be two failures at once.
     fn stop_undetectable_clone(&mut self) {
         let is_unwitnessed = |at: &usize| {
             let Some(DirectoryFault::Clone { witness, process_number: process, term }) =
@@ -227,7 +229,7 @@ impl World {
         found.into_iter().for_each(|clone| self.retire_node(clone));
     }
 
-    /// A node has learnt that its directory is stale. It records that, and restarts.
+    /// Handles a node's discovery that its directory is stale: records that on its disk, and restarts it.
     pub fn on_stale_directory_detected(&mut self, node_index: usize, why: &str) {
         let node = &self.nodes[node_index];
         assert!(
@@ -245,7 +247,7 @@ impl World {
         self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
     }
 
-    /// Whether a damaged directory has to wait for a majority of the others. If not it is set aside.
+    /// Returns `true` while a damaged directory must wait for a majority of the other members. After that, quarantines it.
     pub fn defer_start_or_quarantine(&mut self, node_index: usize) -> bool {
         let Some(DirectoryFault::Damaged { committed }) = self.nodes[node_index].directory_faults.active
         else {

@@ -21,19 +21,18 @@ use crate::world::{NodeEvent, World};
 /// The fewest batches between two comparisons of the durable state with the disk. Recovery also compares them after each crash,
 /// but by then a premature durability report may have come true.
 const DISK_CHECK_BATCHES: u64 = 128;
-/// The same where the seed wants it often.
+/// The value of [`DISK_CHECK_BATCHES`] in worlds with `checks_disks_often`.
 const FREQUENT_DISK_CHECK_BATCHES: u64 = 32;
-/// Bytes of a disk that may be read for this, for each batch.
+/// The bytes that disk checks may read per batch, on average.
 const CHECKED_BYTES_PER_BATCH: u64 = 512;
 
-/// When the disk calls of a node's threads began. Each thread waits for its own alone: a sync that began
-/// later may end first.
+/// The start times of the disk calls of a node's threads. Each thread waits only for its own call, so a later sync may end first.
 #[derive(Default)]
 pub struct DiskCallStarts {
     sync: Duration,
     chore: Duration,
     job: Duration,
-    /// When the latest sync began that has ended.
+    /// The start time of the latest sync that has completed.
     last_completed_sync: Duration,
 }
 
@@ -71,8 +70,8 @@ impl World {
         }
     }
 
-    /// Has the thread woken after `wait` by the node's clock, unless it wakes before that anyway. A little
-    /// late, as timers are: never because of rounding too early.
+    /// Wakes the log thread after `wait` on the node's clock, unless an earlier alarm is set. An extra microsecond keeps rounding
+    /// from waking it too early.
     fn set_writer_alarm(&mut self, node_index: usize, wait: Duration) {
         let time = self.nodes[node_index].to_true_duration(wait) + Duration::from_micros(1);
         let due = self.now + time;
@@ -86,7 +85,7 @@ impl World {
     pub fn on_writer_alarm(&mut self, node_index: usize) {
         let now = self.now;
         let Some(process) = &mut self.nodes[node_index].process else { return };
-        // Another one may have come first.
+        // An earlier alarm may have replaced this one.
         if process.writer.wake_at.take_if(|due| *due <= now).is_some() {
             self.run_log_writer(node_index);
         }
@@ -97,7 +96,7 @@ impl World {
         node.sync_duration * node.disk_slowdown * self.latency_rng.between(500, 1_500) as u32 / 1_000
     }
 
-    /// `times` as long as a sync, but capped on disks that are already slow, so that no job outlasts the world.
+    /// Draws a duration of `times` syncs, capped on disks that are already slow so that no job outlasts the world.
     pub(crate) fn draw_long_disk_duration(&mut self, node_index: usize, times: u32) -> Duration {
         let time = self.draw_sync_duration(node_index);
         time.max((time * times).min(Duration::from_secs(1)))
@@ -156,8 +155,8 @@ impl World {
         }
     }
 
-    /// Everything reported durable has left the page cache. Only the SYNCED frame after it may be unsynced. The disk's contents
-    /// are checked less often.
+    /// Checks that everything reported durable has left the page cache. Only the SYNCED frame after it may be unsynced. The
+    /// disk's contents are checked less often.
     fn check_log_is_synced(&self, node_index: usize) -> Result<(), String> {
         let node = &self.nodes[node_index];
         if !self.setup.checks_invariants || matches!(node.damage, DiskDamage::Latent) {
@@ -178,7 +177,7 @@ impl World {
         let least =
             if self.setup.checks_disks_often { FREQUENT_DISK_CHECK_BATCHES } else { DISK_CHECK_BATCHES };
         let due = |every: u64| batch / every > process.last_checked_batch / every;
-        // How much the disk holds is asked only where that may matter.
+        // The disk's usage is computed only when a check may be due.
         if !due(least)
             || !self.setup.checks_disks_often && !due(least.max(node.disk.used() / CHECKED_BYTES_PER_BATCH))
         {
@@ -188,7 +187,7 @@ impl World {
         true
     }
 
-    /// Everything that the log has just reported durable is on the disk itself, and within the log's bound.
+    /// Checks that everything the log has just reported durable would survive a power cut, and is within the log bound.
     fn check_disk_has_durable_log(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
         if matches!(node.damage, DiskDamage::Latent) {
@@ -220,7 +219,7 @@ impl World {
         self.nodes[node_index].disk.files().iter().filter(|path| is_segment(path)).count()
     }
 
-    /// Segments went: the log must still begin somewhere if the power goes now.
+    /// Checks after segments were removed that the durable log would still be recovered after a power cut.
     fn check_log_after_purge(&mut self, node_index: usize) {
         self.trace.sometimes("segments were purged");
         let node = &self.nodes[node_index];
@@ -237,7 +236,7 @@ impl World {
         self.expect_check(kept.map_err(|error| format!("{} after a purge: {error}", node.id())));
     }
 
-    // ---- The jobs' thread ----
+    // ---- The job threads ----
 
     pub fn start_job(&mut self, node_index: usize, job: BackgroundJob) {
         let Some(process) = &mut self.nodes[node_index].process else { return };
@@ -340,7 +339,7 @@ impl World {
         let (id, Some(process)) = (node.id(), &node.process) else { return };
         let (index, has_tables) = (image.applied().index, image.has_tables());
         process.arrivals.drop_obsolete_transfer(index);
-        // An image whose table was written at an earlier try has let go of its pairs.
+        // An image whose table was written by an earlier attempt has dropped its pairs.
         let has_pairs = !has_tables || image.frozen().is_some();
         let digest =
             (self.setup.checks_invariants && has_pairs).then(|| node.without_disk_faults(|| image.digest()));
@@ -369,7 +368,7 @@ impl World {
                 }
                 _ => {}
             }
-            // The replica runs between a table and its snapshot file.
+            // The replica runs between the writing of a table and of its snapshot file.
             if has_tables && matches!(input, ReplicaInput::SnapshotWritten(_)) {
                 let time = self.draw_sync_duration(node_index) * 2;
                 self.deliver_job_result_later(node_index, time, input);
@@ -382,7 +381,7 @@ impl World {
 
 /// Whether the bytes are one frame that records an earlier sync: SYNCED, or OPEN at the start of a segment (FORMAT.md).
 fn is_synced_or_open_frame(bytes: &[u8]) -> bool {
-    // In a recycled file the zeros up to the end of the page are a change too, and the first bytes may happen to be none.
+    // In a recycled file, the zero padding up to the end of the page is unsynced too, and the first bytes may be unchanged.
     let length = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
     match bytes[0] {
         1 => length <= frame_len(96),
@@ -391,7 +390,7 @@ fn is_synced_or_open_frame(bytes: &[u8]) -> bool {
     }
 }
 
-/// Bytes of the frames above the snapshot, and of one hard state.
+/// The total size of the entry frames after the snapshot, plus one hard state frame.
 fn log_frame_bytes(recovered: &Recovered) -> u64 {
     let entries = recovered
         .log

@@ -7,18 +7,18 @@ use raftmap::storage::types::{Entry, Index, NodeId, Term};
 
 use crate::shadow::{EntryFingerprint, ModelLog, fingerprints};
 
-/// Every entry that was ever written: its checksum, and the term of the one before it where that was known.
+/// Every entry that was ever written: its checksum, and the term of its predecessor if known.
 #[derive(Debug, Default)]
 pub struct WrittenEntries(BTreeMap<(Index, Term), (u32, Option<Term>)>);
 
 impl WrittenEntries {
-    /// A sole voter leads before its vote is durable, because no other node learns of it. A crash may lose the term and its
-    /// entries.
+    /// Forgets the entries of terms after `term`. A sole voter leads before its vote is durable, because no other node learns of
+    /// it, so a crash may lose a term and its entries.
     pub fn forget_terms_above(&mut self, term: Term) {
         self.0.retain(|(_, of), _| *of <= term);
     }
 
-    /// A node writes these; `log` is its log with them.
+    /// Checks the `entries` that a node writes against all earlier writes. `log` already contains them.
     pub fn check_log_matching(
         &mut self,
         id: NodeId,

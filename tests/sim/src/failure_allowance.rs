@@ -11,33 +11,32 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The disk operations that may be queued, measured in typical syncs.
 const IN_FLIGHT_SYNCS_MAX: u32 = 16;
 
-/// See the module's description.
+/// The reasons for which a node may currently fail.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailureAllowance {
-    /// A fault is or was on order, not long ago.
+    /// Whether a disk fault is armed, or was until recently.
     has_recent_fault: bool,
-    /// Its disk was damaged. Even if it opens, a later read may hit the damage.
+    /// Whether the disk was damaged. Even if the directory opens, a later read may hit the damage.
     pub is_disk_damaged: bool,
     /// At the last check the disk was healthy, and the process ran and had seen every failure.
     was_healthy: bool,
-    /// The slowest that its disk was meanwhile.
+    /// The disk's largest slowdown since the allowance began.
     slowdown_max: u32,
 }
 
 impl FailureAllowance {
-    /// It may fail.
     pub fn allows_failure(&self) -> bool {
         self.has_recent_fault || self.is_disk_damaged
     }
 
-    /// Whether it may stop for this reason. With damage alone, the reason must name the offset in a file.
+    /// Whether the node may stop for this reason. With damage alone, the reason must name the offset in a file.
     pub fn allows_stop_reason(&self, why: &str) -> bool {
         self.has_recent_fault || self.is_disk_damaged && why.contains("offset")
     }
 }
 
 impl World {
-    /// A fault is ordered for this node's disk.
+    /// Starts or extends the node's allowance, because a fault is being injected into its disk.
     pub fn allow_disk_failures(&mut self, node_index: usize) {
         let begun = std::mem::replace(&mut self.nodes[node_index].allowance.has_recent_fault, true);
         self.nodes[node_index].allowance.was_healthy = false;

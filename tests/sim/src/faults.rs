@@ -13,7 +13,7 @@ use crate::rng::SimRng;
 use crate::setup::EnabledFaults;
 use crate::world::{Event, World};
 
-/// A slow disk takes at most about as long for a sync: far less than the end of a world waits.
+/// The approximate limit of a sync on a slowed disk, far below the time that a world has to converge.
 const SLOW_SYNC_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ enum SimFaultKind {
     OperatorMistake,
 }
 
-/// Those that the seed allows.
+/// The kinds of scheduled fault that the seed enables.
 fn enabled_fault_kinds(faults: &EnabledFaults, nodes: usize) -> Vec<SimFaultKind> {
     let kinds = [
         (SimFaultKind::Crash, faults.kill || faults.power_cut),
@@ -56,7 +56,7 @@ fn enabled_fault_kinds(faults: &EnabledFaults, nodes: usize) -> Vec<SimFaultKind
         (SimFaultKind::ClientCrash, faults.client_crash),
         (SimFaultKind::Leave, faults.graceful_stop),
         (SimFaultKind::Members, faults.membership_changes),
-        // Three cards in the deck.
+        // Operator mistakes are listed three times, so that they come up three times as often.
         (SimFaultKind::OperatorMistake, faults.operator_mistakes),
         (SimFaultKind::OperatorMistake, faults.operator_mistakes),
         (SimFaultKind::OperatorMistake, faults.operator_mistakes),
@@ -64,12 +64,12 @@ fn enabled_fault_kinds(faults: &EnabledFaults, nodes: usize) -> Vec<SimFaultKind
     kinds.into_iter().filter(|(_, on)| *on).map(|(kind, _)| kind).collect()
 }
 
-/// Their names.
+/// The names of the kinds of scheduled fault that the seed enables.
 pub fn enabled_fault_names(faults: &EnabledFaults, nodes: usize) -> Vec<String> {
     enabled_fault_kinds(faults, nodes).into_iter().map(|kind| format!("{kind:?}")).collect()
 }
 
-/// Faults that are armed and take effect later, if at all. These marks show that they did.
+/// The kinds of fault that take effect later, if at all, each with the coverage marks that show that it did.
 pub const DELAYED_FAULT_MARKS: [(&str, &[&str]); 11] = [
     ("BadLink", &["one direction of a link was slow"]),
     ("CrashLoop", &["a node was in a crash loop"]),
@@ -131,10 +131,10 @@ pub const TORN_WRITES: &str = "torn";
 pub const CRASH_IN_RECOVERY: &str = "in recovery";
 pub const BROKEN_MINORITY: &str = "crippled";
 pub const TOTAL_DAMAGE: &str = "total damage";
-/// There is no sense in waiting for these.
+/// The faults that occur only after the fault phase, which is therefore never extended to wait for them.
 pub const FINAL_PHASE_FAULTS: [&str; 2] = [BROKEN_MINORITY, TOTAL_DAMAGE];
 
-/// Those of them that the seed enables.
+/// The names of the unscheduled faults that the seed enables.
 pub fn enabled_unscheduled_faults(
     faults: &EnabledFaults,
     nodes: usize,
@@ -203,7 +203,7 @@ impl World {
     }
 
     fn degrade_random_link(&mut self) {
-        // An operator leaves many machines unused, and their links carry nothing.
+        // In a world with an operator many machines are unused, and their links carry nothing.
         let running: Vec<usize> =
             (0..self.nodes.len()).filter(|at| self.nodes[*at].process.is_some()).collect();
         let ends =
@@ -233,7 +233,7 @@ impl World {
         self.schedule_after(Duration::from_millis(20), Event::Start(at));
     }
 
-    /// One, often the leader; or several; or all at once.
+    /// Draws the targets of a fault: one node (often the leader), several, or all.
     fn draw_target_nodes(&mut self) -> Vec<usize> {
         let count = self.nodes.len();
         match self.fault_rng.below(8) {
@@ -270,7 +270,8 @@ impl World {
         }
     }
 
-    /// In order, which a leader does when another one leads, or when none takes over.
+    /// Starts a graceful shutdown of the leader, or of a random node if none leads. A leader stops once it has a successor, or
+    /// once the leadership transfer has failed.
     fn request_graceful_stop(&mut self) {
         let at = self.leader().unwrap_or_else(|| self.fault_rng.index_below(self.nodes.len()));
         if self.nodes[at].process.is_some() {
@@ -283,7 +284,7 @@ impl World {
         draw_crash(&self.setup.faults, &mut self.fault_rng)
     }
 
-    /// Of a process that ends when no fault strikes, but after one.
+    /// Draws the kind of a crash that is a later consequence of a fault, and not itself scheduled.
     pub fn draw_follow_up_crash(&mut self) -> Crash {
         draw_crash(&self.setup.faults, &mut self.follow_up_rng)
     }
@@ -328,7 +329,7 @@ impl World {
 
     fn fail_random_disk_call(&mut self) {
         let at = self.fault_rng.index_below(self.nodes.len());
-        // Each effect where it makes a difference.
+        // Each effect is paired with an operation that it affects.
         let seed = self.fault_rng.next_u64();
         let (on, effect) = match self.fault_rng.below(8) {
             0 => (None, FaultEffect::Eio),

@@ -22,17 +22,18 @@ use crate::world::{Event, World};
 const LOAD_AFTER_FAULTS: Duration = Duration::from_millis(800);
 /// The cluster must have converged within this time.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// A member that has applied nothing for so long is not catching up.
+/// A member that has applied nothing for this long is not catching up.
 const CATCH_UP_STALL: Duration = Duration::from_secs(1);
 /// A member that lacks more entries than this counts as far behind.
 const FAR_BEHIND_ENTRIES: u64 = 100;
-/// How long members that are far behind may be catching up: several may share a slow disk, an entry at a time.
+/// The longest total time for members that are far behind to catch up. Several may be served from one slow disk, an entry at a
+/// time.
 const CATCHING_UP_MAX: Duration = Duration::from_secs(4_000);
 /// Up to this election timeout, the cluster version rises by itself within the recovery timeout.
 const SHORT_ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(250);
 /// How often convergence is checked.
 const CONVERGENCE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Syncs of a disk that hangs take this many times as long.
+/// The slowdown factor that simulates a hung disk.
 const HUNG_DISK_SLOWDOWN: u32 = 1_000_000;
 
 /// How a node stays broken.
@@ -48,12 +49,11 @@ fn is_leader(node: &SimNode) -> bool {
     node.process.as_ref().is_some_and(|process| process.replica.soft_state().role == RoleKind::Leader)
 }
 
-/// Segments that a disk may hold at the end beyond twice the log's bound: a snapshot is due at four, for only
-/// whole ones go; the one being written; a spare.
+/// The segments that a disk may finally hold beyond twice the log bound: four that trigger a snapshot (only whole segments are
+/// removed), the active one, and a spare.
 const EXTRA_SEGMENTS_MAX: u64 = 6;
-/// Bytes of a segment that hold no frames.
 const SEGMENT_HEADER_BYTES: u64 = 4096;
-/// The snapshot in force, the one before it, and one that never came whole.
+/// The current snapshot, the previous one, and one incomplete transfer.
 const SNAPSHOT_FILES_MAX: u64 = 3;
 
 /// An interrupted transfer's file is removed when the next transfer begins.
@@ -68,7 +68,7 @@ fn is_temporary_file(path: &Path) -> bool {
 pub struct CatchUpProgress {
     applied: u64,
     since: Duration,
-    /// For how long the slowest member was far behind and making progress.
+    /// The total time during which the slowest member was far behind and making progress.
     catching_up: Duration,
 }
 
@@ -110,7 +110,7 @@ impl World {
         self.schedule_after(LOAD_AFTER_FAULTS, Event::PollConvergence);
     }
 
-    /// A minority stays as it is, or becomes worse.
+    /// Chooses a minority of nodes that stays broken: first those with unopenable directories, then others with a new fault.
     fn break_minority_permanently(&mut self) {
         let minority = (self.nodes.len() - 1) / 2;
         self.broken_nodes = unopenable_nodes(&self.nodes).take(minority).collect();
@@ -183,11 +183,11 @@ impl World {
             Err(why) => {
                 let since = self.now - self.faults_ended_at.unwrap_or(self.now);
                 let timeout = match self.setup.protocols.allows_membership_changes() {
-                    // Before another disk gets a seat, the old one was silent for 20 times the longest election timeout.
-                    // And several newcomers may read a long log back, an entry at a time.
+                    // A member's new disk is admitted only after the old one was silent for 20 times the longest election
+                    // timeout. Several new members may also need a long log read back, an entry at a time.
                     true => 20 * RECOVERY_TIMEOUT,
-                    // With a bound of 1,000 bytes a member takes a few entries from one snapshot to the next.
-                    // Where the bound was lifted, it reads a long log back in appends of that size.
+                    // With a log bound of 1,000 bytes, a member accepts only a few entries between two snapshots. A leader with a
+                    // larger bound reads a long log back in appends of that size.
                     false if self.setup.varies_log_bound => 10 * RECOVERY_TIMEOUT,
                     false => RECOVERY_TIMEOUT,
                 };
@@ -242,7 +242,7 @@ impl World {
         self.faults_ended_at.is_some_and(|calm| self.last_write > calm)
     }
 
-    /// The trace of a world that has stalled shows only its retries.
+    /// Prints each replica's status, because the trace of a stalled world shows only retries.
     fn print_replicas(&self) {
         for replica in self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.replica)) {
             let (raft, configuration) = (replica.raft(), replica.raft().configuration());
@@ -261,7 +261,7 @@ impl World {
         self.nodes.iter().enumerate().filter(counts).map(|(_, node)| node)
     }
 
-    /// There is one leader, all healthy nodes have the same state and no pending work, and every call has ended.
+    /// Checks that there is one leader, all healthy nodes have the same state and no pending work, and every call has ended.
     fn check_converged(&self) -> Result<(), String> {
         for (at, client) in self.clients.iter().enumerate() {
             if !client.is_stopped_and_idle() || !self.was_served_since_faults_ended(at) {
@@ -328,7 +328,7 @@ impl World {
             self.expect_check(self.check_disk_usage_bound(at));
             let checked = self.checker.check_map_digest(node.id(), applied, digest);
             self.expect_check(checked);
-            // The disk after a power cut at the very end.
+            // The durable state must survive a power cut at the very end.
             let latent = matches!(node.damage, DiskDamage::Latent);
             let disk = if latent { node.disk.kill() } else { node.disk.cut(PowerCutEffect::LoseAll) };
             let recovered = self.expect_check(self.nodes[at].recover_copy(&disk));
@@ -351,7 +351,7 @@ impl World {
         self.check_linearizability();
     }
 
-    /// The map itself is the last to answer.
+    /// Appends a read of each key from the final map to the history.
     fn append_final_reads(&mut self) {
         let map =
             self.healthy_nodes().find_map(|node| node.process.as_ref()).expect("somebody runs").replica.map();
@@ -365,7 +365,6 @@ impl World {
         self.history.extend(history::final_reads(&self.history, &last, map.applied_index().0));
     }
 
-    /// The clients' history is linearizable.
     pub fn check_linearizability(&mut self) {
         let verdict = history::check_history(&self.history);
         self.expect_check(if verdict.is_clean() { Ok(()) } else { Err(verdict.to_string()) });
@@ -380,7 +379,7 @@ impl World {
         ]);
     }
 
-    /// Entries that the snapshot covers are gone from the disk too, in whole segments.
+    /// Checks that the disk's usage is bounded: segments that the snapshot covers must have been removed.
     fn check_disk_usage_bound(&self, node_index: usize) -> Result<(), String> {
         let node = &self.nodes[node_index];
         let Some(bound) = self.checker.log_bound(node).filter(|_| !matches!(node.damage, DiskDamage::Latent))
@@ -388,20 +387,20 @@ impl World {
             return Ok(());
         };
         let files = node.disk.files();
-        // A segment that is kept for reuse has a temporary name too, but begins with its OPEN. It counts towards the bytes below.
+        // A segment kept for reuse has a temporary name too, but begins with an OPEN frame. Only its bytes count, below.
         let was_used = |bytes: Vec<u8>| {
             bytes.starts_with(b"RAFTMAP") && bytes.get(SEGMENT_HEADER_BYTES as usize) == Some(&1)
         };
         let is_kept = |path: &Path| node.disk.peek(path).is_some_and(was_used);
         let unfinished = files.iter().filter(|path| is_temporary_file(path) && !is_kept(path)).count();
-        // A stream has a snapshot file and a table.
+        // A snapshot that is streamed from tables has two temporary files: the snapshot file and a table.
         if unfinished > TEMPORARY_FILES_MAX + usize::from(self.setup.tables.is_some()) {
             return Err(format!("{} ends with {unfinished} unfinished files: {files:?}", node.id()));
         }
         let size = |path: &PathBuf| node.disk.peek(path).map_or(0, |bytes| bytes.len() as u64);
         let snapshots = files.iter().filter(|path| path.extension().is_some_and(|it| it == "snap"));
         let snapshot = snapshots.map(size).max().unwrap_or(0);
-        // A segment's header takes a quarter of the smallest ones.
+        // The header takes a quarter of the smallest segments, and so is subtracted.
         let segment = self.setup.sizes.log.segment_bytes;
         let segments = (2 * bound).div_ceil(segment - SEGMENT_HEADER_BYTES) + EXTRA_SEGMENTS_MAX;
         let most = segments * segment + SNAPSHOT_FILES_MAX * (snapshot + node.table_bytes());
@@ -413,8 +412,8 @@ impl World {
         Err(format!("{} ends with {used} bytes on its disk, at most {most}: {files:?}", node.id()))
     }
 
-    /// Terms rise by elections, and elections take time; where messages come through in time, they also need
-    /// a reason.
+    /// Checks that terms rise no faster than election timeouts allow. On a timely network, each election also needs a fault as
+    /// its cause.
     pub fn check_term_growth(&self) {
         let shortest = self.setup.timing.election_min;
         let elections = (self.now.as_millis() / shortest.as_millis()) as u64;

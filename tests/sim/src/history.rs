@@ -18,7 +18,7 @@ pub const DIGEST_CHECKS_LABEL: &str = "states by digest";
 pub const INCONCLUSIVE_WITNESS_CHECKS_LABEL: &str = "answers without an end";
 pub const INCONCLUSIVE_SEARCH_CHECKS_LABEL: &str = "windows without an end";
 
-/// Those checks that may have no end, of one world or of many by these counts.
+/// Builds the linearizability checker's counts from `count`, which looks up a label for one world or for a tally.
 pub fn checks_from_counts(count: impl Fn(&str) -> u64) -> CheckCounts {
     let budget = |checks, unknown| SearchBudgetUse { checks: count(checks), unknown: count(unknown) };
     let (answers, windows) = (
@@ -35,7 +35,7 @@ pub struct RecordedCall {
     pub key: String,
     pub kind: RecordedCallKind,
     pub invoked: Duration,
-    /// When the call returned; `None`: never.
+    /// When the call returned; `None` if it never did.
     pub returned: Option<Duration>,
     pub outcome: RecordedOutcome,
 }
@@ -53,17 +53,17 @@ pub enum RecordedCallKind {
 /// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecordedOutcome {
-    /// It may or may not have taken effect.
+    /// The call may or may not have taken effect.
     Unknown,
-    /// Definitely nothing, ever.
+    /// The call has not taken effect, and never will.
     NotDone,
-    /// It took effect here.
+    /// The write took effect at `index`.
     Written { index: u64 },
-    /// From here on the key is absent.
+    /// The delete took effect at `index`.
     Removed { index: u64, existed: bool },
-    /// It was compared here with this version, and changed nothing.
+    /// The compare-and-put found version `current` at `index`, and changed nothing.
     Mismatch { index: u64, current: u64 },
-    /// The state here had this value and version; `None`: absent.
+    /// The read found this version and value at `index`; `None` if the key was absent.
     Read { index: u64, found: Option<(u64, String)> },
 }
 
@@ -90,7 +90,7 @@ pub fn final_reads(
     keys.into_iter().map(read).collect()
 }
 
-/// Checks linearizability, including the [`final_reads`] reads.
+/// Checks linearizability, including the [`final_reads`].
 pub fn check_history(calls: &[RecordedCall]) -> LinearizabilityVerdict {
     let mut history = OperationHistory::default();
     for (number, call) in (1..).zip(calls) {
@@ -103,7 +103,7 @@ pub fn check_history(calls: &[RecordedCall]) -> LinearizabilityVerdict {
     check(&history)
 }
 
-/// As `raftmap check` reads it.
+/// The history in the JSON Lines format that `raftmap check` reads.
 pub fn json_lines(calls: &[RecordedCall]) -> impl Iterator<Item = String> {
     let line = |(number, call): (u32, &RecordedCall)| {
         let value = match &call.kind {
@@ -113,7 +113,7 @@ pub fn json_lines(calls: &[RecordedCall]) -> impl Iterator<Item = String> {
             RecordedCallKind::Delete => None,
             RecordedCallKind::Read => value_read(call),
         };
-        // Its key's number stands in no line.
+        // A line has the key itself and not its id, so any id will do.
         lines::operation_to_json_line(
             &to_checker_operation(number, call, KeyId(0)),
             call.key.as_bytes(),

@@ -1,7 +1,7 @@
 //! Every client increments one key by reading and writing it, and takes a turn after a conflict, as `Clerk::transact` does.
 //! Plain additions run concurrently. Some holders stall, and commit late or never.
 //!
-//! - Safety: each answer is the model's, whatever becomes of the turns.
+//! - Safety: each response equals the model's, whatever happens to the turns.
 //! - Liveness: while nothing fails, an increment ends within a few attempts.
 
 use std::collections::BTreeMap;
@@ -18,9 +18,10 @@ use crate::setup::{EnabledFaults, Protocols, Setup};
 use crate::world::{Event, World};
 
 const HOT_KEY: &str = "hot";
-/// The tasks of each client. The last one adds without reading.
+/// The number of tasks of each client. The last task adds without reading.
 pub const TASKS_PER_CLIENT: u8 = 3;
-/// The first attempt has no turn, and a turn may be too short for a slow network until it has doubled.
+/// The maximum of conflicts per increment without faults. The first attempt has no turn, and a turn may be too short for a slow
+/// network until its length has doubled.
 const CONFLICTS_MAX: u32 = 4;
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -35,7 +36,7 @@ enum IncrementStep {
 #[derive(Debug, Default)]
 struct IncrementTask {
     next: IncrementStep,
-    /// Those of the current increment, since its last stall or fault.
+    /// The conflicts of the current increment, since its last stall or fault.
     conflicts: u32,
     turn_length: Duration,
     started_at: Duration,
@@ -57,7 +58,7 @@ impl HotKeyTasks {
 }
 
 impl Setup {
-    /// A world whose members all have turns, and whose clients contend for one key.
+    /// A world whose members all support turns, and whose clients contend for one key.
     pub fn with_hot_key(seed: u64, calm: FaultFreePeriod) -> Self {
         let has_recipes = |setup: &Self| {
             setup.runs_recipes
@@ -124,7 +125,7 @@ impl World {
         self.run_client_outputs(client_index);
     }
 
-    /// Returns whether the call was one of a task's.
+    /// Handles the end of a call, and returns whether it belonged to an increment task.
     pub fn on_increment_step_finished(
         &mut self,
         client_index: usize,
@@ -200,8 +201,8 @@ impl World {
 /// When a world with a hot key has no faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultFreePeriod {
-    /// At its end, as every world.
+    /// Only after the fault phase, as in every world.
     AtTheEnd,
-    /// From its start on: no call on the key may fail.
+    /// From the start, so no call on the key may fail.
     Always,
 }

@@ -13,13 +13,13 @@ use crate::shadow::{EntryFingerprint, ModelLog};
 /// Lost disks, with their last durable logs.
 pub type LostDisks = Vec<(Incarnation, ModelLog)>;
 
-/// Whether `incarnation`, as a configuration names it, is this one.
+/// Whether `incarnation`, which a configuration may name without a disk id, matches `one`.
 pub fn matches_incarnation(incarnation: Incarnation, one: Incarnation) -> bool {
     incarnation.id == one.id && (incarnation.disk == ANY_DISK || incarnation.disk == one.disk)
 }
 
-/// Whether the majorities of one of these configurations hold this entry. A leader may have appended the next configuration
-/// since the one by which it counted.
+/// Whether a quorum of one of these configurations holds this entry. A leader may have appended another configuration since it
+/// counted the quorum.
 pub fn quorum_holds_entry(
     nodes: &[SimNode],
     lost: &LostDisks,
@@ -49,7 +49,7 @@ impl CommittedConfigurations {
         self.newest.as_ref().map(|(_, configuration)| configuration)
     }
 
-    /// This one is in force at a committed entry.
+    /// Records `configuration`, which is in force at the committed `index`, and checks that it names no dropped disk.
     pub fn check_no_dropped_disk_returns(
         &mut self,
         nodes: &[SimNode],

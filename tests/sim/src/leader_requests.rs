@@ -1,4 +1,4 @@
-//! A node's own questions to the leader, as its clerk carries them: to a member that it knows of, and on where that points.
+//! A node's own requests to the leader, routed as its internal client does: to a known member, and then along redirects.
 
 use raftmap::node::membership::{LeaderResponse, RequestToLeader};
 use raftmap::node::replica::ReplicaInput;
@@ -10,7 +10,7 @@ use crate::net::LinkEnd;
 use crate::setup::node_index_of;
 use crate::world::World;
 
-/// How often a question follows a redirect.
+/// The maximum of redirects that a request follows.
 const REDIRECTS_MAX: u32 = 2;
 
 impl World {
@@ -22,7 +22,7 @@ impl World {
         let known = logged.chain(reported).chain(question.peer_sockets.iter().copied()).map(node_index_of);
         let mut known: Vec<usize> =
             known.chain([node_index]).filter(|to| self.can_send_request(node_index, *to)).collect();
-        // A clerk stays with the leader that it has found.
+        // A client stays with the leader that it has found.
         if let Some(leader) = known
             .iter()
             .copied()
@@ -43,7 +43,7 @@ impl World {
             .is_some_and(|process| process.replica.soft_state().leader == Some(self.nodes[node_index].id()))
     }
 
-    /// Whether the one can reach the other, and would take it for a server of its own cluster.
+    /// Whether the node can reach `to`, and would accept it as a server of its own cluster.
     fn can_send_request(&self, node_index: usize, to: usize) -> bool {
         let id = |node_index| self.admission(node_index).and_then(|admission| admission.cluster_id());
         let is_other = id(node_index).zip(id(to)).is_some_and(|(ours, theirs)| ours != theirs);
@@ -62,7 +62,7 @@ impl World {
         let body = match &question.joiner {
             Some(joiner) => RequestBody::AdminRequest(AdminRequest::Join(joiner.clone())),
             None if serves(to) => RequestBody::Members,
-            // The read with which a client finds the leader.
+            // A client finds the leader with this read.
             None => RequestBody::Read(raftmap::wire::client::Query::Len),
         };
         if let Some(joiner) = question.joiner.as_ref().filter(|_| to != node_index) {

@@ -1,5 +1,5 @@
-//! The maps that nodes lend to in-process readers. A reader may come at any moment, so each loan is checked as if one came after
-//! every effect of every replica, and as if every client ran in the process of every node. No check changes the world.
+//! The maps that nodes lend to in-process readers. A read may come at any moment, so each lent map is checked as if it were read
+//! after every effect of every replica, and as if every client ran in the process of every node. No check changes the world.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::world::World;
 /// The ages that reads with bounded staleness ask for.
 const STALENESS_BOUNDS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
 
-/// The index of the state that a linearizable read finds in this loan, if the loan serves one.
+/// The applied index of a lent map, if the map serves linearizable reads.
 pub fn linearizable_read_index(lent: &LentMap) -> Option<Index> {
     lent.is_fresh_enough(Reads::Newest, ReadFreshnessFloor::default(), Duration::default)
         .then(|| lent.map.applied_index())
 }
 
 impl World {
-    /// A linearizable read sees every write that was acknowledged, and its node is the newest leader.
+    /// Checks that each map lent for linearizable reads has every acknowledged write, and belongs to the newest leader.
     pub fn check_lent_maps(&mut self) {
         for at in 0..self.nodes.len() {
             let (id, Some(process)) = (self.nodes[at].id(), &self.nodes[at].process) else { continue };
@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    /// After a turn: a node that has failed lends nothing, and one that lends the newest state is a quorum by itself.
+    /// Checks after a replica step that a failed node lends no map, and that only a sole voter lends one for linearizable reads.
     pub fn check_node_may_lend_map(&mut self, node_index: usize, has_failed: bool) {
         let (own, Some(process)) = (self.nodes[node_index].incarnation(), &self.nodes[node_index].process)
         else {
@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    /// A read that needs no quorum sees what its client has seen, and is as fresh as it asks to be.
+    /// Checks that any lent map that would serve this client has everything the client has seen, and is as fresh as requested.
     pub fn check_lent_map_staleness(&mut self, client: usize) {
         let (Some(model), client, now) = (&self.model, &self.clients[client], self.now) else { return };
         let (floor, mut is_served) = (client.machine.read_floor(), false);

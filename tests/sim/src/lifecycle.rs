@@ -1,5 +1,4 @@
-//! How a node begins and ends: recovery, crashes in the midst of anything, faults that make it stop by
-//! itself.
+//! Starting and stopping nodes: recovery, crashes in the middle of disk work, and faults that make a node stop by itself.
 
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ enum InterruptedWork {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
     Kill,
-    /// Killed, and clean pages left the cache.
+    /// The process is killed, and clean pages are evicted from the page cache.
     Evict,
     Power(PowerCutEffect),
 }
@@ -51,7 +50,7 @@ impl World {
             let Err(error) = self.nodes[node_index].open(self.now) else {
                 panic!("node {} starts, and is damaged", node_index + 1);
             };
-            // Where calls were made to fail, one may come before the damage is seen.
+            // An injected I/O error may come before recovery sees the damage.
             let unseen = self.nodes[node_index].allowance.allows_failure() && !error.contains("/disk/");
             return if unseen {
                 self.retry_start_later(node_index)
@@ -119,7 +118,7 @@ impl World {
         self.schedule_after(time, Event::Start(node_index));
     }
 
-    /// A map loaded from a snapshot must equal every other node's at that index.
+    /// Checks that a map loaded from a snapshot equals every other node's at that index.
     fn check_recovered_map(&mut self, node_index: usize) {
         let Some(process) = &self.nodes[node_index].process else { return };
         let (applied, digest) =
@@ -133,7 +132,7 @@ impl World {
         }
     }
 
-    /// In a crash loop it soon dies again.
+    /// Schedules the next crash of a node that is in a crash loop.
     fn schedule_crash_loop_crash(&mut self, node_index: usize) {
         let Some(left) = self.nodes[node_index].crash_loop_crashes_left.checked_sub(1) else { return };
         self.nodes[node_index].crash_loop_crashes_left = left;
@@ -164,7 +163,7 @@ impl World {
         let node = &self.nodes[node_index];
         let disk = node.disk.clone();
         disk.record_states();
-        // Only its traces matter.
+        // Only the disk states that the open passes through matter, and not its result.
         let _unused = node.open_on_disk(&disk).map(|_| ());
         let crash = self.draw_follow_up_crash();
         self.crash_at_random_disk_call(node_index, &disk, crash);
@@ -187,7 +186,7 @@ impl World {
         self.adopt_crashed_disk(node_index, disk_after_crash(photo, crash), photo.kill(), crash);
     }
 
-    /// Which faults on order really struck.
+    /// Hits the coverage marks of the armed disk faults that have actually occurred.
     pub fn mark_triggered_disk_faults(&mut self, node_index: usize) {
         for (op, effect) in self.nodes[node_index].disk.take_injected_faults() {
             let Some(name) = disk_fault_mark(op, effect) else { continue };
@@ -283,7 +282,7 @@ impl World {
         self.on_node_stopped_itself(node_index, &error.to_string());
     }
 
-    /// The node stops by itself, and is started again.
+    /// Checks that the node had a reason to stop, and restarts or retires it.
     pub fn on_node_stopped_itself(&mut self, node_index: usize, why: &str) {
         if self.has_operator() {
             return self.check_stop_is_justified(node_index, why);
@@ -297,7 +296,7 @@ impl World {
         if node.process.as_ref().is_some_and(|process| process.is_dismissed) || is_fenced && is_out {
             return self.retire_node(node_index);
         }
-        // Without a cluster id, a node cannot know which other nodes have that second log.
+        // Without a cluster id, a node cannot know which nodes have the log of the second bootstrap.
         let is_in_doubt =
             why.contains(SECOND_BOOTSTRAP_MESSAGE) && self.nodes.iter().any(|node| node.was_emptied);
         let is_excused = self.nodes[node_index].allowance.allows_stop_reason(why)
@@ -307,7 +306,7 @@ impl World {
         self.crash_and_restart(node_index);
     }
 
-    /// It ends in order, closes its connections, and is started again.
+    /// Ends a graceful shutdown: closes the node's connections, stops its process, and schedules a restart.
     pub fn shut_down_and_restart(&mut self, node_index: usize) {
         let clients = self.connections.open.iter().filter(|(_, connection)| connection.node == node_index);
         let clients: Vec<u64> = clients.map(|(number, _)| *number).collect();
@@ -328,7 +327,7 @@ impl World {
     }
 }
 
-/// A fault that struck, by name; `None` where it makes no difference to such a call.
+/// The coverage mark of a disk fault that occurred; `None` if the effect does nothing to this operation.
 fn disk_fault_mark(op: FsOperation, effect: FaultEffect) -> Option<&'static str> {
     Some(match (op, effect) {
         (

@@ -1,5 +1,4 @@
-//! The simulated world by hand: long runs, one seed again, one seed with less and less in it, and how fast it
-//! all is.
+//! The simulator's command line: soak runs, replaying a seed, shrinking a failing seed, and measuring the simulator's speed.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command prints")]
 
@@ -70,7 +69,7 @@ fn soak_command(mut options: Flags<'_>) -> Result<ExitCode, String> {
     let threads = options.take_number("--threads")?.unwrap_or(2);
     let hours = options.take_hours(1.0)?;
     options.reject_unused()?;
-    // Failures are in the tally; each would be printed as it happens otherwise.
+    // Failures go into the tally, so the default hook's panic messages are silenced.
     std::panic::set_hook(Box::new(|_| ()));
     let tally = soak::run(&file, (from, step), hours, threads)?;
     tally.print();
@@ -117,7 +116,7 @@ fn shrink_command(setup: Setup) -> ExitCode {
     }
 }
 
-/// A seed's setup, with less in it.
+/// The setup of `--seed`, reduced by the other flags.
 fn setup_from_flags(options: &mut Flags<'_>) -> Result<Setup, String> {
     let seed = options.take_number("--seed")?.ok_or("which --seed?")?;
     let reduction = Reduction {
@@ -159,7 +158,7 @@ impl<'a> Flags<'a> {
         self.take_text(name).map(|text| text.parse().map_err(|_| wrong(text))).transpose()
     }
 
-    /// Items between commas; none where it is not given.
+    /// The option's comma-separated items; empty if it is not given.
     fn take_list<T: FromStr + Ord>(&mut self, name: &str) -> Result<BTreeSet<T>, String> {
         let Some(text) = self.take_text(name) else { return Ok(BTreeSet::new()) };
         parse_comma_separated(text).ok_or_else(|| format!("{name} is a list with commas, not {text:?}"))

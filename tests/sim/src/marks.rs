@@ -1,7 +1,7 @@
-//! Coverage marks: the rare events that a world can reach. A long run fails if it never reaches one of them, because that
-//! branch is then untested.
+//! Coverage marks: the rare events that a world can reach. A soak run fails if it never reaches one of them, because that branch
+//! is then untested.
 
-/// The 200 worlds of `random_worlds` meet them. Sorted.
+/// The marks that the 200 worlds of the `random_worlds` test must reach. Sorted.
 pub const COMMON_MARKS: &[&str] = &[
     "a bad link doubled a message",
     "a call ended as unknown",
@@ -89,7 +89,7 @@ pub const COMMON_MARKS: &[&str] = &[
     "there were too many sessions for one more",
 ];
 
-/// Those worlds may do without them, a long run may not. Sorted.
+/// The marks that only a soak run must reach. Sorted.
 pub const RARE_MARKS: &[&str] = &[
     "a TTL was refused for its memory",
     "a batch of entries failed to read a table",
@@ -290,7 +290,7 @@ pub const RARE_MARKS: &[&str] = &[
     "the operator made a mistake",
 ];
 
-/// All of them.
+/// The common and the rare marks.
 pub fn all() -> impl Iterator<Item = &'static str> {
     COMMON_MARKS.iter().chain(RARE_MARKS).copied()
 }

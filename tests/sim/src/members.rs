@@ -26,7 +26,7 @@ use crate::operator::OperatorCommand;
 use crate::setup::{Protocols, node_address, node_index_of};
 use crate::world::{Event, World};
 
-/// Machines that run at once, at most.
+/// The maximum of machines that run at once.
 const MACHINES_MAX: usize = 7;
 /// How often an administrator retries an unfinished request.
 const ADMIN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -65,7 +65,7 @@ pub enum AdminRequester {
 pub struct AdminRequests {
     /// The administrators' requests, until they are granted or finally refused.
     pending: std::collections::BTreeMap<u64, (AdminRequest, Option<usize>)>,
-    /// Questions without an answer so far.
+    /// The senders of the requests that have no response yet, by request id.
     in_flight: std::collections::BTreeMap<u64, AdminRequester>,
     count: u64,
     /// Keys whose revocation was granted.
@@ -81,7 +81,7 @@ impl AdminRequests {
     }
 }
 
-// ---- What is done ----
+// ---- Membership faults ----
 
 impl World {
     pub fn inject_membership_change(&mut self) {
@@ -195,7 +195,7 @@ impl World {
         (0..self.nodes.len()).filter(|at| !self.nodes[*at].is_retired)
     }
 
-    /// The newest configuration that is known to be committed: the last one of the watch.
+    /// Draws a voter of the newest committed configuration. `None` if that configuration is joint, or its members cannot change.
     fn draw_voter(&mut self) -> Option<usize> {
         let configuration = self
             .checker
@@ -223,7 +223,7 @@ impl World {
         })
     }
 
-    /// Clients know the founders' places, and those of leaders since: one of them stays.
+    /// Clients know only the addresses of the initial members and of later leaders, so the first machine always stays.
     fn may_leave_its_address(&self, node_index: usize) -> bool {
         node_index > 0
     }
@@ -304,7 +304,7 @@ impl World {
         at
     }
 
-    /// The same, and it is not started.
+    /// Creates a machine that knows the others' addresses without starting it, and returns its index.
     pub fn create_machine(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
         let at = self.nodes.len();
         let mut config = self.setup.node_config(0);
@@ -325,7 +325,7 @@ impl World {
         at
     }
 
-    /// The machine is gone for good, with its disk.
+    /// Removes the machine and its disk for good.
     fn destroy_machine(&mut self, node_index: usize) {
         let crash = self.draw_crash();
         self.crash(node_index, crash);
@@ -333,7 +333,7 @@ impl World {
         self.nodes[node_index].is_retired = true;
     }
 
-    /// The disk's contents are lost, but its earlier acknowledgements still count.
+    /// Gives the node an empty disk. The old disk's acknowledgements still count towards quorums.
     pub fn wipe_disk(&mut self, node_index: usize) {
         let seed = self.disk_rng.next_u64();
         let node = &mut self.nodes[node_index];
@@ -343,7 +343,7 @@ impl World {
             (ModelFs::new(seed), None, None, DiskDamage::None);
         (node.data_loss_terms, node.last_index_before_loss) = (Vec::new(), None);
         node.directory_faults = DirectoryFaults::default();
-        // The cluster version may rise before it is a member again.
+        // The cluster version may rise before the node is a member again.
         node.is_release_0_3 = false;
         // As the manual requires: a node that began alone gets `--join` once there are other members.
         if node.config.peers.len() == 1 {
@@ -353,7 +353,7 @@ impl World {
         }
     }
 
-    /// The same disk in a machine at another address.
+    /// Moves the node's disk to a new machine with another address.
     fn move_disk_to_new_machine(&mut self, node_index: usize) {
         // The disk's faults and their failure allowance stay with the old machine.
         self.heal_disk(node_index);
@@ -383,7 +383,7 @@ impl World {
 
     /// At the end, retires the machines with duplicate ids that were not admitted.
     pub fn end_membership_changes(&mut self) {
-        // Of several leadership transfers, only one can stand.
+        // Several leadership transfers cannot all succeed, so pending ones are dropped.
         self.admin_requests.pending.retain(|_, (admin_request, _)| {
             !matches!(admin_request, AdminRequest::Lead(_) | AdminRequest::Quota(Some(_)))
         });
@@ -402,7 +402,7 @@ impl World {
                 .map(|at| self.nodes[at].incarnation())
                 .filter(|incarnation| configuration.names(*incarnation))
         };
-        // One that has come in, and was emptied since, is all that is left of its id.
+        // A duplicate that was admitted and later wiped is the only machine left with its id, and must stay.
         let is_taken = |own: Incarnation| {
             !configuration.names(own) && seated().any(|incarnation| incarnation.id == own.id)
         };
@@ -428,10 +428,10 @@ fn with_joiners_promoted(configuration: &Configuration) -> Configuration {
     entered
 }
 
-// ---- What is asked for ----
+// ---- Admin requests ----
 
 impl World {
-    /// A person wants this, and asks until it is so.
+    /// Queues an administrator's request, which is retried until it is granted or finally refused.
     pub fn queue_admin_request(&mut self, admin_request: AdminRequest) {
         self.admin_requests.count += 1;
         let number = self.admin_requests.count;
@@ -475,7 +475,7 @@ impl World {
         }
     }
 
-    /// Returns whether the response was for a request about members.
+    /// Handles the response to a membership request. Returns `false` if the response is for an ordinary client.
     pub fn route_admin_response(&mut self, client: ClientId, response: &Response) -> bool {
         let Some(id) = client.0.checked_sub(ADMIN_CLIENT_ID_BASE).filter(|id| *id < ADMIN_CLIENT_ID_BASE)
         else {
@@ -519,7 +519,7 @@ impl World {
         }
     }
 
-    /// No member is joining or leaving, and every machine is a voter or a learner, as it requested.
+    /// Checks that no member is joining or leaving, and that every machine is a voter or a learner, as it requested.
     pub fn check_membership_converged(&self) -> Result<(), String> {
         if !self.setup.protocols.allows_membership_changes() {
             return Ok(());

@@ -22,23 +22,22 @@ mod naive;
 #[derive(Debug)]
 pub struct AppliedEntry {
     pub outcome: Option<ApplyOutcome>,
-    /// The keys that it changed, with their new values.
+    /// The keys that the entry changed, with their new values.
     pub changes: BTreeMap<Bytes, Option<Versioned>>,
 }
 
-/// See the module's description.
+/// The reference model: the map's state at every committed index.
 pub struct Model {
     naive: naive::Model,
     limits: Limits,
     /// Proposals that may still be committed.
     uncommitted: BTreeMap<(u64, EntryFingerprint), Proposal>,
-    /// From index 1 on.
+    /// The result of each committed entry, from index 1.
     log: Vec<AppliedEntry>,
-    /// From index 1 on: since when a linearizable read must see each entry.
+    /// For each entry from index 1: the time since which a linearizable read must see it.
     visible_since: Vec<Duration>,
-    /// The entries that changed each key.
+    /// The indexes of the entries that changed each key.
     change_indexes: BTreeMap<Bytes, Vec<u64>>,
-    /// The keys that exist.
     present_keys: Vec<Bytes>,
 }
 
@@ -77,7 +76,7 @@ impl Model {
         }
     }
 
-    /// Computed by comparing states, so that no code is shared with the map's change tracking.
+    /// The changes of the entry at `index`. States are compared, so that no code is shared with the map's change tracking.
     fn diff_changes(&mut self, index: u64) -> BTreeMap<Bytes, Option<Versioned>> {
         let pairs = &self.naive.pairs;
         let gone = self.present_keys.extract_if(.., |key| !pairs.contains_key(&key[..]));
@@ -92,7 +91,7 @@ impl Model {
         changes
     }
 
-    /// The last entry that is committed.
+    /// The index of the last committed entry.
     pub fn last_index(&self) -> u64 {
         self.log.len() as u64
     }
@@ -114,24 +113,22 @@ impl Model {
         within.filter_map(|key| Some((key, self.value_at(key, index)?))).collect()
     }
 
-    /// From now on, a linearizable read must see the entries up to `index`.
+    /// Records that from `now` on, a linearizable read must see the entries up to `index`.
     pub fn mark_visible_through(&mut self, now: Duration, index: u64) {
         self.visible_since.resize(self.visible_since.len().max(index as usize), now);
     }
 
-    /// The last entry that was due before then.
+    /// The last index that a linearizable read had to see before `time`.
     pub fn visible_index_at(&self, time: Duration) -> u64 {
         self.visible_since.partition_point(|since| *since < time) as u64
     }
 
-    /// The map holds what the model does.
     pub fn assert_equals_map(&self, map: &StateMachine) {
         let found = map.scan(&Scan::prefix("")).unwrap().pairs;
         let found = found.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.naive.pairs.clone()), "the map differs from its model");
     }
 
-    /// Whether there are keys that go by themselves.
     pub fn has_ttls(&self) -> bool {
         !self.naive.expiries.is_empty()
     }

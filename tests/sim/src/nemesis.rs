@@ -13,7 +13,7 @@ pub struct InjectedFault {
     pub number: u64,
     pub at: Duration,
     pub kind: String,
-    /// It found a target.
+    /// Whether the fault found a target.
     pub took_effect: bool,
 }
 
@@ -48,7 +48,7 @@ impl World {
         }
     }
 
-    /// The next one of these strikes by `strike`, unless it is left out.
+    /// Draws the next fault from `kinds` and injects it through `strike`, unless the setup's reduction skips it.
     pub fn inject_scheduled_fault<K: Copy + Debug>(
         &mut self,
         kinds: &[K],

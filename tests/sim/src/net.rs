@@ -13,39 +13,39 @@ pub enum LinkEnd {
     Client(usize),
 }
 
-/// Links, each direction on its own.
+/// The state of all links. Each direction of a link is independent.
 #[derive(Debug)]
 pub struct Links {
     setup: NetworkConditions,
     rng: SimRng,
     cut: BTreeSet<(LinkEnd, LinkEnd)>,
-    /// Messages that were lost, doubled, and late, but for those of a cut.
+    /// The number of messages that were lost, not counting those dropped by a partition.
     pub lost: u64,
     pub duplicated: u64,
     pub late: u64,
-    /// Client requests and responses that were lost with their connection.
+    /// The number of client requests and responses that were lost with their connection.
     pub broken: u64,
-    /// Cut for good.
+    /// The endpoints that are permanently cut off.
     severed: BTreeSet<LinkEnd>,
     /// Links that are worse than the others.
     degraded: BTreeMap<(LinkEnd, LinkEnd), LinkDegradation>,
     /// The profile of each link on an uneven network, and the generator that draws it.
     profiles: BTreeMap<(LinkEnd, LinkEnd), LinkProfile>,
     profile_rng: SimRng,
-    /// When the latest message arrives on each link: one that comes before it has overtaken it.
+    /// The latest arrival time on each link. A message that arrives earlier has been reordered.
     last_arrival: BTreeMap<(LinkEnd, LinkEnd), Duration>,
-    /// The faults that hit messages since this was last taken.
+    /// The faults that have hit messages since this field was last cleared.
     pub observed: ObservedLinkFaults,
 }
 
 /// How much worse one direction of a link is than the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkDegradation {
-    /// On top of the usual delay.
+    /// The delay that is added to the usual one.
     pub extra_delay: Duration,
-    /// Thousandths, on top.
+    /// The additional loss rate, in thousandths.
     pub loss: u64,
-    /// Thousandths, on top.
+    /// The additional duplication rate, in thousandths.
     pub duplicated: u64,
 }
 
@@ -64,27 +64,27 @@ const EVEN_PROFILE: LinkProfile = LinkProfile { delay: 100, loss: 100, duplicate
 pub struct ObservedLinkFaults {
     pub lost: bool,
     pub duplicated: bool,
-    /// On a link that doubles more than the others.
+    /// A message was duplicated on a link with an additional duplication rate.
     pub duplicated_by_degraded_link: bool,
-    /// Along a link that is slower than the others.
+    /// A message took a link with an extra delay.
     pub slowed: bool,
     pub reordered: bool,
-    /// Between a client and a node of which the other way is open.
+    /// A message between a client and a node was dropped while the opposite direction was open.
     pub cut_one_way: bool,
 }
 
 /// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionShape {
-    /// One node alone.
+    /// One node is cut off from all others.
     IsolateOne,
-    /// Two parts.
+    /// Two groups are cut off from each other.
     Halves,
-    /// Two parts with one node that sees both.
+    /// Two groups are cut off from each other, and one node reaches both.
     Bridge,
-    /// Everyone sees the next one and the one before alone.
+    /// Each node reaches only its two neighbours.
     Ring,
-    /// One node that can only send, or only receive.
+    /// One node can only send, or only receive.
     OneWay,
 }
 
@@ -127,7 +127,7 @@ impl Links {
         }
     }
 
-    /// When a message from one end arrives at another: once, never, or more than once.
+    /// Draws the delay of each copy of a datagram that arrives: none if it is lost, and two if it is duplicated.
     pub fn draw_datagram_delays(
         &mut self,
         now: Duration,
@@ -160,8 +160,7 @@ impl Links {
         [Some(first), second]
     }
 
-    /// As [`Links::draw_datagram_delays`] on a connection that repeats what is lost and sorts out doubles: late, or never
-    /// when cut.
+    /// Draws the delay of a message on a reliable stream, where a loss only adds a retransmission. `None` if the link is cut.
     pub fn draw_stream_delay(&mut self, from: LinkEnd, to: LinkEnd) -> Option<Duration> {
         if self.is_cut(from, to) {
             let of_a_client = matches!((from, to), (LinkEnd::Client(_), _) | (_, LinkEnd::Client(_)));
@@ -212,43 +211,40 @@ impl Links {
         self.cut.contains(&(from, to)) || self.severed.contains(&from) || self.severed.contains(&to)
     }
 
-    /// Exactly these are cut from now on.
+    /// Replaces the set of links that are cut.
     pub fn set_cut_links(&mut self, cut: BTreeSet<(LinkEnd, LinkEnd)>) {
         self.cut = cut;
     }
 
-    /// How links that are not cut are from now on.
+    /// Replaces the delays and fault rates of the links that are not cut.
     pub fn set_conditions(&mut self, setup: NetworkConditions) {
         self.setup = setup;
     }
 
-    /// Nothing is cut any more.
     pub fn heal_partitions(&mut self) {
         self.cut.clear();
     }
 
-    /// This direction is as the others again.
+    /// Undoes [`Links::degrade_link`] for one direction.
     pub fn restore_link(&mut self, from: LinkEnd, to: LinkEnd) {
         self.degraded.remove(&(from, to));
     }
 
-    /// Nothing goes to this end or comes from it, ever again.
     pub fn isolate_permanently(&mut self, end: LinkEnd) {
         self.severed.insert(end);
     }
 
-    /// One direction of one link becomes worse.
+    /// Adds delay, loss or duplication to one direction of a link.
     pub fn degrade_link(&mut self, from: LinkEnd, to: LinkEnd, bad: LinkDegradation) {
         self.degraded.insert((from, to), bad);
     }
 
-    /// Whether any two nodes do not see each other.
     pub fn is_any_node_link_cut(&self) -> bool {
         self.cut.iter().any(|(from, to)| matches!((from, to), (LinkEnd::Node(_), LinkEnd::Node(_))))
     }
 
-    /// Everything arrives from now on, in time and in order: where small appends overtake each other all the
-    /// time, a long log takes longer than the end waits.
+    /// Delivers all further messages promptly and in order. If small appends were still reordered, replicating a long log would
+    /// outlast the recovery timeout.
     pub fn end_faults(&mut self) {
         self.heal_partitions();
         self.setup.jitter = Duration::ZERO;
@@ -257,7 +253,7 @@ impl Links {
         self.setup.uneven = false;
     }
 
-    /// Cuts links between nodes by `shape`; each client then sees some of the nodes.
+    /// Cuts links between nodes by `shape`, and random links between clients and nodes.
     ///
     /// The isolated or bridging node is often `leader`, because that exercises the most code.
     pub fn partition(

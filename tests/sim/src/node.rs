@@ -46,100 +46,99 @@ use crate::writer::SimLogWriter;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-/// See the module's description.
+/// One simulated machine: its settings, its disk, its running process, and what the checks remember about it.
 pub struct SimNode {
     pub config: NodeConfig,
     pub sizes: NodeSizeLimits,
     pub disk: ModelFs,
-    /// The id of its disk; `None` before its first start.
+    /// The disk id; `None` before the first start.
     pub disk_id: Option<DiskId>,
     pub shadow: ShadowLog,
     pub process: Option<SimProcess>,
     /// The number of starts so far, which also identifies the running process.
     pub process_number: u64,
-    /// The bounds of its replica's inbox.
     pub inbox_bounds: InboxLimits,
-    /// Draws a new log bound for each start, at most that of `config`.
+    /// Draws a new log bound for each start, at most the bound in `config`.
     pub log_bound_rng: Option<SimRng>,
-    /// Draws the bounds of its tables for its first start, and again for some later ones.
+    /// Draws the table size limits for the first start, and again for some later starts.
     pub table_rng: Option<SimRng>,
-    /// Its `--scrub-period`.
+    /// The value of `--scrub-period`.
     pub scrub_period: Option<Duration>,
-    /// The world damages tables.
+    /// Whether this world injects bit flips into tables.
     pub may_have_damaged_tables: bool,
-    /// Thousandths of true time.
+    /// The speed of the node's clock, in thousandths of true time.
     pub clock_rate_per_mille: u64,
-    /// Usual time of a sync.
+    /// The typical duration of a disk sync.
     pub sync_duration: Duration,
-    /// Syncs take this many times as long at the moment.
+    /// The factor by which syncs are currently slowed down.
     pub disk_slowdown: u32,
-    /// It dies as soon as it has a chore or a snapshot in hand.
+    /// Whether the node crashes during its next segment maintenance, snapshot write, merge or sweep.
     pub crashes_in_next_job: bool,
     pub allowance: FailureAllowance,
     pub damage: DiskDamage,
-    /// The latest term at each loss of acknowledged entries. A leader of that term may report a regression.
+    /// The cluster's highest term at each loss of acknowledged entries. A leader of that term may report a regression.
     pub data_loss_terms: Vec<Term>,
-    /// How far its log went before the latest of them, until it does so again.
+    /// The last durable index before the latest data loss; `None` once the log has reached that index again.
     pub last_index_before_loss: Option<Index>,
-    /// When it did.
+    /// When the log reached `last_index_before_loss` again.
     pub caught_up_at: Option<Duration>,
-    /// A call on its disk fails until it is healed, and has failed so often.
+    /// While a disk fault lasts until the disk is healed: the number of calls that have failed.
     pub lasting_fault_count: Option<u64>,
-    /// Its directory is being replaced, so it does not start.
+    /// Whether the node is kept from starting while its directory is being replaced.
     pub is_held_down: bool,
-    /// The newest protocol that it speaks.
+    /// The highest protocol version, 1 or 2. The next two fields raise it to 3 and 4.
     pub max_protocol: u32,
     /// See [`Setup::protocol_3_from_start`](crate::setup::Setup::protocol_3_from_start).
     pub protocol_3_from_start: u64,
     /// See [`Setup::protocol_4_from_start`](crate::setup::Setup::protocol_4_from_start).
     pub protocol_4_from_start: u64,
-    /// It never speaks the fourth protocol.
+    /// Whether the node acts as release 0.3.0, which lacks protocol 4.
     pub is_release_0_3: bool,
-    /// The role that it requests when it joins.
+    /// The role that the node requests when it joins.
     pub wanted_role: WantedRole,
-    /// Where it asks to be let in, if it never founds a cluster.
+    /// The addresses of `--join`.
     pub join: Vec<SocketAddr>,
-    /// Its `--advertise`.
+    /// The value of `--advertise`.
     pub advertise: Option<SocketAddr>,
-    /// Its `--startup-wait`.
+    /// The value of `--startup-wait`.
     pub startup_wait: Duration,
-    /// Members that have confirmed a repair: its next run joins them.
+    /// The members that have confirmed a repair of this node. Its next process joins through them.
     pub repaired_by: Vec<SocketAddr>,
-    /// It sends the hello of version 0.2.0, without the extension.
+    /// Whether the node sends the hello of release 0.2.0, without the handshake extension.
     pub sends_0_2_hello: bool,
-    /// The operator world's record of its data directory.
+    /// In worlds with an operator: the ledger's record of the data directory.
     pub volume: Volume,
-    /// A copy of that directory from some time ago.
+    /// An earlier copy of the data directory and its record, for a rollback or clone.
     pub volume_snapshot: Option<(ModelFs, Volume)>,
-    /// It is fenced or out, or its command line contradicts its log.
+    /// Whether the node cannot start: it is fenced or removed, or its flags contradict its log.
     pub refuses_to_start: bool,
-    /// The newest configuration that it had.
+    /// The node's newest cluster configuration, kept while it is down.
     pub configuration: Option<Arc<Configuration>>,
-    /// The node to which it last sent a join request.
+    /// The index of the node to which the last request for the leader was sent.
     pub last_asked_leader: Option<usize>,
-    /// Its machine is gone for good, or it has learnt of its removal.
+    /// Whether the machine is gone for good, or the node has learnt of its removal.
     pub is_retired: bool,
-    /// Its disk was full once. A follower that cannot create files still accepts older entries while its existing segments have
-    /// room.
+    /// Whether the disk has ever been full. A follower that cannot create files still accepts entries of earlier terms while its
+    /// existing segments have room.
     pub was_full: bool,
-    /// It was started under a living member's id.
+    /// Whether the node was started with the id of a live member.
     pub has_duplicate_id: bool,
-    /// Its directory was emptied at level 1, where it may bootstrap again.
+    /// Whether the directory was wiped at cluster version 1, where the node may then bootstrap again.
     pub was_emptied: bool,
-    /// A peer has refused it for that, and advises a new directory.
+    /// Whether a peer has refused the node for bootstrapping a second time. The node then gets a new directory.
     pub has_bootstrapped_again: bool,
-    /// The faults of its directory, in worlds with membership changes.
+    /// The faults of the data directory, in worlds with membership changes.
     pub directory_faults: DirectoryFaults,
-    /// Its log's bound grows with the map.
+    /// Whether the log bound grows with the map.
     pub log_follows_map: bool,
     pub no_lead: bool,
-    /// Copies of its directory, as they were once.
+    /// Earlier copies of the data directory, for a rollback.
     pub directory_copies: Vec<ModelFs>,
-    /// It crashes soon after each of this many starts.
+    /// The number of further starts after which the node soon crashes.
     pub crash_loop_crashes_left: u64,
-    /// The offset of its clock from elapsed time: the initial value, plus jumps.
+    /// The offset of the node's clock from elapsed time: the initial value, plus jumps.
     pub clock_offset: Duration,
-    /// How it campaigns after a leap of its clock.
+    /// The latest jump of the node's clock, and the campaigns since.
     pub clock_jump: Option<ClockJump>,
 }
 
@@ -149,67 +148,68 @@ pub type Confirmations = (BTreeMap<Incarnation, (Term, Duration)>, Vec<Arc<Confi
 /// One run of the process.
 pub struct SimProcess {
     pub started_at: Duration,
-    /// Its clock stands still since then.
+    /// When the clock froze; `None` while it runs.
     pub clock_frozen_since: Option<Duration>,
-    /// How long it has stood still before.
+    /// The total duration of earlier clock freezes.
     pub clock_frozen_total: Duration,
     pub replica: Replica,
     pub writer: SimLogWriter,
     pub disk_call_starts: DiskCallStarts,
     pub inbox: Inbox,
-    /// By its clock.
+    /// The tick schedule, on the node's clock.
     pub ticker: Ticker,
-    /// The replica's thread syncs a batch itself.
+    /// Whether the replica's thread is blocked in an inline sync.
     pub waits_for_disk: bool,
-    /// The replica's thread was woken and has not run yet.
+    /// Whether a wake-up of the replica's thread is already in the event queue.
     pub is_wake_scheduled: bool,
     pub jobs: VecDeque<BackgroundJob>,
-    /// For the thread that reads older entries.
+    /// The queue of the thread that reads evicted log entries.
     pub read_jobs: VecDeque<SegmentJob>,
     pub table_jobs: TableJobs,
     pub arrivals: SnapshotReceiver<ModelFs>,
     /// The events that arrived while the process was paused.
     pub paused: Option<Vec<crate::world::Event>>,
-    /// When the newest round began that each member has answered, and in which term.
+    /// By member: the term and start time of the newest heartbeat round that it has answered.
     pub confirmed: BTreeMap<Incarnation, (Term, Duration)>,
-    /// The configurations by which it has counted lately, the newest one last.
+    /// The recent configurations that may have been used to count a quorum, the newest last.
     pub configurations: Vec<Arc<Configuration>>,
-    /// When each round of confirmations began that it asked for, the newest of them.
+    /// The start times of the most recent heartbeat rounds, by term and round.
     pub round_starts: BTreeMap<(Term, u64), Duration>,
-    /// With tables: `confirmed` and `configurations` at the end of each term that it led.
+    /// In worlds with tables: `confirmed` and `configurations` at the end of each term that this process led.
     pub terms_led: BTreeMap<Term, Confirmations>,
     /// The latest batch after which the disk was checked.
     pub last_checked_batch: u64,
-    /// The latest term that it led.
+    /// The latest term in which this process was leader.
     pub last_led_term: Term,
-    /// Regressions named so far, and of each member in each term.
+    /// The number of regressions (followers that lost acknowledged entries) that the replica has reported.
     pub regressions_reported: u64,
     pub regressions_by_peer: BTreeMap<(Term, NodeId), u64>,
     pub peer_connections: PeerConnections,
-    /// Its probes that are under way, and when each ends.
+    /// The address probes in progress, each with the time at which it ends.
     pub probes: Vec<(Duration, Address)>,
-    /// The small files beside its log.
+    /// The state files beside the log.
     pub files: Arc<StateFiles<ModelFs>>,
-    /// Its `--peers` and its `--join`.
+    /// The values of `--peers` and `--join` with which the process started.
     pub peers_and_join: (BTreeMap<u64, SocketAddr>, Vec<SocketAddr>),
-    /// A leader has reported its removal.
+    /// Whether a leader has told the node that it was removed.
     pub is_dismissed: bool,
-    /// The operator world's expectations of this process.
+    /// In worlds with an operator: whether this process must or may be fenced.
     pub fencing: FencingState,
-    /// The map that it lends to in-process readers.
+    /// The map that the replica lends to in-process readers.
     pub lent: Option<LentMap>,
-    /// The index at which they read linearizably. Unlike `lent`, it changes in the order of the replica's other effects.
+    /// The index at which in-process readers read linearizably. Unlike `lent`, this field changes in the order of the replica's
+    /// other effects.
     pub lent_linearizable_index: Option<Index>,
-    /// Checked up to here.
+    /// The commit index up to which the invariants were checked.
     pub committed: Index,
     pub applied: Index,
 }
 
-/// The recent configurations by which a process may have counted a quorum. One change is in progress at a time.
+/// The number of recent configurations by which a process may have counted a quorum. One change is in progress at a time.
 const CONFIGURATIONS_KEPT: usize = 4;
 
 impl SimProcess {
-    /// Keeps what confirmed its latest term as a leader, if that has ended.
+    /// Saves the heartbeat confirmations of the last term that this process led, once that term has ended.
     pub fn note_end_of_term(&mut self) {
         if self.last_led_term > Term(0) && self.replica.soft_state().term > self.last_led_term {
             let confirmations = || (self.confirmed.clone(), self.configurations.clone());
@@ -217,7 +217,7 @@ impl SimProcess {
         }
     }
 
-    /// Keeps the newest configuration, if it is another one.
+    /// Adds the newest configuration to `configurations`, if it has changed.
     pub fn note_configuration(&mut self) {
         let newest = self.replica.raft().configuration();
         if self.configurations.last().is_some_and(|last| Arc::ptr_eq(last, newest)) {
@@ -252,13 +252,13 @@ pub enum Effect {
 pub struct EffectBuffer {
     pub batches: Vec<(BatchNumber, Batch)>,
     pub others: Vec<Effect>,
-    /// The latest batch that may be waited for.
+    /// The latest batch that the replica may sync inline.
     pub inline_sync_batch: Option<BatchNumber>,
-    /// The files of the node whose turn it is.
+    /// The state files of the node whose replica is running.
     pub files: Option<Arc<StateFiles<ModelFs>>>,
-    /// The memory of that node.
+    /// The usable memory of the node whose replica is running.
     pub memory: Option<u64>,
-    /// Its lent map.
+    /// The lent map of the node whose replica is running.
     pub lent: Option<LentMap>,
 }
 
@@ -417,17 +417,17 @@ impl SimNode {
         NodeId(self.config.id)
     }
 
-    /// Where it is among the world's nodes: ids may come twice, places do not.
+    /// The node's index in the world. Two nodes may share an id, but never an index.
     pub fn index(&self) -> usize {
         node_index_of(self.config.listen)
     }
 
-    /// This node on its disk.
+    /// The node id together with the current disk id.
     pub fn incarnation(&self) -> Incarnation {
         Incarnation { id: self.id(), disk: self.disk_id.unwrap_or(ANY_DISK) }
     }
 
-    /// Whether this node has that seat: in configurations of the first level any disk will do.
+    /// Whether a configuration's `incarnation` names this node. At cluster version 1, any disk matches.
     pub fn is_incarnation(&self, incarnation: Incarnation) -> bool {
         self.id() == incarnation.id
             && (incarnation.disk == ANY_DISK || self.disk_id == Some(incarnation.disk))
@@ -459,10 +459,10 @@ impl SimNode {
         opened.map(|(_, recovered)| recovered).map_err(|error| error.to_string())
     }
 
-    /// Damage has removed entries or a vote from `found`, and recovery has not detected that.
+    /// Asserts that recovery could not have detected the damage that removed entries or a vote from `found`.
     ///
     /// # Panics
-    /// When something there bears witness to it.
+    /// When a later frame in the log proves that the lost state was synced.
     pub fn assert_loss_is_undetectable(&self, found: &ModelLog) {
         let (shadow, index) = (&self.shadow, found.last().next());
         assert!(
@@ -474,7 +474,7 @@ impl SimNode {
         );
     }
 
-    /// These options, with its `--advertise`.
+    /// Adds the node's `--advertise` to `options`.
     pub fn with_advertise_flag(&self, options: NodeOptions) -> NodeOptions {
         self.advertise.into_iter().fold(options, |options, address| options.advertise(address.into()))
     }
@@ -573,7 +573,7 @@ fn error_chain(error: &dyn std::error::Error) -> String {
     message
 }
 
-/// The open client connections, by the number that a node gives its clients.
+/// The open client connections, by the number that serves as their `ClientId`.
 #[derive(Debug, Default)]
 pub struct ClientConnections {
     next: u64,

@@ -25,17 +25,17 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// An unanswered dial fails after this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The pause before the larger id of two dials again, and between two dials of an address after `--join`.
+/// The pause before the node with the larger id redials its peer, and between two dials of a `--join` address.
 const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
-/// In the refusal of an initial member that has bootstrapped a second time at level 1.
+/// Part of the refusal of an initial member that has bootstrapped a second time at cluster version 1.
 pub const SECOND_BOOTSTRAP_MESSAGE: &str = "bootstrapped another cluster";
 
 /// The peer connections of one process.
 #[derive(Debug, Default)]
 pub struct PeerConnections {
     links: BTreeMap<NodeId, PeerLink>,
-    /// When each target is dialled next; at once where it is not listed.
+    /// When each target is dialled next. A target that is not listed has not been dialled yet.
     next_dial: BTreeMap<DialTarget, Duration>,
 }
 
@@ -43,20 +43,20 @@ pub struct PeerConnections {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum DialTarget {
     Member(NodeId),
-    /// An address after `--join`.
+    /// A `--join` address, as a node index.
     JoinAddress(usize),
 }
 
 /// One end of a connection.
 #[derive(Debug)]
 struct PeerLink {
-    /// The same at both ends.
+    /// The connection's unique number, which is the same at both ends.
     number: u64,
     peer_index: usize,
     peer_process_number: u64,
     contact: PeerHandshake,
     last_heard: Duration,
-    /// Notes on their way from the other end, in order.
+    /// The notes in flight from the other end, in order.
     notes: VecDeque<PeerNote>,
 }
 
@@ -64,7 +64,7 @@ struct PeerLink {
 #[derive(Clone, Debug)]
 pub struct Dial {
     target: DialTarget,
-    /// The places that are left to try, the next one first.
+    /// The indexes of the nodes that are left to try, the next one first.
     remaining_nodes: Vec<usize>,
 }
 
@@ -73,7 +73,7 @@ impl World {
         self.nodes[node_index].process.as_ref()?.peer_connections.links.get(&id)
     }
 
-    /// The index of the node that this node reaches under an id; `None`: there is no connection.
+    /// The index of the node that this node reaches under an id; `None` if there is no connection.
     pub fn node_reached_as(&self, node_index: usize, id: NodeId) -> Option<usize> {
         if !self.setup.protocols.needs_handshake() {
             return Some(id.0 as usize - 1);
@@ -106,7 +106,7 @@ impl World {
             .map(|_| link.peer_index)
     }
 
-    /// The number of that connection: no other one has it.
+    /// The unique number of this node's connection to `id`, if both ends are open.
     pub fn connection_number(&self, node_index: usize, id: NodeId) -> Option<u64> {
         self.connected_node(node_index, id).and(self.peer_link(node_index, id)).map(|link| link.number)
     }
@@ -218,7 +218,6 @@ impl World {
         members.chain(sought).filter(is_due).collect()
     }
 
-    /// Tries the next address.
     fn dial_next_address(&mut self, from: usize, dial: Dial) {
         let Some(to) = dial.remaining_nodes.first().copied() else {
             return self.schedule_redial(from, dial.target);
@@ -242,7 +241,7 @@ impl World {
         self.peer_connections_mut(node_index).next_dial.insert(target, next);
     }
 
-    /// A dial has come through, or its time is over.
+    /// Continues a dial that was answered or has timed out: shakes hands, or tries the next address.
     pub fn on_dial_finished(&mut self, from: usize, mut dial: Dial, is_answered: bool) {
         let to = dial.remaining_nodes.remove(0);
         let is_needed = match dial.target {
@@ -262,7 +261,7 @@ impl World {
         self.dial_next_address(from, dial);
     }
 
-    /// Both sides exchange and judge handshakes. Returns whether they are connected.
+    /// Lets both sides exchange and check handshakes. Returns whether they are connected.
     fn shake_hands(&mut self, from: usize, to: usize, target: DialTarget) -> bool {
         let (ours, theirs) = (self.nodes[from].id(), self.nodes[to].id());
         let is_extended = !self.nodes[from].sends_0_2_hello && !self.nodes[to].sends_0_2_hello;
@@ -277,7 +276,7 @@ impl World {
             self.exchange_handshake(from, to, Some(node_address(to).into()), is_extended),
         );
         let accepts = self.judge_handshake(to, from, &at_acceptor);
-        // The older protocol refuses without a hello.
+        // A node without the handshake extension refuses without sending its hello.
         let takes = (accepts || is_extended) && self.judge_handshake(from, to, &at_dialler);
         if !(accepts && takes && is_wanted) {
             return false;
@@ -374,7 +373,6 @@ impl World {
         self.drop_peer_link(node_index, id);
     }
 
-    /// The node ends all of its connections.
     pub fn disconnect_all_peers(&mut self, node_index: usize) {
         let ids: Vec<NodeId> = self.nodes[node_index]
             .process
@@ -402,7 +400,7 @@ impl World {
         self.push_input(node_index, ReplicaInput::Connection(PeerEvent::Disconnected(id)));
     }
 
-    /// A note sets out. Notes arrive in order, or their connection ends.
+    /// Sends a note to a connected member. Notes arrive in order, unless their connection ends.
     pub fn send_note(&mut self, from: usize, id: NodeId, note: &PeerNote) {
         let (Some(to), own) = (self.connected_node(from, id), self.nodes[from].id()) else { return };
         let bytes = note.encode().expect("a note has bytes");

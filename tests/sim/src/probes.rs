@@ -12,11 +12,10 @@ use crate::net::LinkEnd;
 use crate::setup::node_index_of;
 use crate::world::World;
 
-/// A probe takes at most so long.
+/// The longest duration of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl World {
-    /// The node at `node_index` begins a probe.
     pub fn start_address_probe(&mut self, node_index: usize, address: Address) {
         let longest = if self.has_wrong_addresses() {
             self.follow_up_rng.pick(&[PROBE_TIMEOUT / 100, PROBE_TIMEOUT])
@@ -35,7 +34,7 @@ impl World {
             .for_each(|process| process.probes.push((ends, address.clone())));
     }
 
-    /// Reports those of its probes whose time is over.
+    /// Puts the results of the node's finished probes into its inbox.
     pub fn report_finished_probes(&mut self, node_index: usize) {
         let (now, Some(process)) = (self.now, &mut self.nodes[node_index].process) else { return };
         let ended: Vec<_> = process.probes.extract_if(.., |(ends, _)| *ends <= now).collect();
@@ -46,7 +45,8 @@ impl World {
         }
     }
 
-    /// The node's network dials a joiner before it passes the join request on. A joiner whose request arrived is reachable.
+    /// Probes a joiner's address, as the network layer does before it passes a join request on. The joiner itself is reachable,
+    /// because its request has arrived.
     pub fn probe_joiner(&mut self, node_index: usize, joiner: usize, address: Address) {
         let there = address
             .socket()

@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-/// See the module's description.
+/// A priority queue of events by their due time.
 #[derive(Debug)]
 pub struct EventQueue<E> {
     /// A min-heap of small items: the time in nanoseconds and the insertion number in one integer, and the index in `events`.
     heap: BinaryHeap<Reverse<(u128, usize)>>,
     events: Vec<Option<E>>,
-    /// Places in `events` that nothing has.
+    /// The unused indexes of `events`.
     free_slots: Vec<usize>,
     pushed_count: u64,
 }
@@ -30,7 +30,7 @@ impl<E> EventQueue<E> {
         self.heap.push(Reverse((at.as_nanos() << 64 | u128::from(self.pushed_count), place)));
     }
 
-    /// When the next one is due.
+    /// When the next event is due.
     pub fn next_due(&self) -> Option<Duration> {
         self.heap.peek().map(|Reverse((key, _))| time_of_key(*key))
     }

@@ -11,11 +11,11 @@ use raftmap::storage::types::{Index, NodeId, Term};
 
 use crate::incarnations;
 
-/// A read at a server.
+/// A read that a server has received and not yet answered.
 #[derive(Clone, Copy, Debug)]
 struct PendingRead {
     received_at: Duration,
-    /// Writes up to here had been acknowledged.
+    /// The index of the last write that was acknowledged before the read arrived.
     acknowledged: Index,
 }
 
@@ -24,21 +24,21 @@ struct PendingRead {
 pub struct ReadEvidence<'a> {
     pub incarnation: Incarnation,
     pub term: Term,
-    /// The state it was read from.
+    /// The applied index at which the read was served.
     pub index: Index,
-    /// When the newest round began in which each member confirmed that it follows, and in which term.
+    /// By member: the term and start time of the newest heartbeat round that it has answered.
     pub confirmed: &'a BTreeMap<Incarnation, (Term, Duration)>,
-    /// The configurations by which it may have counted them.
+    /// The configurations by which the leader may have counted a quorum.
     pub configurations: &'a [Arc<Configuration>],
 }
 
-/// See the module's description.
+/// The pending reads, and the writes and elections that their responses must reflect.
 #[derive(Debug, Default)]
 pub struct ReadChecker {
-    /// By connection and the request's id.
+    /// The unanswered reads, by connection and request id.
     pending: BTreeMap<(u64, u64), PendingRead>,
     acknowledged: Index,
-    /// The newest term that has a leader, and since when.
+    /// The newest term that has a leader, and when that leader was elected.
     newest_leader: (Term, Duration),
 }
 
@@ -53,7 +53,7 @@ impl ReadChecker {
         }
     }
 
-    /// A sole voter has lost the terms after this one, as it has their entries. No other node led in them.
+    /// Forgets the terms after `term`, which a sole voter has lost in a crash. No other node led in them.
     pub fn forget_terms_above(&mut self, term: Term) {
         if self.newest_leader.0 > term {
             self.newest_leader = (term, Duration::ZERO);
@@ -65,12 +65,12 @@ impl ReadChecker {
         self.pending.insert((connection, id), asked);
     }
 
-    /// The connection is gone, and with it its questions.
+    /// Forgets the pending reads of a closed connection.
     pub fn forget_connection(&mut self, connection: u64) {
         self.pending.retain(|(of, _), _| *of != connection);
     }
 
-    /// The leader of `term` lends the state at `index` to linearizable reads, one of which may begin now.
+    /// Checks that the leader of `term` may lend its map at `index` to a linearizable read that begins now.
     pub fn check_lent_map(&self, id: NodeId, term: Term, index: Index) -> Result<(), String> {
         let (acknowledged, (newest, _)) = (self.acknowledged, self.newest_leader);
         if index < acknowledged {
@@ -86,7 +86,7 @@ impl ReadChecker {
         Ok(())
     }
 
-    /// A read gets its answer.
+    /// Checks the response to a pending read against its evidence.
     pub fn check_read_response(
         &mut self,
         connection: u64,
@@ -96,7 +96,8 @@ impl ReadChecker {
         self.check_read_response_in_any_term(connection, request, answer, [])
     }
 
-    /// The same for a read that may have waited for the disk since one of its node's `earlier` terms as a leader.
+    /// Like [`Self::check_read_response`], for a read that may have waited for the disk since an `earlier` term that its node
+    /// led.
     pub fn check_read_response_in_any_term<'a>(
         &mut self,
         connection: u64,

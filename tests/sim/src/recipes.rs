@@ -1,5 +1,5 @@
-//! Watches, mirrors, transactions and locks, run through the same client as its plain calls. Each response is checked against
-//! the model at the response's index.
+//! Recipes: watches, mirrors, transactions and locks, which a client runs beside its plain calls. Each response is checked
+//! against the model at the response's index.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl Recipe {
     const STANDARD: [Self; 7] =
         [Self::Mirror, Self::Watch, Self::Transfer, Self::Cache, Self::Lock, Self::Read, Self::Snapshot];
 
-    /// For the trace. The tasks on a hot key share the last number.
+    /// The recipe's number in the trace. The tasks on a hot key share the last number.
     pub fn trace_number(self) -> usize {
         Self::STANDARD.iter().take_while(|other| **other != self).count()
     }
@@ -53,13 +53,13 @@ enum RecipeRequest {
     Commit(Transaction),
 }
 
-/// A call under way.
+/// A recipe's call in flight.
 #[derive(Debug)]
 struct RecipeCall {
     recipe: Recipe,
     request: RecipeRequest,
     sent_at: Duration,
-    /// The highest index that the client had seen by then.
+    /// The highest index that the client had seen when it sent the call.
     seen_index: u64,
 }
 
@@ -84,7 +84,7 @@ pub struct RecipeState {
     candidacy: Option<LockCandidacy>,
     reader: SnapshotReader,
     pub hot_key: HotKeyTasks,
-    /// Kept apart from what the clerk remembers.
+    /// The highest index in any response, tracked independently of the client's state machine.
     pub seen_index: u64,
 }
 
@@ -93,7 +93,7 @@ fn mirrored_keys() -> Keys {
     Keys::prefix("r")
 }
 
-/// Joins the line only as a holder.
+/// A transaction that joins the lock's queue only if a permit is free.
 fn try_lock_transaction(permits: u32) -> Transaction {
     lock_queue().join_transaction(b"", TTL).when(lock_queue().free_permit_condition(permits))
 }
@@ -167,7 +167,7 @@ impl RecipeState {
         }
     }
 
-    /// The copy is the map at its index, and so is the sum of its updates.
+    /// Checks that the mirror equals the model at its index, and that replaying its updates gives the same map.
     fn check_mirror(&mut self, model: &Model) {
         let view = self.mirror.view().clone();
         assert!(
@@ -188,7 +188,7 @@ impl RecipeState {
         assert!(view.iter().eq(reported.iter()), "updates do not add up to the copy at {}", view.index());
     }
 
-    /// Money only moves.
+    /// Checks that the balances add up to zero, and prepares a transfer between two accounts.
     fn plan_bank_transfer(&mut self, found: &[Option<Versioned>], rng: &mut SimRng) {
         let number = |at: usize| {
             found[at].as_ref().map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap())
@@ -215,12 +215,12 @@ fn add_random_cache_step(transaction: Transaction, rng: &mut SimRng) -> Transact
     }
 }
 
-/// Enough adjacent keys that scans skip them in a table once the cache keys are cleared.
+/// Writes enough adjacent keys that scans skip them as a range in a table, once the cache keys are cleared.
 fn fill_cache_transaction() -> Transaction {
     (0..20).fold(Transaction::new(), |all, number| all.put(format!("r/cache/many/{number}"), "0"))
 }
 
-/// The events equal the log's changes between two indexes, except for a reported gap.
+/// Checks that the events equal the log's changes between two indexes, except for a reported gap.
 fn check_watch_events(model: &Model, before: &WatchCursor, until: u64, events: Vec<raftmap::Event>) {
     let (mut after, mut reported) = (before.after, Vec::new());
     for event in events {
@@ -319,7 +319,7 @@ impl World {
         self.check_lock_holders();
     }
 
-    /// A read is as new as it was asked to be.
+    /// Checks that a read is as fresh as requested, and no older than what its client had seen.
     fn check_read_freshness(&self, open: &RecipeCall, index: u64) {
         let reads = match &open.request {
             RecipeRequest::Read(Query::Get { .. } | Query::Select(_) | Query::Scan(_), reads) => reads,
@@ -408,8 +408,8 @@ impl World {
         }
     }
 
-    /// In the world's time, for a holder whose clock is 5 % slower than the fastest node's. If clocks jump, only the fencing
-    /// token is reliable.
+    /// When a lease renewed at `sent` ends in the world's time, for a holder whose clock is 5 % slower than the fastest node's.
+    /// If clocks jump, the lease ends at once, because only the fencing token is reliable.
     fn lease_valid_until(&self, sent: Duration) -> Duration {
         let fastest = self.setup.clock_rates.iter().max().copied().unwrap_or(1_000) as u32;
         let own = if self.setup.faults.clock_jump {
@@ -420,12 +420,13 @@ impl World {
         sent + own * 1_000 / (fastest * 95 / 100)
     }
 
-    /// How many may hold at once: in most worlds the line is a lock's.
+    /// The number of clients that may hold the lock at once: one in most worlds, and two (a semaphore) in the others.
     fn lock_permits(&self) -> u32 {
         if self.setup.seed.is_multiple_of(5) { 2 } else { 1 }
     }
 
-    /// No key expires while its holder relies on it, and every holder is within the first `permits` of the queue.
+    /// Checks that no key expires while its holder relies on it, and that every holder is within the first `permits` of the
+    /// queue.
     fn check_lock_holders(&mut self) {
         let Some(model) = &self.model else { return };
         let standings = self.clients.iter().filter_map(|client| client.recipes.candidacy.as_ref());
@@ -462,7 +463,7 @@ impl World {
         own.mirror.view().index().min(own.cursor.after) < model.visible_index_at(calm)
     }
 
-    /// At the end no watch or mirror lags, and no key outlives its TTL.
+    /// Checks at the end that no watch or mirror lags, and that every key with a TTL has expired.
     pub fn check_watchers_caught_up(&self) -> Result<(), String> {
         match (0..self.clients.len()).find(|at| self.does_watcher_lag(*at)) {
             Some(at) => Err(format!("client {at} follows, and lags")),

@@ -9,17 +9,17 @@ use raftmap::node::io::inbox::InboxLimits;
 
 use crate::setup::{Setup, WAKE_DELAY_MAX};
 
-/// Its `Display` form is the flags that `raftmap-sim replay` takes after the seed.
+/// The parts removed from a setup. The `Display` form is the flags that `raftmap-sim replay` takes after the seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reduction {
-    /// Kinds of faults, and of [`BACKGROUND_FAULTS`].
+    /// The names of the disabled kinds of scheduled fault, and of the disabled [`BACKGROUND_FAULTS`].
     pub disabled_kinds: BTreeSet<String>,
-    /// Faults by their number in the schedule.
+    /// The skipped faults, by their number in the schedule.
     pub skipped_faults: BTreeSet<u64>,
     pub nodes: Option<usize>,
     pub clients: Option<usize>,
     pub keys: Option<u64>,
-    /// Milliseconds until faults end.
+    /// The length of the fault phase, in milliseconds.
     pub until_ms: Option<u64>,
 }
 
@@ -34,7 +34,7 @@ impl Reduction {
         self.skipped_faults.contains(&number) || self.disabled_kinds.contains(kind)
     }
 
-    /// The setup, with less in it.
+    /// Returns `setup` without the parts that this reduction removes.
     pub fn apply_to(self, mut setup: Setup) -> Setup {
         let without = |harm: &str| self.disabled_kinds.contains(harm);
         if without("members") && setup.protocols.needs_handshake() {
@@ -107,7 +107,7 @@ fn comma_separated<T: ToString>(items: &BTreeSet<T>) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Items between commas.
+/// Parses a comma-separated list; `None` if an item is invalid.
 pub fn parse_comma_separated<T: FromStr + Ord>(text: &str) -> Option<BTreeSet<T>> {
     text.split(',').map(|item| item.parse().ok()).collect()
 }

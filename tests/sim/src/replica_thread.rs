@@ -26,11 +26,11 @@ use crate::script_observer::SCRIPT_CLIENT;
 use crate::setup::PlantedBug;
 use crate::world::{Event, NodeEvent, World};
 
-/// The replica's clock.
+/// The interval of the replica's ticks.
 pub const TICK: Duration = Duration::from_millis(10);
-/// A message takes at most about as long.
+/// An approximate upper bound of a message's delay.
 const MESSAGE_DELAY_MAX: Duration = Duration::from_secs(5);
-/// Rounds of confirmations that a leader may have under way, and many more.
+/// The number of heartbeat rounds whose start times are kept: far more than a leader has in flight.
 const ROUNDS_KEPT: usize = 1_024;
 
 impl World {
@@ -55,7 +55,7 @@ impl World {
 
     // ---- The replica's thread ----
 
-    /// The thread waits for inputs no longer than until the next tick.
+    /// Runs the replica if a tick is due, and schedules the next tick event.
     pub fn tick_node(&mut self, node_index: usize) {
         let is_due = |process: &SimProcess| {
             !self.setup.coalesces_ticks
@@ -70,14 +70,13 @@ impl World {
         let Some(process) = &node.process else { return };
         // An input may make an earlier tick due.
         let wait = process.ticker.wake_at().saturating_sub(node.monotonic_time(self.now)).min(TICK);
-        // Where it is due all the same, the thread wakes in a moment; where the clock stands still, it waits
-        // on.
+        // If a tick is already due, a wake-up is pending. With a frozen clock, no tick becomes due. Both cases wait a whole tick.
         let wait = if wait.is_zero() || process.clock_frozen_since.is_some() { TICK } else { wait };
         let time = node.to_true_duration(wait) + Duration::from_micros(1);
         self.schedule_node_event(node_index, time, NodeEvent::Tick);
     }
 
-    /// Something that the node itself, or a test, puts into the inbox.
+    /// Puts an input from the node itself, or from a test, into the inbox.
     pub fn push_input(&mut self, node_index: usize, input: ReplicaInput) {
         let Some(process) = &self.nodes[node_index].process else { return };
         process
@@ -87,7 +86,7 @@ impl World {
         self.schedule_wake_for_input(node_index);
     }
 
-    /// The thread drains the inbox after a short delay, including inputs that arrive meanwhile.
+    /// Wakes the replica's thread after a short delay. The thread then drains the inbox, including inputs that arrive meanwhile.
     fn schedule_wake_for_input(&mut self, node_index: usize) {
         let delay =
             Duration::from_micros(self.scheduling_rng.below(self.setup.wake_delay_max.as_micros() as u64));
@@ -139,7 +138,7 @@ impl World {
         (buffer.files, process.lent) = (None, buffer.lent.take());
         if process.replica.awaits_repair() {
             assert!(process.lent.is_none(), "a node that awaits repair lends its map");
-            // It gives way, now and whenever it is elected.
+            // A node that awaits repair transfers leadership, now and whenever it is elected.
             let is_elected = buffer
                 .others
                 .iter()
@@ -172,7 +171,7 @@ impl World {
         }
     }
 
-    /// The replica handles one last input, whose effects are discarded.
+    /// Lets the replica handle one last input, and discards the effects.
     pub fn step_replica_discarding_effects(&mut self, node_index: usize, input: ReplicaInput) {
         let clock = self.nodes[node_index].monotonic_time(self.now);
         let Some(process) = &mut self.nodes[node_index].process else { return };
@@ -229,7 +228,7 @@ impl World {
                 assert!(used <= quota + quota / 8, "the map has outgrown its quota: {used} of {quota} bytes");
             }
             self.trace.record_event(self.now, node_index, "applied", applied.0, committed.0);
-            // A digest takes in the whole map, which grows: the same on all nodes at this index.
+            // A digest reads the whole map, so larger maps are compared less often. All nodes choose the same indexes.
             let size = process.replica.map().len() as u64;
             let seldom =
                 if self.setup.checks_disks_often { 1 } else { (size / 4).max(16).next_power_of_two() };
@@ -243,15 +242,15 @@ impl World {
         }
     }
 
-    /// A leader names a member that holds less than it acknowledged: it must be one.
+    /// Checks that a member that a leader reports for losing acknowledged entries has really lost data.
     fn check_reported_regression(&mut self, node_index: usize, regression: Option<Regression>) {
         let Some(Regression { peer, acknowledged, shown }) = regression else { return };
         let Some(place) = self.node_reached_as(node_index, peer) else { return };
         let node = &self.nodes[place];
-        // A message from before it caught up may still be in flight.
+        // A message from before the member caught up may still be in flight.
         let behind = node.shadow.durable.last() < acknowledged
             || node.caught_up_at.is_some_and(|then| self.now < then + MESSAGE_DELAY_MAX);
-        // It may have given up since, in the same turn.
+        // The leader may have stepped down since, in the same step.
         let Some(term) = self.nodes[node_index].process.as_ref().map(|process| process.last_led_term) else {
             return;
         };
@@ -259,7 +258,7 @@ impl World {
         let Some(process) = &mut self.nodes[node_index].process else { return };
         let named = process.regressions_by_peer.entry((term, peer)).or_default();
         *named += 1;
-        // While it holds less, an acknowledgement from before its loss may arrive late and be retracted again.
+        // While the member is behind, an acknowledgement from before its loss may arrive late and be retracted again.
         assert!(
             losses > 0 && (*named <= losses || behind),
             "{peer} lost data {losses} times, and is reported at {shown} after {acknowledged}, {named} times"
@@ -267,7 +266,7 @@ impl World {
         self.trace.sometimes("a leader named a member that lost what it had acknowledged");
     }
 
-    /// Batches first, because commits and messages are checked against them.
+    /// Carries out a replica's effects. Batches come first, because commits and messages are checked against them.
     fn apply_effects(&mut self, node_index: usize, buffer: &mut EffectBuffer) {
         for (number, batch) in buffer.batches.drain(..) {
             self.submit_batch(node_index, number, batch);
@@ -413,7 +412,7 @@ impl World {
         self.mark_link_faults();
     }
 
-    /// Of the rounds that leave with heartbeats: when each began.
+    /// Records when a heartbeat round began, if the message is its first heartbeat.
     fn record_heartbeat_round(&mut self, node_index: usize, message: &Message) {
         let (MessageBody::Heartbeat { round, .. }, Some(process)) =
             (&message.body, &mut self.nodes[node_index].process)
@@ -455,7 +454,8 @@ impl World {
         }
         let message = peer::decode(bytes)
             .unwrap_or_else(|error| panic!("the simulated network corrupts nothing: {error}"));
-        // No frame of a connection comes after the next one's hello. Calls alone rely on that: all else may be later.
+        // In the real transport, no frame of a connection arrives after the next connection's hello. Only the startup check's
+        // `Call` relies on that, so other messages may arrive later.
         if matches!(message.body, MessageBody::Call { .. })
             && self.is_connected_to_later_process(to, from, process)
         {
@@ -556,7 +556,7 @@ impl World {
         }
     }
 
-    /// An acknowledged write is on a majority, and a read's leader was confirmed after the request arrived.
+    /// Checks that an acknowledged write is on a majority, and that a read's leader was confirmed after the request arrived.
     fn check_client_response(
         &mut self,
         node_index: usize,

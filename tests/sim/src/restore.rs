@@ -35,7 +35,7 @@ impl World {
         let is_source = |path: &PathBuf| !path.starts_with(self.nodes[0].dir());
         disk.files().into_iter().filter(is_source).for_each(|path| disk.delete(&path));
 
-        // The watch knows one log from its first entry on.
+        // The invariant checker and the model follow a single log from its first entry, which a restored cluster does not have.
         (self.setup.checks_invariants, self.model) = (false, None);
         self.wipe_disk(0);
         (self.nodes[0].disk, self.nodes[0].is_retired) = (disk.kill(), false);
@@ -53,7 +53,7 @@ impl World {
         assert_eq!(digests, [digests[0]; 3], "the members of a restored cluster differ");
     }
 
-    /// Puts the sources onto `disk`.
+    /// Puts a backup, or copies of the members' directories, onto `disk`, and returns their paths.
     fn prepare_restore_sources(&mut self, disk: &ModelFs) -> Vec<PathBuf> {
         let machines: Vec<usize> = self.existing_machines().collect();
         let whole = self.follow_up_rng.pick(&machines);

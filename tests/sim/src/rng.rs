@@ -1,5 +1,4 @@
-//! Seeded chance. One generator a purpose, so that a fault which is switched off does not shift what the
-//! others draw.
+//! Seeded random numbers. Each purpose has its own generator, so that disabling a fault does not change what the others draw.
 
 use std::time::Duration;
 
@@ -37,7 +36,7 @@ impl SimRng {
         low + self.below(high - low + 1)
     }
 
-    /// True `parts` times in a thousand.
+    /// Returns `true` with a probability of `parts` thousandths.
     pub fn chance_per_mille(&mut self, parts: u64) -> bool {
         self.below(1_000) < parts
     }
@@ -46,7 +45,8 @@ impl SimRng {
         from[self.index_below(from.len())]
     }
 
-    /// A time between two, in microseconds, small ones as likely as large ones by order of magnitude.
+    /// A duration from `low` to `high`, in whole microseconds. Short durations are favoured, so that every order of magnitude
+    /// occurs.
     pub fn duration_between(&mut self, low: Duration, high: Duration) -> Duration {
         let (low, high) = (low.as_micros().max(1) as u64, high.as_micros().max(1) as u64);
         let doublings = (high / low).max(1).ilog2();
@@ -54,7 +54,7 @@ impl SimRng {
         Duration::from_micros(self.between(low.min(top), top))
     }
 
-    /// Any order of the numbers below `count`.
+    /// A random order of the numbers below `count`.
     pub fn permutation(&mut self, count: usize) -> Vec<usize> {
         let mut order: Vec<usize> = (0..count).collect();
         for at in (1..count).rev() {

@@ -13,36 +13,36 @@ use raftmap::wire::client::Response;
 use crate::rng::SimRng;
 use crate::shadow::{fingerprints, proposals};
 
-/// The client that a script proposes as. No connection has this number.
+/// The client id under which a script proposes. No connection has this number.
 pub const SCRIPT_CLIENT: ClientId = ClientId(u64::MAX);
 
 /// A write's session and sequence number.
 pub type WriteNumber = (SessionId, u64);
 
-/// See the module's description.
+/// What a test script observes of its world.
 #[derive(Debug)]
 pub struct ScriptObserver {
     limits: Limits,
-    /// By the request's id. Each request is answered at most once.
+    /// The responses to the script, by request id. Each request is answered at most once.
     pub responses: BTreeMap<u64, Response>,
-    /// Every entry that was ever submitted, with its number if it is a client's write.
+    /// Every entry that was ever submitted: its checksum, and its session and sequence number if it is a client's write.
     entries: BTreeMap<(Index, Term), (u32, Option<WriteNumber>)>,
     pub traffic: Traffic,
-    /// Client calls that have ended since this was last taken, by client and index in the history.
+    /// The client calls that have ended since this field was last cleared, by client and index in the history.
     pub ended_calls: Vec<(usize, usize)>,
-    /// Holds back two replies of three.
+    /// If set, two of three replies between members are delayed, by times drawn from this generator.
     pub reply_delay_rng: Option<SimRng>,
 }
 
 /// The traffic between members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Messages that ask for a reply, and pieces of snapshots.
+    /// The number of messages that ask for a reply, plus snapshot chunks.
     pub requests: u64,
     pub replies: u64,
-    /// Replies that refuse an append: the logs agree further back.
+    /// The number of replies that reject an append because the logs do not match.
     pub append_rejections: u64,
-    /// Of all messages and pieces.
+    /// The total size of all messages and snapshot chunks.
     pub bytes: u64,
 }
 
@@ -64,8 +64,8 @@ impl ScriptObserver {
         assert!(earlier.is_none(), "request {id} was answered twice: {earlier:?}");
     }
 
-    /// Entries go to a disk. One index and term never stand for two entries (Raft paper, Figure 3, log
-    /// matching).
+    /// Records the entries of a submitted batch, and checks that an index and term never identify two entries (Log Matching, Raft
+    /// paper, Figure 3).
     pub fn record_batch(&mut self, batch: &Batch) {
         for entry in &batch.entries {
             let mut numbers = proposals(entry, &self.limits).into_iter().map(Self::write_number);
@@ -89,7 +89,7 @@ impl ScriptObserver {
         self.entries.get(&(index, term)).and_then(|(_, number)| *number)
     }
 
-    /// A message leaves; how long it is held back.
+    /// Counts a message that is sent, and returns its extra delay.
     pub fn count_and_delay_message(&mut self, message: &Message, bytes: usize) -> Duration {
         self.traffic.bytes += bytes as u64;
         if is_reply(&message.body) {
@@ -102,7 +102,6 @@ impl ScriptObserver {
         Duration::ZERO
     }
 
-    /// A piece of a snapshot has arrived.
     pub fn count_snapshot_chunk(&mut self, bytes: usize) {
         self.traffic.requests += 1;
         self.traffic.bytes += bytes as u64;
@@ -126,7 +125,7 @@ fn is_reply(body: &MessageBody) -> bool {
     }
 }
 
-/// Two of three by 200 ms, and by up to two seconds more.
+/// Delays two of three replies, by 200 ms plus up to two seconds.
 fn draw_reply_delay(rng: &mut SimRng) -> Duration {
     if rng.below(3) == 0 {
         return Duration::ZERO;

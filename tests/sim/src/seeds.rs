@@ -19,16 +19,16 @@ pub fn random_setup(seed: u64) -> Setup {
     if seed % 4 == 3 { Setup::draw(seed) } else { Setup::draw_with_static_members(seed).with_drawn_files() }
 }
 
-/// Runs seeds from 0 on until `count` of them count, or those that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.
+/// Runs seeds from 0 on until `count` worlds are not vacuous, or runs the seeds that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.
 ///
 /// # Panics
-/// When one fails, with everything that was drawn and the commands that show it again; with `RAFTMAP_SHRINK` set,
-/// also the least of it that still fails. And when too many seeds show nothing.
+/// When a world fails, or too many are vacuous. A failure prints its setup and the commands that replay it, and with
+/// `RAFTMAP_SHRINK` set also a minimal world with the same failure.
 pub fn run_seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) -> Tally {
     let (first, end) = match (env_number("RAFTMAP_SEED"), env_number("RAFTMAP_SEEDS")) {
         (Some(seed), _) => (seed, seed + 1),
         (None, Some(seeds)) => (0, seeds),
-        // One in ten may show nothing, as in a long run. A small sample varies more than that.
+        // One world in ten may be vacuous, as in a soak run. A small sample varies more, and gets at least five extra seeds.
         (None, None) => (0, (count * 10 / 9).max(count + 5)),
     };
     assert!(first < end, "no seed, no test");
@@ -63,7 +63,7 @@ pub fn run_seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) ->
     tally
 }
 
-/// Everything about a failure, and the commands for more.
+/// Prints a failure's diagnostics and the command that replays it, and shrinks it if `RAFTMAP_SHRINK` is set.
 fn print_failure(test: &str, setup: Setup, failure: &WorldFailure) {
     eprintln!("{}{}", failure.diagnostics, failure.message);
     eprintln!("RAFTMAP_SEED={} cargo slow --test sim {test}", setup.seed);

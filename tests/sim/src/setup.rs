@@ -27,55 +27,55 @@ pub struct Setup {
     pub seed: u64,
     pub nodes: usize,
     pub protocols: Protocols,
-    /// The start from which a node of protocol 2 speaks protocol 3; 0 is the first.
+    /// The number of restarts after which a node of protocol 2 speaks protocol 3; `u64::MAX` for never.
     pub protocol_3_from_start: u64,
-    /// The same for a node of the third protocol, and the fourth. If never, only the first node is of 0.3.0, and holds the cluster
-    /// version down for the others.
+    /// The number of restarts after which a node of protocol 3 speaks protocol 4. With `u64::MAX`, only the first node stays at
+    /// release 0.3.0, which keeps the cluster version from rising.
     pub protocol_4_from_start: u64,
     pub timing: Timing,
     pub max_raft_state: Option<u64>,
-    /// Whether members have bounds of their own, none above this one, and others after each start.
+    /// Whether each member draws its own log bound at each start, at most `max_raft_state`.
     pub varies_log_bound: bool,
-    /// Whether the log's bound grows with the map.
+    /// Whether the log bound grows with the map.
     pub log_follows_map: bool,
-    /// Whether idle nodes let ticks come together and followers wait for small batches, as the node's task does.
+    /// Whether idle nodes coalesce ticks and followers sync small batches inline, as in production.
     pub coalesces_ticks: bool,
-    /// Whether clients also follow, transact, lock and read nearby.
+    /// Whether clients also run the [recipes](crate::recipes): watches, transactions, locks and follower reads.
     pub runs_recipes: bool,
-    /// Whether they also contend for one key.
+    /// `Some` if clients also contend for one key.
     pub hot_key: Option<crate::hot_key::FaultFreePeriod>,
-    /// Whether all machines are lost at the end, and the cluster is restored from what is left.
+    /// Whether all machines are lost at the end, and the cluster is restored from a backup or their directories.
     pub ends_with_restore: bool,
     /// The operator who makes mistakes, if there is one.
     pub operator: Option<Operator>,
-    /// A bit for each node that sends the hello of version 0.2.0, without its extension.
+    /// A bit for each node that sends the hello of release 0.2.0, without the handshake extension.
     pub short_hello_bits: u64,
-    /// Bits of the places whose nodes do not keep leadership.
+    /// A bit for each node that has the `no_lead` option, and so hands leadership on.
     pub no_lead_bits: u64,
-    /// How long a connection gathers requests into a pack, and a client writes into a batch. Every other client is of an earlier
-    /// release, and does neither.
+    /// How long a connection collects requests for one frame (a *pack*), and a client collects writes for one batch. Clients with
+    /// an odd index act as an earlier release, and do neither.
     pub pack_delay: Option<Duration>,
-    /// The memory of every node while there are faults. The quota follows from it, unless an operator sets a smaller one.
+    /// The memory of every node during the fault phase. The quota follows from it, unless an operator sets a smaller one.
     pub memory: Option<u64>,
-    /// `Some` if maps outgrow memory. Each member then draws its own bounds for its tables.
+    /// `Some` if maps outgrow memory. Each member then draws its own table size limits.
     pub tables: Option<TableFaultRates>,
     pub limits: Limits,
     pub sizes: NodeSizeLimits,
-    /// The bounds of a replica's inbox.
+    /// The limits of a replica's inbox.
     pub inbox: InboxLimits,
     pub load: Load,
     pub faults: EnabledFaults,
     pub net: NetworkConditions,
-    /// Each node's clock runs this many thousandths as fast as true time.
+    /// The speed of each node's clock, in thousandths of true time.
     pub clock_rates: Vec<u64>,
-    /// The initial reading of each node's clock; 0 if it is missing.
+    /// The initial reading of each node's clock; 0 for a node that is not listed.
     pub clock_offsets: Vec<Duration>,
-    /// Each node's usual time of a sync.
+    /// The typical duration of a sync on each node.
     pub sync_durations: Vec<Duration>,
-    /// A read takes this many times as long as a sync.
+    /// A read of evicted log entries takes this many times as long as a sync.
     pub read_slowdown: u32,
-    /// So does making a segment, for which a disk may be given little time: a log fills its last one
-    /// meanwhile.
+    /// Segment maintenance takes this many times as long as a sync. With a large factor, the log fills its last segment before
+    /// the next one is ready.
     pub maintenance_slowdown: u32,
     /// The longest scheduling delay of a replica's thread. Inputs that arrive meanwhile are handled together.
     pub wake_delay_max: Duration,
@@ -83,22 +83,22 @@ pub struct Setup {
     pub fault_duration: Duration,
     /// A deliberate bug, to test that the checks detect it.
     pub planted_bug: Option<PlantedBug>,
-    /// Whether anything is checked: without, one sees what checks cost.
+    /// Whether the invariant checker runs. Turning it off shows what the checks cost.
     pub checks_invariants: bool,
     /// Whether disks are checked often regardless of their size. Each check reads a whole disk.
     pub checks_disks_often: bool,
-    /// The parts of this setup that are removed.
+    /// The parts that shrinking has removed from this setup.
     pub reduction: Reduction,
 }
 
 /// Which protocol each node speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocols {
-    /// All the first one: members never change.
+    /// All nodes speak protocol 1, so membership never changes.
     AllV1,
-    /// All the second one.
+    /// All nodes speak protocol 2 or later.
     AllV2,
-    /// Some this, some that, by their bits: members do not change either.
+    /// The nodes whose bit is set speak protocol 2 or later, and the others protocol 1. Membership does not change.
     Mixed(u64),
 }
 
@@ -107,12 +107,12 @@ impl Protocols {
         match rng.below(8) {
             0 => Self::AllV1,
             1..=6 => Self::AllV2,
-            // One of each at least, where there are two.
+            // With two or more nodes, each protocol has at least one.
             _ => Self::Mixed(rng.below(1 << nodes) & !1 | 2),
         }
     }
 
-    /// The newest protocol of the node with this index.
+    /// The highest protocol version of the node with this index.
     pub fn max_protocol_of(self, node_index: usize) -> u32 {
         match self {
             Self::AllV1 => 1,
@@ -121,7 +121,6 @@ impl Protocols {
         }
     }
 
-    /// Whether members may come and go.
     pub fn allows_membership_changes(self) -> bool {
         self == Self::AllV2
     }
@@ -132,45 +131,44 @@ impl Protocols {
     }
 }
 
-/// The usual [`Setup::wake_delay_max`].
+/// The default of [`Setup::wake_delay_max`].
 pub const WAKE_DELAY_MAX: Duration = Duration::from_micros(200);
 
 /// The clients' workload.
 #[derive(Clone, Debug)]
 pub struct Load {
     pub clients: usize,
-    /// Calls of one client at a time.
+    /// The number of concurrent calls of each client.
     pub pipeline: usize,
-    /// Clients call on a timer, regardless of earlier calls. Otherwise each call waits for the end of another.
+    /// Whether clients call on a timer, regardless of earlier calls. Otherwise each call waits for the end of another.
     pub is_open_loop: bool,
-    /// Writes of one client with a number and no answer.
+    /// The maximum of a client's writes that have a sequence number and no response yet.
     pub window: u64,
     pub keys: u64,
-    /// Bytes of filler in a put, at most.
+    /// The maximum padding of a put's value, in bytes.
     pub filler_bytes_max: u64,
-    /// Thousandths of calls that read.
+    /// The share of calls that are reads, in thousandths.
     pub reads_per_mille: u64,
-    /// Every other client pauses this many times as long: it comes back to a server that all the others have
-    /// left.
+    /// Clients with an odd index pause this many times as long, and so return to a server that the other clients have left.
     pub slow_client_factor: u32,
-    /// Pause between two calls, at most.
+    /// The longest pause between two calls.
     pub think_time_max: Duration,
     pub deadline: Duration,
-    /// Thousandths of calls with unknown outcome that are given up instead of asked again.
+    /// The share of calls with unknown outcome that are abandoned instead of retried, in thousandths.
     pub abandon_per_mille: u64,
-    /// Clients refresh the member list, and forget servers that have left.
+    /// Whether clients refresh the member list, and forget servers that have left.
     pub refreshes_members: bool,
 }
 
-/// Which faults there are.
+/// The kinds of fault that a world injects.
 #[derive(Clone, Debug)]
 pub struct EnabledFaults {
-    /// Time between two, at most; `None`: no faults.
+    /// The longest time between two scheduled faults; `None`: no faults.
     pub interval_max: Option<Duration>,
     pub kill: bool,
     pub power_cut: bool,
     pub torn_writes: bool,
-    /// Thousandths of recoveries that are crashed.
+    /// The share of recoveries that a crash interrupts, in thousandths.
     pub recovery_crash_per_mille: u64,
     pub pause: bool,
     pub partition: bool,
@@ -179,57 +177,56 @@ pub struct EnabledFaults {
     pub full_disk: bool,
     pub bad_link: bool,
     pub crash_loop: bool,
-    /// Clocks leap.
+    /// Clocks jump forward or freeze.
     pub clock_jump: bool,
     /// Disks flip bits, skip syncs and misdirect writes, as far as the fault atlas permits.
     pub disk_damage: bool,
-    /// Directories are rolled back, emptied, copied.
+    /// Data directories are rolled back, wiped or copied.
     pub directory_swap: bool,
     /// Clients crash, and abandon their sessions.
     pub client_crash: bool,
-    /// At the end a minority stays as broken as it can be.
+    /// A minority of the nodes stays broken after the faults end.
     pub broken_minority: bool,
-    /// The end is the damage of every copy of a record.
+    /// The world ends with damage to every copy of one log record.
     pub total_damage: bool,
-    /// Nodes are asked to stop, and a leader hands over first.
+    /// Nodes shut down gracefully, and a leader transfers leadership first.
     pub graceful_stop: bool,
-    /// Members come and go.
+    /// Members are added, replaced and removed.
     pub membership_changes: bool,
-    /// Some that come are learners, and some were removed before and are allowed back.
+    /// Some new members are learners, and some were removed before and are allowed back.
     pub learners_and_rejoins: bool,
-    /// The operator makes mistakes.
     pub operator_mistakes: bool,
 }
 
-/// How links are when nothing is cut.
+/// The behaviour of links that are not partitioned.
 #[derive(Clone, Debug)]
 pub struct NetworkConditions {
     pub delay: Duration,
-    /// On top of it, at most: reorders.
+    /// The maximum random delay on top of `delay`. Jitter reorders messages.
     pub jitter: Duration,
-    /// Thousandths.
+    /// The share of messages that are lost, in thousandths.
     pub loss: u64,
-    /// Thousandths.
+    /// The share of messages that are duplicated, in thousandths.
     pub duplicated: u64,
-    /// Thousandths that are late by up to two seconds.
+    /// The share of messages that are late by up to two seconds, in thousandths.
     pub late: u64,
-    /// Thousandths of client requests and responses that are lost with their connection.
+    /// The share of client requests and responses that are lost with their connection, in thousandths.
     pub broken: u64,
-    /// Each direction of each link has a delay, a loss and a doubling of its own, around these.
+    /// Whether each direction of each link has its own delay, loss and duplication rates, around the values above.
     pub uneven: bool,
 }
 
-/// A way to break the world, for tests that want to see it go red.
+/// A deliberate bug, for tests that expect the world to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlantedBug {
     /// The log writer reports batches as durable when they are submitted.
     EarlyDurable,
-    /// The same, where it leads and no vote is in the batch: only what is committed without a durable quorum
-    /// shows it.
+    /// Like `EarlyDurable`, but only on a leader and for batches without a hard state. The only symptom is a commit without a
+    /// durable quorum.
     EarlyLeader,
     /// Disks report syncs that they skipped. The disk check detects that.
     LyingDisks,
-    /// Clients take stale answers for reads.
+    /// Servers handle linearizable reads as stale reads.
     StaleReads,
     /// Disks are damaged and rolled back beyond the bounds of the fault atlas.
     NoAtlas,
@@ -241,9 +238,10 @@ impl PlantedBug {
 }
 
 impl Setup {
-    /// Everything by the seed. One seed of four has an operator, one of eight has packs, one of eight tables, and one of 64 wrong addresses.
+    /// Draws all parameters from the seed. One seed in four has an operator, one in eight has packs, one in eight has tables, and
+    /// one in 64 has wrong addresses.
     pub fn draw(seed: u64) -> Self {
-        // The lower seeds are those in which the known bugs are found.
+        // Seeds up to 1,600 keep their worlds unchanged, because they are known to find earlier bugs.
         match seed % 64 {
             _ if seed <= 1_600 => {}
             60 => return Self::with_restores(seed).with_tables_for_operator(),
@@ -285,12 +283,12 @@ impl Setup {
             limits.lifetime = millis(limits_dice.pick(&[2_000, 300_000]));
             limits.bytes = limits_dice.pick(&[4_000, 1 << 20]);
             faults.learners_and_rejoins = rng.below(2) == 0;
-            // A lost disk is given ten seconds to come back.
+            // The leader waits ten seconds for a lost disk to come back.
             setup.fault_duration =
                 setup.fault_duration.max(millis(SimRng::new(seed, "members").between(6_000, 16_000)));
         }
         let mut quota = SimRng::new(seed, "quota");
-        // Recipes count on their writes.
+        // Recipes need their writes to succeed, so their worlds have no quota.
         if quota.below(4) == 0 && !setup.runs_recipes {
             setup.memory = Some(6 * quota.pick(&[300, 1_000, 10_000]));
         }
@@ -304,7 +302,7 @@ impl Setup {
         if seed % 8 == 1 { setup.with_packs() } else { setup }
     }
 
-    /// In two seeds of seven, segments grow as those of a private map, or a map that halves is compacted at once, or both.
+    /// In two seeds of seven, lets segments grow as in a private map, or compacts the log as soon as the map has halved, or both.
     #[must_use]
     pub fn with_drawn_files(mut self) -> Self {
         let (grows, compacts) = match self.seed % 7 {
@@ -380,7 +378,7 @@ impl Setup {
             // timeout.
             limits.session_ttl_ms = limits.session_ttl_ms.min(10_000);
         }
-        // A log that is seldom compacted hardly asks for space.
+        // A log that is seldom compacted rarely needs new disk space.
         faults.full_disk &= max_raft_state.is_some_and(|bound| bound <= 16_000);
         // No disk may have lost the record before total damage removes it from all.
         (faults.total_damage, faults.disk_damage, faults.directory_swap) =
@@ -393,7 +391,7 @@ impl Setup {
         let offsets = (0..nodes).map(|_| rng.duration_between(millis(1), millis(86_400_000))).collect();
         // A clock jump allows one campaign, and a leadership transfer would add another.
         faults.graceful_stop = nodes > 1 && !faults.clock_jump && SimRng::new(seed, "leaving").below(4) == 0;
-        // Long enough for each kind to have its turn.
+        // The fault phase is long enough for each kind of fault to come up.
         let kinds = enabled_fault_names(&faults, nodes).len() as u32;
         let safety =
             millis(rng.between(2_500, 7_000)).max(faults.interval_max.unwrap_or_default() * kinds * 3 / 4);
@@ -437,7 +435,7 @@ impl Setup {
         }
     }
 
-    /// The same on hard disks, cards or volumes with a budget: slow, and healthy. Making a segment takes
+    /// Gives all nodes slow but healthy disks, like hard disks, SD cards or throttled volumes. Creating a segment then takes
     /// longer than filling one.
     pub fn on_slow_disks(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, "slow disks");
@@ -449,17 +447,17 @@ impl Setup {
         self
     }
 
-    /// Most clusters begin at version 3, some are upgraded to it by their restarts, and some stay at 2.
+    /// Draws [`Setup::protocol_3_from_start`]. Most clusters begin at version 3, some reach it by restarts, and some stay at 2.
     pub fn draw_protocol_3_start(seed: u64) -> u64 {
         SimRng::new(seed, "third protocol").pick(&[0, 0, 0, 0, 0, 1, 1, u64::MAX])
     }
 
-    /// The same for version 4, among the clusters that reach 3.
+    /// Draws [`Setup::protocol_4_from_start`], which matters only in clusters that reach version 3.
     pub fn draw_protocol_4_start(seed: u64) -> u64 {
         SimRng::new(seed, "fourth protocol").pick(&[0, 0, 0, 0, 1, 2, u64::MAX, u64::MAX])
     }
 
-    /// The same with clients that have many calls in flight and pack them, beside members and clients of earlier releases.
+    /// Adds clients that have many calls in flight and pack them, beside members and clients of earlier releases.
     pub(crate) fn with_packs(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, "packs");
         self.pack_delay = Some(rng.duration_between(millis(1) / 10, millis(10)));
@@ -469,12 +467,12 @@ impl Setup {
         self
     }
 
-    /// Whether servers tell clients their timing. In most of the seeds in which the known bugs are found they do not, as in 0.3.0.
+    /// Whether servers tell clients their timeouts. Most seeds up to 1,600, which find earlier bugs, act as 0.3.0 and do not.
     pub fn servers_announce_timing(&self) -> bool {
         self.pack_delay.is_some() || self.seed > 1_600
     }
 
-    /// The generator of the table bounds for the node with this index.
+    /// The generator of the table size limits for the node with this index.
     pub fn table_rng(&self, node_index: usize) -> Option<SimRng> {
         self.tables.map(|_| SimRng::new(self.seed, &format!("tables {node_index}")))
     }
@@ -496,8 +494,8 @@ impl Setup {
     }
 }
 
-/// Half of the worlds have production's sizes, but for its large segments; the others such that every limit
-/// is met.
+/// Half of the worlds have production's size limits, except for smaller segments. The others have limits small enough to be
+/// reached.
 fn draw_sizes(
     rng: &mut SimRng,
     max_raft_state: Option<u64>,
@@ -600,7 +598,6 @@ impl EnabledFaults {
         }
     }
 
-    /// No faults at all.
     pub fn none() -> Self {
         Self {
             interval_max: None,

@@ -11,7 +11,7 @@ use raftmap_storage::{Recovered, find};
 /// An entry's term and checksum, which identify it at its index.
 pub type EntryFingerprint = (Term, u32);
 
-/// An entry's mark at each index that it spans.
+/// An entry's fingerprint at each index that it spans.
 pub fn fingerprints(entry: &Entry) -> impl Iterator<Item = (Index, EntryFingerprint)> + use<> {
     let crc = entry.payload_crc;
     positions(entry).map(move |Position { index, term }| (index, (term, crc)))
@@ -24,7 +24,7 @@ pub fn is_span_with_transaction(entry: &Entry) -> bool {
         && MultiWriteSpan::decode(count, body).is_ok_and(|span| span.transaction_count() > 0)
 }
 
-/// The proposal at each index of an entry; none for an entry of Raft's own.
+/// The proposal at each index of an entry; none for an entry that Raft itself appends.
 pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
     if entry_kind(&entry.payload) == Ok(EntryKind::Span) {
         let (count, body) = split_multi_write_span_payload(&entry.payload);
@@ -35,10 +35,10 @@ pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
     )
 }
 
-/// Marks of entries without a gap between them.
+/// The fingerprints of consecutive entries.
 #[derive(Clone, Debug, Default)]
 pub struct Fingerprints {
-    /// The index of the first of them.
+    /// The index of the first entry.
     first: u64,
     fingerprints: Vec<EntryFingerprint>,
 }
@@ -48,12 +48,12 @@ impl Fingerprints {
         self.fingerprints.get(index.0.checked_sub(self.first)? as usize).copied()
     }
 
-    /// The index of the last one.
+    /// The index of the last entry.
     pub fn last(&self) -> Option<Index> {
         (!self.fingerprints.is_empty()).then(|| Index(self.end_index() - 1))
     }
 
-    /// Those from `from` on.
+    /// The indexes and fingerprints of the entries from `from` on.
     pub fn iter_from(&self, from: Index) -> impl Iterator<Item = (Index, EntryFingerprint)> + '_ {
         let from = from.0.max(self.first);
         let marks = self.fingerprints.get((from - self.first) as usize..).unwrap_or_default();
@@ -99,18 +99,18 @@ impl LogChange {
     }
 }
 
-/// A log by its entries' marks.
+/// A log, with a fingerprint in place of each entry.
 #[derive(Clone, Debug, Default)]
 pub struct ModelLog {
     /// The position of the current snapshot.
     pub base: Position,
-    /// Some at and below `base` may still be here.
+    /// The entries, which may still include some at or below `base`.
     pub entries: Fingerprints,
     pub hard_state: HardState,
 }
 
 impl ModelLog {
-    /// Whether it holds this entry, or a snapshot that covers it.
+    /// Whether the log holds this entry, or a snapshot that covers it.
     pub fn holds(&self, index: Index, mark: EntryFingerprint) -> bool {
         self.base.index >= index || self.entries.get(index) == Some(mark)
     }
@@ -119,7 +119,7 @@ impl ModelLog {
         self.entries.last().map_or(self.base.index, |last| last.max(self.base.index))
     }
 
-    /// The term of the entry there, where it is known.
+    /// The term of the entry at `index`, if it is known.
     pub fn term_at(&self, index: Index) -> Option<Term> {
         match self.entries.get(index) {
             Some((term, _)) => Some(term),
@@ -169,12 +169,12 @@ impl ModelLog {
     }
 }
 
-/// See the module's description.
+/// The shadow log: what a node's log must contain, according to its own submissions and durability reports.
 #[derive(Debug, Default)]
 pub struct ShadowLog {
-    /// With everything that was submitted.
+    /// The log after all submitted batches.
     pub log: ModelLog,
-    /// With everything that was reported durable.
+    /// The log after all batches that were reported durable.
     pub durable: ModelLog,
     pending: VecDeque<LogChange>,
     /// Votes that are durable or were sent, across restarts. Votes lost by a rollback are removed: the fault atlas ensures that
@@ -182,14 +182,14 @@ pub struct ShadowLog {
     votes: BTreeMap<Term, NodeId>,
     /// The first entry of the last sync. No later frame proves that it or its successors were synced.
     last_sync: Index,
-    /// The hard state before the last sync: nothing need bear witness to a newer one.
+    /// The hard state before the last sync. No later frame need prove that a newer hard state was synced.
     before_last_sync: HardState,
     /// The highest durable index in each term. An entry acknowledged in one term may be truncated in the next.
     durable_index_by_term: BTreeMap<Term, Index>,
 }
 
 impl ShadowLog {
-    /// Terms do not go back, and a vote stays for its term.
+    /// Applies a submitted batch, and checks that the term does not decrease and that a vote does not change within its term.
     pub fn submit(&mut self, number: u64, batch: &Batch) -> Result<(), String> {
         let had = self.log.hard_state;
         if let Some(has) = batch.hard_state
@@ -208,7 +208,7 @@ impl ShadowLog {
         self.votes.get(&term).copied()
     }
 
-    /// The directory was rolled back or wiped. The fault atlas ensures that the other nodes cover its lost state.
+    /// Resets the log to `found` after a rollback or wipe. The fault atlas ensures that the other nodes cover the lost state.
     pub fn roll_back_to(&mut self, found: ModelLog) {
         self.votes.retain(|term, _| *term > self.durable.hard_state.term);
         self.pending.clear();
@@ -219,7 +219,7 @@ impl ShadowLog {
         self.record_durable_index(self.durable.hard_state.term, self.durable.last());
     }
 
-    /// Everything up to this batch is on the disk.
+    /// Records that all batches up to number `through` are durable.
     pub fn mark_durable_through(&mut self, through: u64) -> Result<(), String> {
         let next = self.durable.last().next();
         let mut first = None;
@@ -233,7 +233,7 @@ impl ShadowLog {
             let before = self.durable.hard_state.term;
             self.record_durable_index(before, self.durable.last());
             self.durable.apply(&change);
-            // One batch may bring entries of the term before and the hard state of the next.
+            // One batch may hold entries of the previous term and the hard state of the next.
             let old = change.entries.iter().rev().find(|(_, mark)| mark.0 <= before);
             self.record_durable_index(before, old.map_or(Index(0), |(index, _)| *index));
             self.record_durable_index(self.durable.hard_state.term, self.durable.last());
@@ -248,7 +248,7 @@ impl ShadowLog {
         index >= self.last_sync
     }
 
-    /// Whether this may be taken for the newest hard state.
+    /// Whether recovery may accept `found` as the newest hard state.
     pub fn may_lose_hard_state_undetected(&self, found: HardState) -> bool {
         let before = self.before_last_sync;
         found.term > before.term
@@ -260,8 +260,8 @@ impl ShadowLog {
         *reached = (*reached).max(last);
     }
 
-    /// An acknowledgement is sent in `term`. The disk must hold the entry, or have held it until a later term began. An entry
-    /// that the later leader truncated was not on a majority, and never will be.
+    /// Checks an acknowledgement that is sent in `term`. The disk must hold the entry, or have held it until a later term began.
+    /// An entry that the later leader truncated was not on a majority, and never will be.
     pub fn check_acknowledgement_is_durable(&self, matched: Index, term: Term) -> Result<(), String> {
         let durable = &self.durable;
         let (last, now) = (durable.last(), durable.hard_state.term);
@@ -284,7 +284,8 @@ impl ShadowLog {
         Err(format!("voted twice in term {}: for {first} and for {vote}", hard_state.term))
     }
 
-    /// A vote is sent. It must be the only vote of its term, and be durable or superseded by a durable later term.
+    /// Checks a vote that is sent. The vote must be the only one of its term, and be durable or superseded by a durable later
+    /// term.
     pub fn check_vote_is_durable(&mut self, term: Term, candidate: NodeId) -> Result<(), String> {
         self.check_one_vote_per_term(HardState { term, vote: Some(candidate) })?;
         let durable = self.durable.hard_state;
@@ -294,20 +295,20 @@ impl ShadowLog {
         Err(format!("speaks of its vote for {candidate} in term {term}, its disk says {durable:?}"))
     }
 
-    /// A new process begins with the recovered log: everything durable, and any part of the rest that survived the crash.
+    /// Checks and adopts the log that a new process has recovered: everything durable, and whatever else survived the crash.
     pub fn check_and_adopt_recovered(&mut self, recovered: &Recovered) -> Result<(), String> {
         let found = ModelLog::from_recovered(recovered)?;
         self.check_durable_state_kept(&found)?;
         self.check_one_vote_per_term(found.hard_state)?;
         self.pending.clear();
         (self.log, self.durable) = (found.clone(), found);
-        // Recovery adds no witness of its own.
+        // Recovery writes no frame that proves an earlier sync.
         self.last_sync = self.last_sync.min(self.durable.last().next());
         self.record_durable_index(self.durable.hard_state.term, self.durable.last());
         Ok(())
     }
 
-    /// Whether everything durable is still in `found`.
+    /// Checks that everything durable is still in `found`.
     pub fn check_durable_state_kept(&self, found: &ModelLog) -> Result<(), String> {
         let (had, has) = (self.durable.hard_state, found.hard_state);
         if has.term < had.term || has.term == had.term && had.vote.is_some() && has.vote != had.vote {

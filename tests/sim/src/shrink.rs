@@ -1,26 +1,25 @@
-//! From a seed that fails to the least that fails in the same way: less is left in the world, as long as what
-//! remains goes wrong for the same reason.
+//! Shrinks a failing world: removes faults, nodes, clients and keys for as long as the world still fails for the same reason.
 
 use crate::faults;
 use crate::reduction::{BACKGROUND_FAULTS, Reduction};
 use crate::setup::Setup;
 use crate::world::{World, WorldFailure};
 
-/// Worlds that are tried, at most.
+/// The maximum of worlds that are tried.
 const ATTEMPTS_MAX: u64 = 600;
 
-/// See the module's description.
+/// The search for a minimal failing world.
 pub struct Shrinker {
     setup: Setup,
     reason: String,
     attempts: u64,
-    /// The least so far, and how it failed.
+    /// The reduction that gives the smallest failing world so far.
     pub reduction: Reduction,
     pub failure: WorldFailure,
 }
 
 impl Shrinker {
-    /// `None` where the world of `setup` does not fail.
+    /// Shrinks the world of `setup`; `None` if that world does not fail.
     pub fn run(setup: Setup) -> Option<Self> {
         let reduction = setup.reduction.clone();
         let failure = World::try_run(setup.clone()).err()?;
@@ -55,7 +54,6 @@ impl Shrinker {
             .any(|keys| self.try_reduction(|reduction| reduction.keys.replace(keys).is_none()));
     }
 
-    /// Faults end earlier.
     fn shorten_fault_phase(&mut self) {
         for parts in [1, 2, 4, 6, 7] {
             let until = self.reduction.until_ms.unwrap_or(self.setup.fault_duration.as_millis() as u64);
@@ -63,7 +61,7 @@ impl Shrinker {
         }
     }
 
-    /// All at once, then halves, down to single ones.
+    /// Tries to skip scheduled faults: all at once, then halves, down to single faults.
     fn fewer_faults(&mut self) {
         let mut size = self.failure.injected.len();
         while size > 0 {
@@ -78,7 +76,7 @@ impl Shrinker {
         }
     }
 
-    /// Leaves more out, and keeps to that if the world fails for the same reason.
+    /// Applies `change` to the reduction, and keeps the result if the world still fails for the same reason.
     fn try_reduction<T>(&mut self, change: impl FnOnce(&mut Reduction) -> T) -> bool {
         let mut reduction = self.reduction.clone();
         let _changed = change(&mut reduction);
@@ -126,14 +124,15 @@ pub fn replay_command(setup: &Setup) -> String {
     format!("cargo sim replay --seed {}{planted_bug}{}", setup.seed, setup.reduction)
 }
 
-/// The same, where it does: the command draws its world from the seed, and a test may have changed that one.
+/// The [`replay_command`], if it reproduces this world. The command draws its setup from the seed, and a test may have changed
+/// it.
 pub fn replay_command_if_reproducible(setup: &Setup) -> Option<String> {
     let drawn =
         Setup { planted_bug: setup.planted_bug, ..setup.reduction.clone().apply_to(Setup::draw(setup.seed)) };
     (format!("{setup:?}") == format!("{drawn:?}")).then(|| replay_command(setup))
 }
 
-/// A failure's message without its numbers and details. It is equal for failures of one invariant.
+/// A failure's message without its numbers and details. Failures of the same invariant have the same signature.
 pub fn failure_signature(description: &str) -> String {
     let end = description.find([':', '{', '[']).unwrap_or(description.len());
     description[..end].chars().filter(|character| !character.is_ascii_digit()).collect()

@@ -1,4 +1,4 @@
-//! A client's reads from read snapshots. Each answer is held against the model at the snapshot's index.
+//! A client's reads from read snapshots. Each response is checked against the model at the snapshot's index.
 
 use raftmap::kv::{
     ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse, SelectedKey,
@@ -35,7 +35,7 @@ impl SnapshotReader {
         ReadSnapshotRequest::Read(id, read)
     }
 
-    /// Returns the mark that the answer has reached, if any.
+    /// Checks a response against the model, and returns the coverage mark that it reaches, if any.
     pub(crate) fn check_response(
         &mut self,
         model: &Model,

@@ -1,4 +1,4 @@
-//! A long run: seed after seed on some threads, for hours, in as many runs as it takes.
+//! A soak run: one seed after another on several threads, for hours. A later run resumes from the saved tally.
 
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -60,7 +60,7 @@ pub fn run(file: &Path, (from, step): (u64, u64), length: Duration, threads: usi
     Ok(tally)
 }
 
-/// The name of this program: the first digits of its file's hash.
+/// The id of this build: the first digits of the executable's hash.
 fn executable_hash() -> Result<String, String> {
     let bytes = std::env::current_exe().and_then(std::fs::read).map_err(|error| error.to_string())?;
     Ok(blake3::hash(&bytes).to_hex().chars().take(12).collect())

@@ -1,5 +1,4 @@
-//! How fast the world runs: simulated hours in one hour of a processor, for three nodes in peace under 200
-//! writes a second.
+//! The simulator's speed, in simulated hours per CPU-hour, for three nodes without faults at 200 writes a second.
 
 use std::time::Duration;
 
@@ -10,20 +9,20 @@ use raftmap::node::start::sizes::NodeSizeLimits;
 use crate::setup::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX};
 use crate::world::{World, WorldReport};
 
-/// Writes that one of the clients' slots has under way or is pausing between; each comes round every 200 ms.
+/// The number of write loops over all clients. Each loop writes once every 200 ms on average.
 const CONCURRENT_WRITES: usize = 40;
 
 /// The result of one measurement.
 #[derive(Debug)]
 pub struct SpeedMeasurement {
     pub report: WorldReport,
-    /// Time of the processor.
+    /// The CPU time of the run with invariant checks.
     pub cpu_time: Duration,
-    /// The same, where nothing was checked.
+    /// The CPU time of the same run without the checks.
     pub cpu_time_without_checks: Duration,
 }
 
-/// Three nodes as production has them, on disks and a network of a small data centre.
+/// Three nodes with production settings, on the disks and network of a small data centre.
 pub fn benchmark_setup(seed: u64, length: Duration) -> Setup {
     let mut setup = Setup::draw_with_static_members(seed);
     let millis = Duration::from_millis;
@@ -62,7 +61,7 @@ pub fn benchmark_setup(seed: u64, length: Duration) -> Setup {
     setup
 }
 
-/// Runs it, checks and all, and once more without.
+/// Runs the benchmark world with invariant checks, and once more without.
 pub fn measure(seed: u64, length: Duration) -> SpeedMeasurement {
     let run = |watched| {
         let before = thread_cpu_time();
@@ -75,7 +74,7 @@ pub fn measure(seed: u64, length: Duration) -> SpeedMeasurement {
 }
 
 impl SpeedMeasurement {
-    /// Simulated hours in one hour of a processor.
+    /// Simulated hours per CPU-hour.
     pub fn simulated_time_per_cpu_time(&self) -> f64 {
         self.report.time.as_secs_f64() / self.cpu_time.as_secs_f64()
     }

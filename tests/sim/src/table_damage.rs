@@ -1,7 +1,7 @@
 //! Bit flips in tables, on one member or on several, alongside the other faults.
 //!
 //! The damage stays for as long as the members can repair it: while a voter with intact tables can catch up from the logs of the
-//! others. Beyond that no cluster can help itself, and the bits turn back, as after a failure of the path to the disk.
+//! others. No cluster can repair more, so then the bits are restored, as after a transient fault in the path to the disk.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::lifecycle::Crash;
 use crate::node::SimNode;
 use crate::world::{Event, World};
 
-/// A file with a wrong bit. Tables never change, so its bytes identify it, in any copy of its directory.
+/// A table file with a flipped bit. Tables never change, so the file's bytes identify it in any copy of its directory.
 #[derive(Debug)]
 pub struct CorruptedTableFile {
     path: PathBuf,
@@ -27,7 +27,7 @@ impl CorruptedTableFile {
 }
 
 impl World {
-    /// Beside each other fault.
+    /// Sometimes flips a bit in a table of one or two nodes. Runs with every scheduled fault.
     pub fn maybe_damage_tables(&mut self) {
         self.undo_unrepairable_table_damage();
         let rotting = self.setup.tables.map_or(0, |faults| faults.damaged);
@@ -48,7 +48,7 @@ impl World {
     fn flip_table_bit(&mut self, node_index: usize) {
         let (node, rng) = (&self.nodes[node_index], &mut self.table_rng);
         let tables = node.process.as_ref().map_or(&[][..], |process| process.replica.map().tables());
-        // A byte of all, so that the old and large tables get their share.
+        // The byte is drawn from all tables together, so that old and large tables get their share.
         let mut byte = rng.below(tables.iter().map(|table| table.file_bytes()).sum::<u64>().max(1));
         let holds_it = |bytes| byte.checked_sub(bytes).map(|rest| byte = rest).is_none();
         let Some(place) = tables.iter().map(|table| table.file_bytes()).position(holds_it) else { return };
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// Whether its directory or its map has a damaged table.
+    /// Whether the node's directory or its running map has a damaged table.
     pub fn has_damaged_table(&self, node: &SimNode) -> bool {
         let is_unreadable =
             || node.process.as_ref().is_some_and(|it| node.map_digest(it.replica.map()).is_none());
@@ -109,14 +109,15 @@ impl World {
         {
             node.disk.damage(path, |bytes| std::mem::replace(bytes, intact.clone()) != *intact);
         }
-        // The table is open, and has no name any more.
+        // The damaged table is unlinked but still open, so only a restart removes it.
         if self.has_damaged_table(node) {
             self.crash(node_index, Crash::Kill);
             self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
         }
     }
 
-    /// Whether damage explains why a node does not start. The product would rebuild it, as the world does for a damaged log.
+    /// Returns whether a damaged table explains why a node does not start. If so, undoes the damage and restarts the node. The
+    /// product would rebuild the node, as the world does for a damaged log.
     pub fn handle_start_with_damaged_table(&mut self, node_index: usize, why: &str) -> bool {
         let is_it = why.contains("/table-")
             && why.contains("offset")
@@ -129,7 +130,7 @@ impl World {
         is_it
     }
 
-    /// Only a node without another voter, or below cluster version 4, stops for damage.
+    /// Whether a damaged table explains a stop. Only a node without another voter, or below cluster version 4, stops for damage.
     pub fn table_damage_explains_stop(&self, node_index: usize, why: &str) -> bool {
         let node = &self.nodes[node_index];
         node.may_have_damaged_tables
@@ -138,7 +139,7 @@ impl World {
                 || why.contains("a repair needs cluster version 4"))
     }
 
-    /// The scrub has found all damage, and it is repaired.
+    /// Checks that the scrub has found all damage on the node, and that the damage is repaired.
     pub fn check_tables_repaired(&self, node: &SimNode) -> Result<(), String> {
         match node.process.as_ref().and_then(|process| process.replica.damage()) {
             Some(damage) => Err(format!("node {} is not repaired: {}", node.id(), damage.description)),

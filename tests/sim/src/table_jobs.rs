@@ -1,5 +1,5 @@
-//! The threads for a node's tables. Each job has one of its own, so jobs end in any order. A job does its work at one moment, and
-//! the replica learns of that at a later one.
+//! The threads for a node's tables. Each job has its own thread, so jobs end in any order. A job does its work in one event, and
+//! the replica gets the result in a later event.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const JOBS_PER_POWER_CUT_CHECK: u64 = 16;
 /// The table jobs of one process.
 pub struct TableJobs {
     pub dir: Arc<TableDir<ModelFs>>,
-    /// By the order in which they were started.
+    /// The unfinished jobs, numbered in the order in which they were started.
     in_flight: BTreeMap<u64, JobStage>,
     started: u64,
     /// This many of the next cold reads hang until [`World::release_hanging_reads`].
@@ -35,7 +35,7 @@ enum JobStage {
     Done(ReplicaInput),
 }
 
-/// A thread that may read ahead for its batch.
+/// The context of a job's thread, which may read ahead for a batch of entries.
 struct SimRunner {
     reads_ahead: bool,
 }
@@ -55,7 +55,7 @@ impl TableJobs {
         Self { dir, in_flight: BTreeMap::new(), started: 0, reads_to_hang: 0, hanging: Vec::new() }
     }
 
-    /// Without the scrub, which never ends.
+    /// The number of unfinished jobs, without the scrub, which never ends.
     pub fn in_flight_count(&self) -> usize {
         let scrubs = |stage: &&JobStage| {
             matches!(
@@ -82,7 +82,7 @@ impl TableJobs {
         self.in_flight.values().any(|stage| matches!(stage, JobStage::Started(job) if changes_files(job)))
     }
 
-    /// Does that work, for a node that dies in the midst of it.
+    /// Runs the pending merges and sweeps and discards their results, for a node that crashes in the middle of them.
     pub fn run_merges_and_sweeps(&mut self) {
         for stage in std::mem::take(&mut self.in_flight).into_values() {
             if let JobStage::Started(BackgroundJob::Tables(
@@ -94,7 +94,7 @@ impl TableJobs {
         }
     }
 
-    /// Writes a snapshot, and returns what the replica is to learn.
+    /// Writes a snapshot, and returns the resulting inputs for the replica.
     pub fn write_snapshot(
         &self,
         node: &SimNode,
@@ -118,7 +118,7 @@ pub fn is_table_job(job: &BackgroundJob) -> bool {
         || matches!(job, BackgroundJob::SendSnapshot { tables, stream, .. } if !tables.is_empty() || stream.is_some())
 }
 
-/// Runs `work` on a disk that has this fault in place of its others, if there is one.
+/// Runs `work`. If `fault` is given, it replaces the disk's other faults meanwhile.
 pub fn with_fault<T>(disk: &ModelFs, fault: Option<Fault>, work: impl FnOnce() -> T) -> T {
     match fault {
         Some(fault) => disk.with_faults([fault], work),
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// The replica learns of a job's result after this time, or late.
+    /// Delivers a job's result to the replica after `time`, sometimes with an extra delay.
     pub fn deliver_job_result_later(&mut self, node_index: usize, time: Duration, input: ReplicaInput) {
         let time = time + self.draw_job_delay();
         let Some(process) = &mut self.nodes[node_index].process else { return };
@@ -166,7 +166,7 @@ impl World {
         self.schedule_node_event(node_index, time, NodeEvent::TableJob(number));
     }
 
-    /// A fault for the next job. It grants no failure allowance, so the node must keep running.
+    /// Sometimes draws a disk fault for the next job. The fault grants no failure allowance, so the node must keep running.
     pub fn draw_job_fault(&mut self, writes: bool) -> Option<Fault> {
         let failing = self.setup.tables.filter(|_| self.faults_ended_at.is_none())?.failing;
         let rng = &mut self.table_rng;
@@ -202,7 +202,7 @@ impl World {
         };
         let thread = SimRunner { reads_ahead: self.table_rng.below(2) == 0 };
         match with_fault(&disk, fault, || job.run(&dir, &thread)) {
-            // Before its failure allowance ends.
+            // A failure is delivered at once, before the node's failure allowance ends.
             Some(failed @ ReplicaInput::Failed(_)) => return self.push_input(node_index, failed),
             Some(input) => {
                 let time = self.draw_sync_duration(node_index) * u32::from(has_changed_files);

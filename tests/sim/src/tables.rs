@@ -1,6 +1,6 @@
 //! Worlds whose maps outgrow memory: their parameters, and the invariants of a node's tables.
 //!
-//! Each member has tiny bounds of its own, or none, so the digests compare maps with different layers.
+//! Each member has its own tiny size limits, or none, so the digests compare maps with different layers.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,24 +17,23 @@ use crate::rng::SimRng;
 use crate::setup::Setup;
 use crate::world::World;
 
-/// How the jobs on tables fare while there are faults.
+/// The fault rates of table jobs during the fault phase.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TableFaultRates {
-    /// Thousandths that end late, some by many election timeouts.
+    /// The share of jobs that end late, some by many election timeouts, in thousandths.
     pub late: u64,
-    /// Thousandths that meet a read error or a lack of space.
+    /// The share of jobs that meet a read error or a full disk, in thousandths.
     pub failing: u64,
-    /// Thousandths of the other faults that come with a damaged table.
+    /// The share of scheduled faults that also damage a table, in thousandths.
     pub damaged: u64,
 }
 
 impl Setup {
-    /// Whether this seed's maps outgrow memory. The lower seeds are those in which the known bugs are found.
+    /// Whether this seed's maps outgrow memory. Seeds up to 1,600 keep their worlds, because they are known to find earlier bugs.
     pub fn seed_has_tables(seed: u64) -> bool {
         seed % 8 == 3 && seed > 1_600
     }
 
-    /// Whether tables are damaged.
     pub fn damages_tables(&self) -> bool {
         self.tables.is_some_and(|faults| faults.damaged > 0)
     }
@@ -44,7 +43,7 @@ impl Setup {
         1_603 + 8 * nth
     }
 
-    /// The same world of an operator at cluster version 4, with maps that outgrow memory.
+    /// Moves a world with an operator to cluster version 4, with maps that outgrow memory.
     #[must_use]
     pub fn with_tables_for_operator(self) -> Self {
         let max_raft_state = self.max_raft_state.or(Some(16_000));
@@ -57,7 +56,7 @@ impl Setup {
         }
     }
 
-    /// The same at cluster version 4, with maps that outgrow memory. In one world of four a node begins alone.
+    /// Moves the world to cluster version 4, with maps that outgrow memory. One such world in four begins with a single node.
     pub(crate) fn with_tables(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, "tables");
         let (late, failing) = (rng.pick(&[0, 3, 20]), rng.pick(&[0, 10, 50]));
@@ -75,7 +74,7 @@ impl Setup {
     }
 }
 
-/// The bounds of one member. One of five has no limit on its memory.
+/// Draws the table size limits of one member. One member in five has no limit on its memory.
 pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizeLimits {
     if rng.below(5) == 0 {
         return TableSizeLimits::for_memory(None);
@@ -105,14 +104,13 @@ fn table_name_of(path: &Path) -> Option<TableName> {
     TableName::parse(path.file_name()?.to_str()?)
 }
 
-/// The files that count, and the tables.
+/// The paths and contents of the segments, the snapshot files, `NODE` and the tables.
 pub fn files_and_tables(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
     let tables = disk.files().into_iter().filter(|path| table_name_of(path).is_some());
     let tables = tables.filter_map(|path| disk.peek(&path).map(|bytes| (path, bytes)));
     crate::damage::log_and_snapshot_files(disk).into_iter().chain(tables).collect()
 }
 
-/// The tables that a disk lists.
 pub fn table_names(disk: &ModelFs) -> Vec<TableName> {
     disk.files().iter().filter_map(|path| table_name_of(path)).collect()
 }
@@ -123,7 +121,7 @@ impl SimNode {
         self.disk.with_faults([], check)
     }
 
-    /// The digest of the running node's map. `None`: a table is damaged.
+    /// The digest of the running node's map; `None` if a table is damaged.
     pub fn map_digest(&self, map: &StateMachine) -> Option<[u8; 32]> {
         self.ok_unless_damaged(self.without_disk_faults(|| map.digest()))
     }
@@ -136,13 +134,13 @@ impl SimNode {
         .ok()
     }
 
-    /// Since the disk's trace began, only the replica has run.
+    /// Checks that the replica's task made no call on a table file. Only the replica has run since the disk's trace began.
     pub fn check_replica_left_tables_alone(&self) {
         let call = self.disk.trace().into_iter().find(|step| table_name_of(&step.path).is_some());
         assert!(call.is_none(), "{}: the replica's task has made a call on a table: {call:?}", self.id());
     }
 
-    /// No superseded table is left, and the others are in proportion to the map.
+    /// Checks that no superseded table is left, and that the size of the others is in proportion to the map.
     pub fn check_tables_merged(&self) -> Result<(), String> {
         let (id, Some(process)) = (self.id(), &self.process) else { return Ok(()) };
         if process.table_jobs.in_flight_count() > 0 {
@@ -156,7 +154,7 @@ impl SimNode {
         if listed.len() != needed.len() {
             return Err(format!("node {id} keeps {listed:?}, and needs {needed:?}"));
         }
-        // A map may shrink by an eighth before that starts a snapshot, whose tables may have half as much again.
+        // A map may shrink by an eighth before that triggers a snapshot, whose tables may be 1.5 times the live size.
         let (tables, TableSizeLimits { slack_bytes, tables_max: most, .. }) =
             (map.tables(), self.sizes.tables);
         let (live, bytes) = (map.live_record_bytes(), tables.iter().map(Table::record_bytes).sum::<u64>());
@@ -166,7 +164,7 @@ impl SimNode {
         Ok(())
     }
 
-    /// The bytes of the tables on its disk.
+    /// The total size of the tables on the node's disk.
     pub fn table_bytes(&self) -> u64 {
         let files = self.disk.files().into_iter().filter(|path| table_name_of(path).is_some());
         files.filter_map(|path| self.disk.peek(&path)).map(|bytes| bytes.len() as u64).sum()
@@ -174,7 +172,7 @@ impl SimNode {
 }
 
 impl World {
-    /// After a power cut at this moment, the tables would give the map of the recorded snapshot.
+    /// Checks that after a power cut at this moment, the tables would give the map of the recorded snapshot.
     pub fn check_tables_survive_power_cut(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
         let Some(disk_id) =
@@ -200,7 +198,7 @@ impl World {
         self.trace.sometimes("tables were read as a power cut would leave them");
     }
 
-    /// How much longer than usual a job on the tables takes.
+    /// Draws how much longer than usual a table job takes.
     pub fn draw_job_delay(&mut self) -> Duration {
         let late =
             self.setup.tables.filter(|_| self.faults_ended_at.is_none()).map_or(0, |faults| faults.late);
@@ -210,7 +208,7 @@ impl World {
         let timeout = self.setup.timing.election_max;
         let by = self.table_rng.duration_between(timeout / 4, (timeout * 16).min(Duration::from_secs(5)));
         if by > timeout {
-            // A leader that cannot apply steps down.
+            // A leader that cannot apply entries steps down.
             self.election_budget += 2;
             self.trace.sometimes("a job on the tables outlasted an election timeout");
         }

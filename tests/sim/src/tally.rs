@@ -1,4 +1,4 @@
-//! The combined results of many worlds, in memory and as a text file from which a long run resumes.
+//! The combined results of many worlds, in memory and as a text file from which a soak run resumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,38 +8,38 @@ use crate::history;
 use crate::marks;
 use crate::world::WorldReport;
 
-/// From this many counted worlds on, every mark must have been reached. The rarest occurs once in about 5,000.
+/// From this many counted worlds on, every coverage mark must have been reached. The rarest occurs once in about 5,000 worlds.
 const WORLDS_FOR_FULL_COVERAGE: u64 = 40_000;
 
-/// See the module's description.
+/// The totals of a run over many seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Seeds below it have been begun.
+    /// The next seed to run.
     pub next_seed: u64,
-    /// Those of them that have not ended.
+    /// The seeds that were started and have not ended.
     pub running_seeds: BTreeSet<u64>,
-    /// Worlds that count.
+    /// The number of worlds that passed and were not vacuous.
     pub worlds: u64,
-    /// Worlds that do not, in no figure below but `idle` and `never_triggered`: hardly anything was done, or something
-    /// that was drawn never went wrong.
+    /// The number of worlds with too few answered calls, or with an enabled fault that never took effect. Of the totals below,
+    /// only `idle`, `cpu`, `never_triggered` and `builds` include them.
     pub vacuous: u64,
-    /// Of these: fewer than fifty answers.
+    /// The number of vacuous worlds with fewer than 50 answered calls.
     pub idle: u64,
-    /// In the worlds.
+    /// The total simulated time.
     pub time: Duration,
-    /// Of the processors.
+    /// The total CPU time.
     pub cpu: Duration,
     pub answered_calls: u64,
     pub events: u64,
     pub checked: BTreeMap<String, u64>,
     pub faults: BTreeMap<String, u64>,
-    /// In how many worlds a fault was drawn and never went wrong.
+    /// By kind of fault: the number of worlds in which it was enabled and never took effect.
     pub never_triggered: BTreeMap<String, u64>,
     pub marks: BTreeMap<String, u64>,
     /// The number of worlds by the hash of the executable that ran them, so that results of several builds are not taken for
     /// one.
     pub builds: BTreeMap<String, u64>,
-    /// Why, by seed.
+    /// The message of each failed world, by seed.
     pub violations: BTreeMap<u64, String>,
 }
 
@@ -80,12 +80,12 @@ impl Tally {
         add_counts(&mut self.marks, &report.marks);
     }
 
-    /// Another world was run by this program.
+    /// Counts one more world for the executable with the hash `build`.
     pub fn count_world_of_build(&mut self, build: &str) {
         *self.builds.entry(build.to_owned()).or_default() += 1;
     }
 
-    /// Why the run is red, if it is.
+    /// The reasons why the run has failed; empty if it has passed.
     pub fn failure_reasons(&self) -> Vec<String> {
         let mut red = Vec::new();
         if !self.violations.is_empty() {
@@ -102,7 +102,7 @@ impl Tally {
         red
     }
 
-    /// Those of these marks that no world met.
+    /// The coverage marks among `names` that no world has reached.
     pub fn unreached_marks(
         &self,
         names: impl Iterator<Item = &'static str>,
@@ -110,13 +110,13 @@ impl Tally {
         names.filter(|name| !self.marks.contains_key(*name))
     }
 
-    /// Checks that came to no end, where they are more than one in a thousand of a kind.
+    /// An error message if more than one in a thousand linearizability checks of a kind were inconclusive.
     pub fn inconclusive_checks_error(&self) -> Option<String> {
         let checks = history::checks_from_counts(|name| self.checked.get(name).copied().unwrap_or(0));
         checks.too_many_unknown().then(|| format!("too many checks came to no end: {checks:?}"))
     }
 
-    /// The table at a run's end.
+    /// Prints the summary of a run.
     pub fn print(&self) {
         let Self { worlds, vacuous, idle, time, cpu, answered_calls: done, events, .. } = self;
         let hours = |time: &Duration| time.as_secs_f64() / 3_600.0;
@@ -145,7 +145,7 @@ impl Tally {
         }
     }
 
-    /// As lines of a file: a name and its value.
+    /// The tally in its file format: a name and its value on each line.
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         let numbers = [
@@ -175,7 +175,7 @@ impl Tally {
         text
     }
 
-    /// The other way round.
+    /// Parses the output of [`Tally::to_text`].
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut tally = Self::default();
         for line in text.lines() {
@@ -221,7 +221,7 @@ impl Tally {
         Some(())
     }
 
-    /// Of an earlier run, or a new one that begins at `from`.
+    /// Loads the tally of an earlier run. If the file does not exist, returns a new tally that begins at seed `from`.
     pub fn load(file: &Path, from: u64) -> Result<Self, String> {
         match std::fs::read_to_string(file) {
             Ok(text) => Self::parse(&text).map_err(|error| format!("{}: {error}", file.display())),
@@ -232,7 +232,7 @@ impl Tally {
         }
     }
 
-    /// The file is the old one or the new one, never half of it.
+    /// Replaces the file atomically.
     pub fn save(&self, file: &Path) -> Result<(), String> {
         let fresh = file.with_extension("new");
         let saved = std::fs::write(&fresh, self.to_text()).and_then(|()| std::fs::rename(&fresh, file));

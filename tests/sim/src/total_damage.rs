@@ -14,11 +14,11 @@ use crate::world::{Event, World};
 
 /// How many records are tried. Damage to a record of the last sync looks like a torn tail, and does not qualify.
 const RECORD_ATTEMPTS: u64 = 8;
-/// Within that time all nodes have the same log.
+/// Healed nodes have the same log within this time.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 /// Every message in flight has arrived within this time.
 const DRAIN_TIME: Duration = Duration::from_secs(4);
-/// How long the silence is listened to.
+/// How long the world checks that no call is answered.
 const SILENCE_CHECK_TIME: Duration = Duration::from_secs(2);
 
 impl World {
@@ -43,7 +43,7 @@ impl World {
         Some(record)
     }
 
-    /// A record, and each node's disk with that one damaged.
+    /// Draws a committed record, and returns its index and a copy of each node's disk with that record damaged.
     fn draw_disks_with_damaged_record(&mut self) -> Option<(Index, Vec<ModelFs>)> {
         let base = self.nodes.iter().map(|node| node.shadow.durable.base.index.0).max()?;
         let behind = self.nodes.iter().map(|node| node.shadow.durable.last().0).min()?;
@@ -87,7 +87,7 @@ impl World {
         rests
     }
 
-    /// The end of a world that drew it. `false`: it cannot be done here.
+    /// Ends the world in total damage, if the seed enables that. Returns `false` if it does not, or if no record qualifies.
     pub fn maybe_end_in_total_damage(&mut self) -> bool {
         if !self.setup.faults.total_damage || self.damage_all_copies_of_record().is_none() {
             return false;
@@ -112,7 +112,7 @@ impl World {
     }
 }
 
-/// Where the frames of this entry stand.
+/// The file and offset of each frame of this entry.
 fn frame_locations(disk: &ModelFs, index: Index, crc: u32) -> Vec<(PathBuf, usize)> {
     let mut found = Vec::new();
     for (path, bytes) in log_and_snapshot_files(disk).into_iter().filter(|(path, _)| is_segment(path)) {

@@ -10,19 +10,19 @@ use crate::marks;
 /// The number of recent events that are kept as text.
 const RECENT_EVENTS_KEPT: usize = 400;
 
-/// See the module's description.
+/// The record of one world's events.
 #[derive(Debug, Default)]
 pub struct Trace {
     hash: TraceHash,
     lines: VecDeque<TraceLine>,
     pub events: u64,
-    /// How often each rare thing happened.
+    /// How often each coverage mark was hit.
     pub marks: MarkCounts,
-    /// All of them together.
+    /// The total of the counts in `marks`.
     pub marks_hit: u64,
 }
 
-/// Counts by name.
+/// Hit counts by coverage mark.
 pub type MarkCounts = BTreeMap<&'static str, u64>;
 
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Trace {
         self.lines.push_back(TraceLine { at, node, label: description, a, b });
     }
 
-    /// An event, for the hash alone.
+    /// Adds an event to the hash only.
     pub fn hash_event(&mut self, at: Duration, numbers: [u64; 3]) {
         self.hash.hash_word(at.as_nanos() as u64);
         numbers.into_iter().for_each(|number| self.hash.hash_word(number));
@@ -57,10 +57,10 @@ impl Trace {
         self.hash.hash_bytes(bytes);
     }
 
-    /// Something rare happened: the table after many seeds shows what never did.
+    /// Counts a hit of a coverage mark. The tally of many seeds shows which marks were never hit.
     ///
     /// # Panics
-    /// When the list in [`marks`] does not name it.
+    /// When the lists in [`marks`] lack `name`.
     pub fn sometimes(&mut self, name: &'static str) {
         self.marks_hit += 1;
         if let Some(count) = self.marks.get_mut(name) {
@@ -71,12 +71,11 @@ impl Trace {
         self.marks.insert(name, 1);
     }
 
-    /// Equal for equal histories.
+    /// The hash of all events and messages so far. Equal runs have equal hashes.
     pub fn hash(&self) -> u64 {
         self.hash.0
     }
 
-    /// The latest events as text.
     pub fn recent_events_text(&self) -> String {
         let mut story = String::new();
         for TraceLine { at, node, label: what, a, b } in &self.lines {

@@ -1,5 +1,5 @@
-//! Snapshots on their way from one node to another: pieces of a file over a link that may break, resumed
-//! where it broke off. The bytes go through the code that production uses.
+//! Snapshot transfers between nodes: chunks of a file over a link that may break, resumed where the transfer broke off. The bytes
+//! go through the production code.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +22,14 @@ use raftmap::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 use crate::net::LinkEnd;
 use crate::world::{Event, World};
 
-/// See the module's description.
+/// One snapshot transfer in progress.
 pub struct SimTransfer {
     from: usize,
     from_process_number: u64,
     to: usize,
     /// The receiver.
     peer: Incarnation,
-    /// Of the leader that sends it.
+    /// The term of the sending leader.
     term: Term,
     /// The receiving process, once it has begun to receive.
     receiving: Option<(u64, IncomingSnapshot<ModelFs>)>,
@@ -38,7 +38,7 @@ pub struct SimTransfer {
     body: TransferBody,
     length: usize,
     chunk_bytes: usize,
-    /// Between two pieces: bulk gives way to everything else.
+    /// The pause between two chunks, because bulk transfers have the lowest priority.
     pause: Duration,
 }
 
@@ -48,7 +48,7 @@ enum TransferBody {
 }
 
 impl SimTransfer {
-    /// The places of sender and receiver.
+    /// The node indexes of the sender and the receiver.
     pub fn sender_and_receiver(&self) -> [usize; 2] {
         [self.from, self.to]
     }
@@ -71,7 +71,7 @@ impl World {
         let node = &self.nodes[from];
         self.transfers_begun += 1;
         let number = self.transfers_begun;
-        // At most 64 pieces: a transfer ends, however slow.
+        // A transfer has at most 64 chunks, so that it ends even on a slow link.
         let piece = (self.scheduling_rng.between(50, 2_000) as usize).max(length / 64);
         let pause = Duration::from_millis(self.scheduling_rng.pick(&[0, 0, 5, 50]));
         let from_life = node.process_number;
@@ -103,7 +103,7 @@ impl World {
         self.schedule_next_chunk(number);
     }
 
-    /// The file that is announced, and the bytes that follow.
+    /// Opens the snapshot to send. Returns the id to announce, the body and its length.
     fn open_body(
         &mut self,
         from: usize,
@@ -116,7 +116,7 @@ impl World {
         }
         let node = &self.nodes[from];
         let Ok(own) = SnapshotFileReader::open(&node.disk, node.dir(), &snapshot) else {
-            // A purge may have come first; the leader tries again with its newest one.
+            // A purge may have removed the file. The leader then tries again with its newest snapshot.
             self.trace.sometimes("a snapshot to be sent was gone");
             self.push_input(from, ReplicaInput::SnapshotDamaged(snapshot));
             return None;
@@ -167,7 +167,7 @@ impl World {
         None
     }
 
-    /// The next piece arrives, or the link is noticed to be broken.
+    /// Schedules the arrival of the next chunk, or the timeout if the link is cut.
     fn schedule_next_chunk(&mut self, number: u64) {
         let Some(transfer) = self.transfers.get(&number) else { return };
         let carried = self.links.draw_stream_delay(LinkEnd::Node(transfer.from), LinkEnd::Node(transfer.to));
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// One piece; true when it was the last one.
+    /// Delivers one chunk to the receiver. Returns whether it was the last one.
     fn receive_chunk(&mut self, transfer: &mut SimTransfer) -> Result<bool, ()> {
         let (receiving, mut arriving) = match transfer.receiving.take() {
             Some(receiving) => {
@@ -260,7 +260,7 @@ impl World {
     ) -> Result<(u64, IncomingSnapshot<ModelFs>), ()> {
         let node = &self.nodes[transfer.to];
         let process = node.process.as_ref().filter(|process| process.paused.is_none()).ok_or(())?;
-        // An offer travels on a connection, which no later disk of that machine has.
+        // An offer travels on a connection to one incarnation, so it never reaches a later disk of that machine.
         if transfer.peer.disk != ANY_DISK && node.incarnation() != transfer.peer {
             return Err(());
         }

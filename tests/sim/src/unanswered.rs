@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::node::{ClientConnections, SimNode};
 
-/// Requests without an answer: connection and the request's id.
+/// The requests without a response, by connection and request id.
 #[derive(Debug, Default)]
 pub struct UnansweredRequests(BTreeSet<(u64, u64)>);
 

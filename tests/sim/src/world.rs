@@ -38,17 +38,17 @@ use crate::trace::{MarkCounts, Trace};
 use crate::transfer::SimTransfer;
 use crate::unanswered::UnansweredRequests;
 
-/// Answers of a world that shows anything.
+/// A world with fewer answered calls is vacuous.
 const ANSWERED_CALLS_MIN: u64 = 50;
-/// A world of more events than this has hung. The busiest have a tenth of it.
+/// A world with more events per simulated second has hung. The busiest worlds have a tenth as many.
 const EVENTS_PER_SECOND_MAX: u64 = 200_000;
 
-/// Something that happens at its time.
+/// An event in the world's queue.
 #[derive(Debug)]
 pub enum Event {
-    /// For the node with this index, if it is still this process.
+    /// An event inside a node, by node index and process number. The event is dropped if that process has ended.
     Node(usize, u64, NodeEvent),
-    /// A message from a member and its disk at that time, to the receiver's current process.
+    /// A message between members, with the sender's disk id at the time of sending. The receiver's current process gets it.
     Peer {
         from: usize,
         process_number: u64,
@@ -56,14 +56,14 @@ pub enum Event {
         to: usize,
         bytes: Bytes,
     },
-    /// A dial has come through, or its time is over.
+    /// A dial is answered or times out.
     DialFinished {
         from: usize,
         process_number: u64,
         dial: Dial,
         is_answered: bool,
     },
-    /// A note arrives on the connection with this number.
+    /// A `PeerNote` arrives on the connection with this number.
     Note {
         to: usize,
         from: NodeId,
@@ -76,7 +76,7 @@ pub enum Event {
         connection: u64,
         bytes: Bytes,
     },
-    /// A client's pack has waited long enough.
+    /// A client's pack of requests is due to be sent.
     Pack {
         client: usize,
         connection: u64,
@@ -99,21 +99,21 @@ pub enum Event {
     },
     SnapshotChunk(u64),
     IssueCall(usize),
-    /// A client issues the next call of a recipe, if it is still this process.
+    /// A client issues the next call of a recipe, unless it has restarted since.
     Recipe(usize, u64, Recipe),
     ClientTick(usize),
     Start(usize),
     Resume(usize, u64),
     Fault,
-    /// A node in a crash loop crashes again, if it is still this process.
+    /// A node in a crash loop crashes again, unless it has restarted since.
     CrashLoopCrash(usize, u64),
-    /// A frozen clock resumes, if it is still this process.
+    /// A frozen clock resumes, unless its node has restarted since.
     UnfreezeClock(usize, u64),
     /// The nth attempt to replace a directory.
     SwapDirectory(usize, DirectorySwap, u32),
     /// A partition ends.
     HealLinks,
-    /// One direction between two nodes is no longer slow.
+    /// One direction of a degraded link returns to normal.
     RestoreLink(usize, usize),
     HealDisk(usize),
     EndFailureAllowance(usize),
@@ -125,7 +125,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// The numbers that identify it in the trace. Its bytes were hashed when they were sent.
+    /// The numbers that identify the event in the trace. A message's bytes were hashed when it was sent.
     fn trace_numbers(&self) -> [u64; 3] {
         let pair = |kind: u64, a: usize, b: usize| [kind, a as u64, b as u64];
         match self {
@@ -180,7 +180,7 @@ impl NodeEvent {
     }
 }
 
-/// Something inside a node.
+/// An event inside a node's process.
 #[derive(Clone, Copy, Debug)]
 pub enum NodeEvent {
     Tick,
@@ -190,26 +190,25 @@ pub enum NodeEvent {
     Alarm,
     Job,
     ReadJob,
-    /// Calls other members.
+    /// The node closes idle peer connections, and dials the members that are due.
     PollPeers,
-    /// The job on the tables with this number does its work, or reports.
+    /// The table job with this number runs, or reports its result.
     TableJob(u64),
 }
 
-/// See the module's description.
+/// One run of the simulation: all of its state, and its checkers.
 pub struct World {
     pub setup: Setup,
     pub now: Duration,
     queue: EventQueue<Event>,
-    /// Events that have happened.
     events_handled: u64,
     pub nodes: Vec<SimNode>,
-    /// Empty, but for its room.
+    /// Empty between replica steps, and kept to reuse its allocations.
     pub effect_buffer: EffectBuffer,
     pub clients: Vec<Client>,
     pub connections: ClientConnections,
     pub unanswered: UnansweredRequests,
-    /// Connections between members so far.
+    /// The number of connections between members so far.
     pub connections_made: u64,
     pub ledger: ClusterLedger,
     pub admin_requests: AdminRequests,
@@ -217,47 +216,46 @@ pub struct World {
     pub transfers: BTreeMap<u64, SimTransfer>,
     pub transfers_begun: u64,
     pub checker: InvariantChecker,
-    /// Present where clients build with the map.
+    /// The reference model of the map, in worlds whose clients run recipes.
     pub model: Option<Model>,
     pub trace: Trace,
-    /// Present where a script drives the world.
+    /// `Some` if a test script drives the world.
     pub observer: Option<ScriptObserver>,
     pub history: Vec<RecordedCall>,
     /// The latest version of each key that clients have seen.
     pub versions: BTreeMap<String, u64>,
-    /// Calls that ended with an answer.
+    /// The number of calls that ended with a response.
     pub answered_calls: u64,
     pub checked: BTreeMap<&'static str, u64>,
-    /// By client: when the latest of them began.
+    /// By client: the start time of its most recently answered call.
     pub last_answered_call_start: Vec<Duration>,
     pub scheduling_rng: SimRng,
     /// Draws the effects of crashes, and the seeds of copied disks.
     pub disk_rng: SimRng,
-    /// How long disks take.
+    /// Draws the durations of disk operations.
     pub latency_rng: SimRng,
-    /// How the jobs on tables fare.
+    /// Draws the delays and failures of table jobs, and the damage to tables.
     pub table_rng: SimRng,
-    /// The tables that were damaged.
     pub damaged_tables: Vec<crate::table_damage::CorruptedTableFile>,
-    /// The quota has followed the disks: the voters all may have tables.
+    /// Whether the quota may ever have followed disk space instead of memory, as it does once all voters can use tables.
     pub has_quota_by_disk: bool,
-    /// Belongs to the fault that strikes.
+    /// The generator of the fault that is being injected. Each scheduled fault gets a new one.
     pub fault_rng: SimRng,
     /// Draws the later consequences of faults: restarts, crash loops, repairs.
     pub follow_up_rng: SimRng,
     pub fault_schedule: FaultSchedule,
     pub faults_ended_at: Option<Duration>,
     pub catch_up: CatchUpProgress,
-    /// Those that stay broken to the end: a minority.
+    /// The minority of nodes that stays broken after the faults end.
     pub broken_nodes: BTreeSet<usize>,
-    /// When the latest write began that was acknowledged to a client.
+    /// The start time of the latest write that was acknowledged to a client.
     pub last_write: Duration,
     /// A count of the events that may cause an election: faults, their ends, and crashes.
     pub election_budget: u64,
     pub is_finished: bool,
-    /// Before total damage all came to rest.
+    /// Whether all nodes were healed once, in preparation for total damage.
     pub has_healed_before_total_damage: bool,
-    /// It ended in total damage: there is nothing to judge.
+    /// Whether the world ended in total damage, which leaves no final state to check.
     pub halted: bool,
 }
 
@@ -265,32 +263,32 @@ pub struct World {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorldReport {
     pub hash: u64,
-    /// Notes in the trace.
+    /// The number of events that were recorded in the trace.
     pub events: u64,
-    /// Events of the queue.
+    /// The number of events that were taken from the queue.
     pub events_handled: u64,
     pub time: Duration,
     pub answered_calls: u64,
     pub marks: MarkCounts,
     /// The number of operations that each checker examined.
     pub checked: BTreeMap<&'static str, u64>,
-    /// How often each kind of fault that was drawn struck.
+    /// How often each enabled kind of fault took effect.
     pub faults: BTreeMap<String, u64>,
 }
 
 impl WorldReport {
-    /// Whether it shows anything: something was done, and everything that was drawn went wrong.
+    /// Whether the world is not vacuous: enough calls were answered, and every enabled kind of fault took effect.
     pub fn is_meaningful(&self) -> bool {
         !self.is_idle() && self.faults.values().all(|count| *count > 0)
     }
 
-    /// Hardly anything was done.
+    /// Whether too few calls were answered.
     pub fn is_idle(&self) -> bool {
         self.answered_calls < ANSWERED_CALLS_MIN
     }
 }
 
-/// Why a world ended before its time.
+/// The result of a world that failed.
 #[derive(Clone, Debug)]
 pub struct WorldFailure {
     /// The panic message.
@@ -298,7 +296,7 @@ pub struct WorldFailure {
     /// The latest events, the nodes and the setup, as text.
     pub diagnostics: String,
     pub at: Duration,
-    /// The faults until then.
+    /// The faults that were injected before the failure.
     pub injected: Vec<InjectedFault>,
 }
 
@@ -306,20 +304,20 @@ impl World {
     /// Runs the world of `setup` to its end.
     ///
     /// # Panics
-    /// When anything is not as it must be; the setup, the latest events and the reason are printed.
+    /// When a check fails. The setup, the latest events and the reason are printed.
     pub fn run(setup: Setup) -> WorldReport {
         Self::new(setup).run_to_end()
     }
 
-    /// As [`World::run`], and a failure is a result.
+    /// Like [`World::run`], but returns a failure instead of panicking.
     ///
     /// # Errors
-    /// When anything is not as it must be.
+    /// When a check fails.
     pub fn try_run(setup: Setup) -> Result<WorldReport, WorldFailure> {
         Self::new(setup).try_run_to_end()
     }
 
-    /// Runs to the end.
+    /// Runs the remaining events, and then the final checks.
     ///
     /// # Panics
     /// As [`World::run`].
@@ -330,10 +328,10 @@ impl World {
         })
     }
 
-    /// As [`World::run_to_end`], and a failure is a result.
+    /// Like [`World::run_to_end`], but returns a failure instead of panicking.
     ///
     /// # Errors
-    /// When anything is not as it must be.
+    /// When a check fails.
     pub fn try_run_to_end(&mut self) -> Result<WorldReport, WorldFailure> {
         let lived = catch_unwind(AssertUnwindSafe(|| {
             self.run_event_loop();
@@ -353,7 +351,7 @@ impl World {
     }
 
     pub fn run_event_loop(&mut self) {
-        // In events, not by a clock: a world that hangs does so again.
+        // The limit counts events instead of wall time, so that a hang is reproducible.
         let most = (self.setup.fault_duration * 3 + RECOVERY_TIMEOUT)
             .as_secs()
             .saturating_mul(EVENTS_PER_SECOND_MAX);
@@ -363,7 +361,7 @@ impl World {
         }
     }
 
-    /// The next event, if it is due by then.
+    /// Handles the next event and returns `true`, if one is due by `until`. Otherwise advances the time to `until`.
     pub fn step_until(&mut self, until: Duration) -> bool {
         let due = self.queue.next_due().is_some_and(|due| due <= until);
         if due {
@@ -397,7 +395,7 @@ impl World {
         }
     }
 
-    /// All that is drawn, and how often it struck.
+    /// Every enabled kind of fault, and how often it took effect.
     fn faults_by_kind(&self) -> BTreeMap<String, u64> {
         let setup = &self.setup;
         let kinds = faults::enabled_fault_names(&setup.faults, setup.nodes).into_iter();
@@ -535,7 +533,7 @@ impl World {
         self.schedule_at(self.now + time, event);
     }
 
-    /// A check that must hold.
+    /// Unwraps the result of a check, and panics with its message if it failed.
     #[track_caller]
     pub fn expect_check<T>(&self, checked: Result<T, String>) -> T {
         checked.unwrap_or_else(|error| panic!("{error}"))
@@ -629,7 +627,7 @@ impl World {
                 || self.faults_by_kind().iter().any(waits))
     }
 
-    /// Lets it happen, now or when the process runs again.
+    /// Runs `act`, or defers the event while the process is paused. A node that is down drops the event.
     fn run_or_defer_if_paused(&mut self, node_index: usize, event: Event, act: impl FnOnce(&mut Self)) {
         match self.nodes[node_index].process.as_mut().map(|process| process.paused.as_mut()) {
             None => {}
@@ -645,7 +643,7 @@ impl World {
         let Some(process) = &mut self.nodes[node_index].process else { return };
         self.election_budget += 1;
         let mut missed = process.paused.take().unwrap_or_default();
-        // A socket's buffer is not endless.
+        // A socket's buffer may have overflowed during the pause.
         if self.follow_up_rng.below(2) == 0 {
             missed.retain(|event| !matches!(event, Event::Peer { .. }));
         }
@@ -655,7 +653,7 @@ impl World {
 }
 
 impl World {
-    /// The latest events, the nodes, and everything that was drawn.
+    /// The latest events, the state of each node, and the setup, as text.
     fn diagnostics(&self) -> String {
         let mut story = self.trace.recent_events_text();
         for node in &self.nodes {

@@ -1,5 +1,5 @@
-//! The log's two threads of a simulated node. The log writer and the log are the real ones, and whatever
-//! `node::log_threads` waits for in the real world takes simulated time.
+//! The log thread and the segment maintenance thread of a simulated node. The log writer and the log are the real ones, and
+//! whatever `node::log::threads` waits for in production takes simulated time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::Batch;
 use raftmap::storage::{Chore, Reclaim, StoreError, Wal};
 
-/// See the module's description.
+/// The real log writer, with its queue of commands and the disk work in progress.
 pub struct SimLogWriter {
     log: LogWriter<ModelFs>,
     orders: VecDeque<LogWriterCommand<ModelFs>>,
-    /// A sync was begun and has not ended.
+    /// The sync in progress, if any.
     syncing: Option<SyncKind>,
     /// The maintenance in progress, which a crash may leave half done.
     pub chore: Option<Chore<ModelFs>>,
@@ -33,11 +33,10 @@ enum SyncKind {
 #[derive(Default)]
 pub struct WriterStep {
     pub input: Option<ReplicaInput>,
-    /// A chore was handed out.
+    /// Whether segment maintenance was started.
     pub started_maintenance: bool,
-    /// A sync was begun.
     pub started_sync: bool,
-    /// If nothing comes before that, the next turn is due, by the node's clock.
+    /// When the next step is due on the node's clock, unless a command arrives first.
     pub wait_until: Option<Duration>,
 }
 
@@ -54,12 +53,12 @@ impl SimLogWriter {
         self.orders.push_back(LogWriterCommand::Reclaim(step));
     }
 
-    /// Whether the thread would be woken.
+    /// Whether commands are queued, which would wake the thread.
     pub fn has_orders(&self) -> bool {
         !self.orders.is_empty()
     }
 
-    /// A chore has failed, and the thread does not know it yet: it waits for a sync that was begun before.
+    /// Whether segment maintenance has failed, and the log thread has not seen that yet because it waits for an earlier sync.
     pub fn has_unseen_failure(&self) -> bool {
         self.orders.iter().any(|order| matches!(order, LogWriterCommand::ChoreDone(Err(_))))
     }
@@ -72,7 +71,7 @@ impl SimLogWriter {
         self.syncing.is_some()
     }
 
-    /// Once round. Nothing while a sync runs: the thread waits for the disk.
+    /// Runs one iteration of the log thread's loop. Does nothing during a sync, because the thread waits for the disk.
     pub fn step(&mut self, clock: Duration) -> Result<WriterStep, StoreError> {
         if self.is_syncing() {
             return Ok(WriterStep::default());
@@ -94,7 +93,7 @@ impl SimLogWriter {
         Ok(done)
     }
 
-    /// The sync that was begun ends.
+    /// Performs the sync in progress, and returns the report for the replica, if any.
     pub fn complete_sync(&mut self, clock: Duration) -> Result<Option<ReplicaInput>, StoreError> {
         match self.syncing.take() {
             Some(SyncKind::Batches) => self.log.sync().map(|synced| self.log.on_synced(synced, clock)),
@@ -103,7 +102,7 @@ impl SimLogWriter {
         }
     }
 
-    /// The chore that was handed out is done.
+    /// Performs the pending segment maintenance, and queues its result for the log thread.
     pub fn run_maintenance(&mut self) {
         if let Some(chore) = self.chore.take() {
             self.orders.push_back(LogWriterCommand::ChoreDone(chore.run()));

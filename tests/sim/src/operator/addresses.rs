@@ -6,7 +6,7 @@
 //! | no client is given an address at which another node runs                    | in each response               |
 //! | no wrong `--advertise` enters a configuration of several members            | after each turn of a leader    |
 //! | `init` bootstraps no cluster while a node advertises another node's address | at its request                 |
-//! | a client that lists all machines is served, whatever the members tell it    | once the operator has gone home |
+//! | a client that lists all machines is served, whatever the members tell it    | once the mistakes have ended   |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -30,11 +30,11 @@ const CONNECTION_NOTICE_DELAY: Duration = Duration::from_millis(200);
 /// The world's record of wrong addresses.
 #[derive(Debug, Default)]
 pub(super) struct AddressFaults {
-    /// A bit for each node that redirects as version 0.3.0 does: to the leader's advertised address, unchecked.
+    /// A bit for each node that redirects as release 0.3.0 does: to the leader's advertised address, unchecked.
     unchecked_redirect_bits: u64,
-    /// `init` is of version 0.3.0, and does not look at `--advertise`.
+    /// Whether `init` acts as release 0.3.0, which does not check `--advertise`.
     init_skips_address_check: bool,
-    /// Some `--peers` has wrong addresses, which the first configuration may take.
+    /// Whether some `--peers` has wrong addresses, which may enter the first configuration.
     has_wrong_peers: bool,
     /// Nodes that have recorded a wrong address as the sole member. While no node answers there or at the next wrong address,
     /// such a node is indistinguishable from one that has moved behind NAT.
@@ -60,7 +60,7 @@ impl World {
         self.setup.operator.as_ref().is_some_and(|operator| operator.mistakes.contains(&Mistake::Advertise))
     }
 
-    /// The command lines of a new cluster have been written, and no node has started yet.
+    /// Draws the address mistakes of a new cluster, after its flags are set and before any node starts.
     pub(super) fn draw_first_addresses(&mut self) {
         if !self.has_wrong_addresses() {
             return;
@@ -91,7 +91,7 @@ impl World {
         self.ledger.liveness.is_untouched = false;
     }
 
-    /// A member is restarted with another `--advertise`, and sometimes with a new volume.
+    /// Restarts members with another `--advertise`, and sometimes with a new volume.
     pub(super) fn edit_advertise(&mut self, node_index: usize) {
         let others: Vec<usize> =
             self.member_machines().into_iter().filter(|other| *other != node_index).collect();
@@ -116,7 +116,7 @@ impl World {
         });
     }
 
-    /// A machine that no member lists. If it runs, it has a cluster of its own under the id of the node at `like`.
+    /// Creates a machine that no member lists. If `runs`, it forms its own cluster under the id of the node at `like`.
     fn create_unlisted_machine(&mut self, like: usize, runs: bool) -> Option<usize> {
         let at = self.create_machine_like(like)?;
         self.set_peer_flags(at, PeerFlagChoice::Alone);
@@ -135,7 +135,7 @@ impl World {
         self.nodes[home].advertise.filter(|advertised| *advertised != node_address(home))
     }
 
-    /// Whether `init` sends its request. If it refuses, the operator corrects the command lines.
+    /// Whether `init` sends its request. If `init` refuses, the operator corrects the flags.
     pub(super) fn passes_address_check(&mut self, places: &[usize], request: &ClusterInitRequest) -> bool {
         if !self.has_wrong_addresses() || self.ledger.addresses.init_skips_address_check {
             return true;
@@ -165,7 +165,7 @@ impl World {
         true
     }
 
-    /// The replica at `node_index` has taken its turn.
+    /// Checks after a leader's replica step that its configuration has no wrongly advertised address.
     pub fn check_recorded_addresses(&mut self, node_index: usize) {
         if !self.has_wrong_addresses()
             || !self.is_leader(node_index)
@@ -218,7 +218,8 @@ impl World {
         response
     }
 
-    /// An address from the log or from `--peers` may be wrong until the node has met its owner. Any other must be right.
+    /// Checks an address that a node gives to a client. An address from the log or from `--peers` may be wrong until the node has
+    /// connected to its real owner. Any other address must be right.
     fn check_response_address(&mut self, node_index: usize, id: NodeId, given: SocketAddr) {
         let (node, owner) = (&self.nodes[node_index], node_index_of(given));
         if Some(owner) == self.member_machine_of(id) {

@@ -16,9 +16,9 @@ use crate::members::AdminRequester;
 use crate::setup::node_address;
 use crate::world::{Event, World};
 
-/// Between two polls of `init` or of the script.
+/// The time between two polls of `init` or of the disk replacement script.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the script goes on.
+/// How long the disk replacement script runs.
 const REPLACE_SCRIPT_DURATION: Duration = Duration::from_secs(15);
 
 /// The machines of one `init`, and when it inspected them.
@@ -31,17 +31,17 @@ pub struct OperatorInit {
 /// A command that is under way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorCommand {
-    /// `init` looks at these machines, unless it was killed by now.
+    /// `init` inspects these machines, unless the time `killed` has passed.
     Inspect { machines: Vec<usize>, killed: Option<Duration> },
-    /// Its request arrives.
+    /// The bootstrap request of `init` arrives.
     Request(OperatorInit, raftmap::wire::cluster::ClusterInitRequest),
     /// The machine has been asked to bootstrap.
     Requested(usize, OperatorInit),
-    /// The script asks for `tolerates`.
+    /// The disk replacement script asks the leader for `tolerates`, the number of further failures that the cluster survives.
     Poll { until: Duration },
-    /// The script has sent its request, when the `existing` incarnations had a directory.
+    /// The script awaits its response. `existing` lists the incarnations that had a log when it sent the request.
     Polled { until: Duration, leader: usize, existing: Vec<raftmap::raft::Incarnation> },
-    /// The ending has asked a leader to commit something.
+    /// The liveness check has asked the leader on this machine to commit an entry.
     Probe(usize),
 }
 
@@ -98,7 +98,7 @@ impl World {
         self.schedule_command(time, OperatorCommand::Inspect { machines: places, killed });
     }
 
-    /// A job that was forgotten: with the same list or a part of it, perhaps after volumes were lost.
+    /// Runs `init` again, as a forgotten job would: with the same list or a part of it, perhaps after volumes were lost.
     pub(super) fn rerun_init(&mut self) {
         let mut places = self.member_machines();
         let (other_list, loses) = (self.fault_rng.below(3) == 0, self.fault_rng.below(2) == 0);
@@ -235,7 +235,7 @@ impl World {
         self.restart_with_change(&[at], mount);
     }
 
-    // ---- One disk after another ----
+    // ---- The disk replacement script ----
 
     pub(super) fn start_disk_replacement_script(&mut self) {
         if self.ledger.liveness.script_until <= self.now {
@@ -304,14 +304,14 @@ impl World {
             .filter(|at| *at != leader)
             .min_by_key(|at| self.nodes[*at].volume.mounted_at);
         let Some(next) = next.filter(|_| tolerates > 0 && self.now < until) else { return };
-        // The answer is being carried out: the machine goes a moment later.
+        // The replica's effects are still being applied, so the disk is replaced in a later event.
         self.schedule_after(
             Duration::from_micros(1),
             Event::Operator(OperatorStep::Replace { at: next, leader }),
         );
     }
 
-    /// The script takes a disk, and asks again at once.
+    /// Replaces the node's disk by an empty one, and polls the leader again at once.
     pub(super) fn replace_disk(&mut self, node_index: usize, leader: usize) {
         if self.faults_ended_at.is_some() {
             return;

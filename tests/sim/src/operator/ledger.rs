@@ -1,9 +1,9 @@
-//! Safety where several clusters may exist.
+//! The ledger: a record of each cluster and data directory, for the safety checks of worlds in which several clusters may exist.
 //!
 //! - Each cluster id has one history: equal entries and maps on all its nodes, and linearizable calls.
-//! - No node cuts an acknowledged write, follows another cluster's leader, or deletes another cluster's quarantined files.
+//! - No node truncates an acknowledged write, follows another cluster's leader, or deletes another cluster's quarantined files.
 //! - No client goes from one cluster to another without being told.
-//! - No node bootstraps that has heard of a log, and `init` begins no cluster beside one that is left.
+//! - No node bootstraps after it has learnt of an existing log, and `init` creates no cluster beside a surviving one.
 //!
 //! One schedule exempts a cluster from the first two rules, and the world detects it itself: a data directory that lacks state
 //! which its disk id has acknowledged takes part, and not all others have answered its startup check. That covers a directory
@@ -30,38 +30,38 @@ use crate::world::World;
 /// The world's record of one data directory. It moves and is copied with the directory.
 #[derive(Clone, Debug, Default)]
 pub struct Volume {
-    /// The first cluster id that its node has had.
+    /// The first cluster id that the directory's node has had.
     pub cluster: Option<ClusterUuid>,
     pub disk: Option<DiskId>,
-    /// Its log is empty, and its node was connected to a member whose configuration names directories, or was repaired.
+    /// Whether the node, with an empty log, was repaired or connected to a member whose configuration names disk ids.
     pub knows_of_existing_log: bool,
     /// The cluster of the files that a repair has quarantined.
     pub quarantined: Option<ClusterUuid>,
-    /// The cluster from which `restore` has made it.
+    /// The cluster from which `restore` has created this directory.
     pub parent: Option<ClusterUuid>,
-    /// The `init` that its node has accepted.
+    /// The `init` that the directory's node has accepted.
     pub init: Option<OperatorInit>,
-    /// How often its disk id had taken part when this directory last did.
+    /// The disk id's participation count (writes, votes and acknowledgements) when this directory last took part.
     pub participation_count: u64,
-    /// It lacks something that its disk id has promised, until it has caught up.
+    /// Whether the directory lacks state that its disk id has acknowledged, and has not caught up yet.
     pub is_stale: bool,
-    /// Its node has bootstrapped at level 1, and an earlier directory of that node had a log.
+    /// Whether the node has bootstrapped at cluster version 1, although an earlier directory of that node had a log.
     pub has_bootstrapped_twice: bool,
     pub has_log: bool,
-    /// It was copied from a directory that may have gone on since.
+    /// Whether the directory is a copy of one that may have advanced since.
     pub is_copy: bool,
     pub is_damaged: bool,
     pub is_restored: bool,
-    /// It was restored on a machine that no member lists.
+    /// Whether the directory is a trial: restored on a machine that no member lists.
     pub is_trial: bool,
-    /// Its node has stopped to set it aside, for a sibling that lists it.
+    /// Whether the node has stopped in order to quarantine this restored copy, for a sibling that lists it.
     pub has_yielded_to_sibling: bool,
     /// The quarantined files are a restored copy without writes, with this parent.
     pub yielded_copy_parent: Option<Option<ClusterUuid>>,
     pub mounted_at: Duration,
 }
 
-/// One cluster.
+/// The ledger's record of one cluster.
 #[derive(Debug, Default)]
 pub(super) struct LedgerCluster {
     entries: BTreeMap<Index, EntryFingerprint>,
@@ -73,18 +73,18 @@ pub(super) struct LedgerCluster {
     pub(super) parent: Option<ClusterUuid>,
     pub(super) is_restored: bool,
     init: Option<OperatorInit>,
-    /// The machines that have held its log.
+    /// The machines that have held the cluster's log.
     machines: BTreeSet<usize>,
     pub(super) may_diverge: bool,
-    /// When it last committed something for the ending.
+    /// When the cluster last committed an entry for the liveness check.
     pub(super) last_served_at: Option<Duration>,
 }
 
-/// See the module's description.
+/// The records of all clusters, volumes and client responses of a world with an operator.
 #[derive(Debug, Default)]
 pub struct ClusterLedger {
     pub(super) clusters: BTreeMap<ClusterUuid, LedgerCluster>,
-    /// How often each disk id has taken part, from any of its directories.
+    /// How often each disk id has written, voted or acknowledged, from any of its directories.
     participation_count: BTreeMap<DiskId, u64>,
     /// Disk ids of which a copy was made and started.
     pub(super) copied_disks: BTreeSet<DiskId>,
@@ -92,7 +92,7 @@ pub struct ClusterLedger {
     pub(super) has_met: BTreeSet<(DiskId, NodeId)>,
     /// Node ids that have had a log since all directories were last emptied.
     pub(super) had_log: BTreeSet<NodeId>,
-    /// Volumes that are not mounted, with the id of their node; `None` once they are again.
+    /// The unmounted volumes, each with its node id; `None` for a volume that was mounted again.
     pub(super) unmounted: Vec<Option<(NodeId, ModelFs, Volume)>>,
     /// Which cluster gave each response that is on its way, by connection and request.
     responses: BTreeMap<(u64, u64), Option<ClusterUuid>>,
@@ -119,18 +119,18 @@ impl World {
         id.and_then(|id| self.ledger.clusters.get(&id)).is_some_and(|cluster| cluster.may_diverge)
     }
 
-    /// The cluster of the node's log, also while the node does not know that its id is committed.
+    /// The cluster id of the node's log, even if the node does not yet know that the id is committed.
     pub(super) fn cluster_of(&self, node_index: usize) -> Option<ClusterUuid> {
         let node = &self.nodes[node_index];
         let logged = || node.process.as_ref()?.replica.raft().configuration().cluster_id();
         node.volume.cluster.or_else(logged)
     }
 
-    /// A node has started.
+    /// Records the disk id and the commit mark with which a node has started.
     pub fn record_node_start(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         node.volume.disk = node.disk_id;
-        // Its first snapshot was applied, and the power failed before the log had recorded it.
+        // The node may have applied its first snapshot, and lost power before the log had recorded it.
         if node.process.as_ref().is_some_and(|process| !process.replica.raft().is_bootstrapped()) {
             node.volume.cluster = None;
         }
@@ -144,7 +144,7 @@ impl World {
         self.check_after_replica_step(node_index);
     }
 
-    /// A replica has taken its turn.
+    /// Records a node's progress after a replica step, and checks that its cluster has a single history.
     pub fn check_after_replica_step(&mut self, node_index: usize) {
         let Some(process) = &self.nodes[node_index].process else { return };
         let (raft, id) = (process.replica.raft(), process.replica.membership().cluster_id());
@@ -202,7 +202,7 @@ impl World {
         }
     }
 
-    /// The log of this directory has begun, by a snapshot or by its own first entry.
+    /// Records that this directory now has a log, from a snapshot or from its own bootstrap entry.
     fn record_log_start(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let Some(process) = &mut node.process else { return };
@@ -222,7 +222,7 @@ impl World {
         }
     }
 
-    /// A node writes this batch.
+    /// Checks that a batch that the node submits truncates no acknowledged write, and adds the batch to the shadow log.
     pub fn check_batch_keeps_acknowledged_writes(&mut self, node_index: usize, number: u64, batch: &Batch) {
         self.record_participation(node_index);
         let node = &self.nodes[node_index];
@@ -244,7 +244,7 @@ impl World {
         self.expect_check(checked);
     }
 
-    /// A node sends this message to the node with index `to`.
+    /// Checks a vote or acknowledgement that the node sends to the node with index `to`, and records its participation.
     pub fn check_peer_message(&mut self, node_index: usize, to: usize, outbound: &Outbound) {
         let body = &outbound.message.body;
         let counts = match body {
@@ -299,7 +299,7 @@ impl World {
                 "node {id} of cluster {ours:?} follows a leader of cluster {theirs:?}"
             );
         }
-        // It votes, or is counted, in place of a directory that may have promised something else.
+        // The node votes, or is counted, in place of an earlier directory that may have promised something else.
         if node.volume.has_bootstrapped_twice && ours.is_none_or(|ours| theirs == Some(ours)) {
             let earlier = theirs.filter(|id| self.ledger.clusters[id].machines.contains(&node_index));
             earlier.into_iter().for_each(|id| self.allow_cluster_divergence(id));
@@ -313,7 +313,7 @@ impl World {
         }
     }
 
-    /// Whether another directory of its disk id has taken part since this one did, or this one has not caught up since.
+    /// Whether the node's directory has missed a participation of another directory with its disk id, and has not caught up.
     pub(super) fn is_stale(&self, node_index: usize) -> bool {
         let volume = &self.nodes[node_index].volume;
         volume.is_stale
@@ -323,7 +323,8 @@ impl World {
                 .is_some_and(|all| *all > volume.participation_count)
     }
 
-    /// The node writes, votes or acknowledges.
+    /// Records that the node writes, votes or acknowledges. A stale directory that does so may exempt its cluster from the
+    /// checks.
     fn record_participation(&mut self, node_index: usize) {
         let (is_stale, Some(disk)) = (self.is_stale(node_index), self.nodes[node_index].disk_id) else {
             return;
@@ -343,7 +344,7 @@ impl World {
         let cluster = self
             .cluster_of(node_index)
             .or_else(|| twins.filter(|twin| twin.disk == Some(disk)).find_map(|twin| twin.cluster));
-        // A copy from before the cluster had an id may be of any.
+        // A copy from before the cluster had an id may belong to any cluster.
         let clusters: Vec<ClusterUuid> = match cluster {
             Some(id) => vec![id],
             None => self.ledger.clusters.keys().copied().collect(),
@@ -357,7 +358,7 @@ impl World {
         }
     }
 
-    /// Whether all other voters are connected and sound, and the startup check of this run cannot have timed out.
+    /// Whether all other voters are connected and up to date, and the startup check of this process cannot have timed out.
     fn was_startup_checked_by_all_voters(&self, node_index: usize) -> bool {
         let node = &self.nodes[node_index];
         let latest =
@@ -397,7 +398,7 @@ impl World {
             && terms.max() <= Some(status.term)
     }
 
-    /// A node answers a client.
+    /// Records which cluster gives a response, and checks that the node may acknowledge a write.
     pub fn record_client_response(&mut self, node_index: usize, connection: u64, response: &Response) {
         let (node, id) = (self.nodes[node_index].id(), self.nodes[node_index].volume.cluster);
         self.ledger.responses.insert((connection, response.id), id);
@@ -414,14 +415,14 @@ impl World {
         self.cluster_record(id).acknowledged.insert(*index);
     }
 
-    /// A cluster of `init` acknowledges only once each listed machine has held its log, and never beside an earlier cluster whose
-    /// directory one of them has had all along.
+    /// Checks the first write of a cluster created by `init`: each listed machine must have held its log, and none may have had
+    /// an earlier cluster's directory all along.
     fn check_first_write(&mut self, id: ClusterUuid) {
         if self.ledger.clusters.values().any(|cluster| !cluster.acknowledged.is_empty()) {
             self.trace.sometimes("a second cluster acknowledged a write");
         }
         let cluster = &self.ledger.clusters[&id];
-        // Each copy of a directory that has accepted `init` begins a cluster.
+        // Each copy of a directory that has accepted `init` creates its own cluster.
         let Some(OperatorInit { machines: places, inspected_at: begun }) =
             cluster.init.as_ref().filter(|_| !cluster.may_diverge)
         else {
@@ -443,7 +444,7 @@ impl World {
         self.trace.sometimes("a cluster of init acknowledged a write");
     }
 
-    /// A node deletes the files that a repair has quarantined.
+    /// Checks that the quarantined files that a node deletes belong to its own cluster, or to a sibling without writes.
     pub fn check_quarantine_deletion(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let (had, has) = (node.volume.quarantined.take(), node.volume.cluster);
@@ -458,12 +459,12 @@ impl World {
         self.trace.sometimes("quarantined files were deleted after a refill");
     }
 
-    /// A client reads this response next.
+    /// Records the cluster of the response that a client is about to read.
     pub fn record_response_delivery(&mut self, connection: u64, response: &Response) {
         self.ledger.delivering_cluster = self.ledger.responses.remove(&(connection, response.id)).flatten();
     }
 
-    /// The call at this index of the history has ended.
+    /// Checks, when the call at index `number` of the history ends, that its client has not changed clusters unnoticed.
     pub fn check_client_stays_in_cluster(&mut self, client_index: usize, number: usize) {
         let is_answered =
             !matches!(self.history[number].outcome, RecordedOutcome::Unknown | RecordedOutcome::NotDone);
@@ -478,7 +479,7 @@ impl World {
         }
     }
 
-    /// Each cluster's history is linearizable. A restored cluster begins with its parent's state, and is skipped.
+    /// Checks that each cluster's history is linearizable. A restored cluster begins with its parent's state, and is skipped.
     pub fn check_each_cluster_linearizable(&mut self) {
         let judged =
             self.ledger.clusters.iter().filter(|(_, cluster)| !cluster.may_diverge && !cluster.is_restored);

@@ -18,28 +18,28 @@ use crate::world::{Event, World};
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Operations in flight when the mistakes end have taken effect within this time.
 const SETTLE_DELAY: Duration = Duration::from_secs(3);
-/// By then a cluster that must serve does. A copy that a voter refuses stands back for 20 s.
+/// A cluster that must serve does so within this time. A copy that a voter refuses stays passive for 20 s.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
-/// Answers that the clients get from the last cluster, at least.
+/// The minimum of responses that the clients must get from the final cluster.
 const FINAL_RESPONSES_MIN: u64 = 50;
 
-/// See the module's description.
+/// The state of the liveness check.
 #[derive(Debug, Default)]
 pub(super) struct LivenessPhase {
-    /// The machines that the operator takes for the members.
+    /// The machines that the operator considers the members.
     pub(super) member_machines: Vec<usize>,
-    /// Nothing was done to the volumes or command lines since all were empty: a cluster must come of them.
+    /// Whether no volume or flag has changed since all machines were empty, so that they must form a cluster.
     pub(super) is_untouched: bool,
-    /// Until then the script that replaces disks runs.
+    /// When the disk replacement script ends.
     pub(super) script_until: Duration,
-    /// When the present phase began.
+    /// When the current phase began.
     since: Duration,
-    /// The answers that clients had when all machines were emptied for the last time.
+    /// The number of answered calls when all machines were wiped for the final cluster.
     responses_at_wipe: Option<u64>,
 }
 
 impl World {
-    /// The mistakes are over.
+    /// Heals and restarts all nodes, and schedules the liveness check.
     pub fn end_operator_mistakes(&mut self) {
         self.ledger.liveness.since = self.now;
         (0..self.nodes.len()).for_each(|at| self.heal_and_restart_node(at));
@@ -102,7 +102,7 @@ impl World {
         self.schedule_after(LIVENESS_CHECK_INTERVAL, Event::Operator(OperatorStep::CheckLiveness));
     }
 
-    /// All machines are emptied, at the addresses that the clients know.
+    /// Wipes all machines, and deploys a new cluster at the addresses that the clients know.
     fn wipe_and_deploy_final_cluster(&mut self) {
         if self.ledger.clusters.values().any(|cluster| cluster.last_served_at.is_some()) {
             self.trace.sometimes("a cluster served after the operator's mistakes");
@@ -111,12 +111,12 @@ impl World {
         (ending.since, ending.responses_at_wipe, ending.member_machines) =
             (self.now, Some(self.answered_calls), (0..self.setup.nodes).collect());
         self.wipe_all();
-        // A client that has met a restored cluster refuses earlier eras.
+        // A client that has connected to a restored cluster refuses earlier restore epochs.
         (0..self.clients.len()).for_each(|client| self.restart_client_at(client));
     }
 
-    /// The sound voters of a cluster, if they can find each other and are a quorum, in the configuration that is committed and in
-    /// the newest one of each.
+    /// The healthy voters of a cluster, if they can find each other and are a quorum, both in the committed configuration and in
+    /// each one's newest configuration.
     fn healthy_quorum(&self, id: ClusterUuid) -> Option<Vec<usize>> {
         let cluster = &self.ledger.clusters[&id];
         let is_only_copy =
@@ -157,7 +157,7 @@ impl World {
         })
     }
 
-    /// Whether the one's log or command line has the address of the other.
+    /// Whether the log or the flags of node `one` have the address of node `other`.
     fn knows_address_of(&self, one: usize, other: usize) -> bool {
         let (node, id, there) = (&self.nodes[one], self.nodes[other].id(), node_address(other));
         let member = node.configuration.as_ref().and_then(|configuration| configuration.member(id));

@@ -18,7 +18,7 @@ use crate::setup::node_address;
 use crate::shadow::ShadowLog;
 use crate::world::{Event, World};
 
-/// Machines that a world has at most, those that are gone among them.
+/// The maximum of machines in a world, including retired ones.
 const MACHINES_EVER_MAX: usize = 24;
 
 /// One kind of mistake.
@@ -30,13 +30,14 @@ pub enum Mistake {
     UnmountVolumes,
     /// A volume is put back from a snapshot.
     RollBack,
-    /// The same after an outage: the members that missed the latest writes start with it, and those that have them are late.
+    /// A volume is rolled back after an outage. The members that missed the latest writes start with it, and the others start
+    /// late.
     RollBackAfterOutage,
     /// A copy of one volume, or of all, is started at other addresses.
     Clone,
-    /// The same, while the original is frozen or cut off from a voter.
+    /// A copy of a volume is started while the original is paused or cut off from a voter.
     CloneWhileOriginalIsSilent,
-    /// A volume from the shelf is mounted, which may be another cluster's.
+    /// A previously unmounted volume is mounted, which may be another cluster's.
     Mount,
     /// Command lines change among `--peers`, `--join` and none.
     EditPeerFlags,
@@ -50,13 +51,13 @@ pub enum Mistake {
     StartWithoutPeers,
     /// A script replaces one disk after another, as fast as `tolerates` allows.
     ReplaceInTurn,
-    /// A volume is damaged, so that its node has itself repaired.
+    /// A volume is damaged, so that its node needs a repair.
     Damage,
     /// All machines are stopped, emptied and started.
     WipeAll,
     /// One node runs alone, and then all get `--peers`.
     GrowByPeers,
-    /// A member is restarted with a wrong `--advertise`. It has worlds of its own, and is not among [`Mistake::ALL`].
+    /// A member is restarted with a wrong `--advertise`. This mistake has its own worlds, and is not among [`Mistake::ALL`].
     Advertise,
     /// `restore` is run on every machine.
     RestoreEverywhere,
@@ -99,12 +100,12 @@ impl World {
         self.setup.operator.as_ref().expect("this world has one")
     }
 
-    /// The machines that the operator takes for the members: one for each node id.
+    /// The machines that the operator considers the members: one for each node id.
     pub(super) fn member_machines(&self) -> Vec<usize> {
         self.ledger.liveness.member_machines.clone()
     }
 
-    /// The first start of the cluster, or the one after all were emptied.
+    /// Sets the flags of the members and starts them, at the beginning or after all machines were wiped.
     pub fn deploy_cluster(&mut self) {
         let Operator { layout, start_skew: skew, late_from, .. } = *self.operator();
         if self.ledger.liveness.member_machines.is_empty() {
@@ -179,14 +180,15 @@ impl World {
         }
     }
 
-    /// One machine, a majority or all.
+    /// Draws one member machine, a majority, or all.
     fn draw_member_machines(&mut self) -> Vec<usize> {
         let homes = self.member_machines();
         let count = self.fault_rng.pick(&[1, homes.len() / 2 + 1, homes.len() / 2 + 1, homes.len()]);
         self.fault_rng.permutation(homes.len()).into_iter().take(count).map(|at| homes[at]).collect()
     }
 
-    /// These machines are stopped and changed. They come back at any skew, and half of the time the others restart with them.
+    /// Stops these machines, applies `change` to each, and restarts them at random times. Half of the time, the other members
+    /// restart with them.
     pub(super) fn restart_with_change(
         &mut self,
         changed: &[usize],
@@ -207,7 +209,7 @@ impl World {
         }
     }
 
-    /// In order, or by any crash that the seed allows.
+    /// Stops the machine gracefully, or by any kind of crash that the seed enables.
     pub(super) fn stop_machine(&mut self, node_index: usize) {
         if self.is_responsive(node_index) && self.fault_rng.below(2) == 0 {
             self.step_replica_discarding_effects(node_index, ReplicaInput::Stop);
@@ -218,7 +220,7 @@ impl World {
         self.heal_disk(node_index);
     }
 
-    /// The stopped machine has this volume from now on.
+    /// Mounts a volume on a stopped machine.
     pub(super) fn mount_volume(&mut self, node_index: usize, disk: ModelFs, volume: Volume) {
         let node = &mut self.nodes[node_index];
         assert!(node.process.is_none(), "a volume is changed under a running node");
@@ -274,7 +276,7 @@ impl World {
         }
     }
 
-    /// The copy of a volume: an older one if there is one, or one of this moment.
+    /// Copies a node's volume: from its earlier snapshot if `older` is set and there is one, or else as it is now.
     fn copy_volume(&mut self, node_index: usize, older: bool) -> (ModelFs, Volume) {
         let node = &self.nodes[node_index];
         let now = || (node.disk.kill(), node.volume.clone());
@@ -289,7 +291,7 @@ impl World {
         });
     }
 
-    /// A snapshot of one volume is taken, and as many other machines fail as the cluster tolerates, the leader first.
+    /// Takes a snapshot of the node's volume, and stops as many other machines as the cluster tolerates, the leader first.
     fn begin_outage(&mut self, node_index: usize) {
         let mut behind = self.member_machines();
         let tolerated = (behind.len() - 1) / 2;
@@ -329,7 +331,7 @@ impl World {
         }
     }
 
-    /// A new machine with the command line of the one at `like`, which is not started. `None`: the world is full.
+    /// Creates a stopped machine with the flags of the one at `like`. `None` if the world has too many machines.
     pub fn create_machine_like(&mut self, like: usize) -> Option<usize> {
         if self.nodes.len() >= MACHINES_EVER_MAX {
             return None;
@@ -342,7 +344,7 @@ impl World {
         Some(at)
     }
 
-    /// The command line at `node_index` names the second machine of each pair in place of the first.
+    /// Replaces the address of the first machine of each pair by that of the second, in the node's `--peers` and `--join`.
     fn rewrite_peer_addresses(&mut self, node_index: usize, pairs: &[(usize, usize)]) {
         let node = &mut self.nodes[node_index];
         for listed in node.config.peers.values_mut().chain(&mut node.join) {
@@ -384,7 +386,7 @@ impl World {
     }
 
     fn move_to_new_machines(&mut self, moved: &[usize]) {
-        // Stopped one after another, some lack the last writes.
+        // The machines stop one after another, so some lack the last writes.
         moved.iter().for_each(|at| self.stop_machine(*at));
         let (pairs, skew) = (self.create_machines_like(moved), self.operator().start_skew);
         for (old, new) in pairs.iter().copied() {
@@ -392,7 +394,7 @@ impl World {
             self.mount_empty(old);
             self.mount_volume(new, disk, volume);
             self.nodes[old].is_retired = true;
-            // Its log knows the others.
+            // The node's log has the other members' addresses, so it needs no flags.
             if moved.len() == 1 && self.fault_rng.below(2) == 0 {
                 self.set_peer_flags(new, PeerFlagChoice::Alone);
             }
@@ -412,7 +414,7 @@ impl World {
         self.unmount_temporarily(node_index);
         self.set_peer_flags(node_index, PeerFlagChoice::Alone);
         self.start_node(node_index);
-        // Its command line was typed by hand, for this one run.
+        // The changed flags apply to this one start only.
         (self.nodes[node_index].config.peers, self.nodes[node_index].join) = line;
     }
 

@@ -33,14 +33,14 @@ pub use self::stops::FencingState;
 use crate::rng::SimRng;
 use crate::setup::{EnabledFaults, Load, Protocols, Setup};
 
-/// How the members' command lines begin a cluster.
+/// How the members' flags bootstrap a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootstrapLayout {
-    /// All have `--join` with all addresses, and the operator runs `init`.
+    /// All members have `--join` with all addresses, and the operator runs `init`.
     Init,
-    /// All have `--peers`.
+    /// All members have `--peers`.
     Peers,
-    /// The first has no peers, and the others join it.
+    /// The first member has no peers, and the others join it.
     Grown,
 }
 
@@ -48,7 +48,7 @@ pub enum BootstrapLayout {
 #[derive(Clone, Debug)]
 pub struct Operator {
     pub layout: BootstrapLayout,
-    /// Few kinds in one world, so that each meets clusters that still work.
+    /// The kinds of mistake. A world has only a few, so that each hits clusters that still work.
     pub mistakes: Vec<Mistake>,
     /// Machines that are started together come up within this time of each other.
     pub start_skew: Duration,
@@ -59,11 +59,11 @@ pub struct Operator {
 /// The operator's next action.
 #[derive(Clone, Debug)]
 pub enum OperatorStep {
-    /// The machine gets back a volume from the shelf.
+    /// An unmounted volume is mounted on its machine again.
     Remount { at: usize, shelved: usize },
-    /// The machine's volume is rolled back, and it starts with those that were down.
+    /// The machine's volume is rolled back, and the machine starts together with those that were down (`behind`).
     EndOutage { at: usize, behind: Vec<usize> },
-    /// The script takes this machine's disk, and asks that leader again.
+    /// The disk replacement script replaces this machine's disk, and polls `leader` again.
     Replace { at: usize, leader: usize },
     /// The next step of a command.
     Command(OperatorCommand),
@@ -101,7 +101,7 @@ impl Setup {
         setup.clock_offsets = vec![Duration::ZERO; nodes];
         (setup.protocols, setup.checks_invariants, setup.coalesces_ticks, setup.varies_log_bound) =
             (Protocols::AllV2, false, true, false);
-        // An operator's new machine runs what the others do.
+        // A machine that the operator adds speaks the same protocol as the others.
         setup.protocol_3_from_start = if Self::draw_protocol_3_start(seed) == 0 { 0 } else { u64::MAX };
         setup.protocol_4_from_start = 0;
         (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);

@@ -1,10 +1,10 @@
-//! Restores that the manual does not ask for: one on every machine, as etcd has it, and a trial that keeps a member's flags.
-//! Clusters that were restored from one parent are *siblings*.
+//! Restores that deviate from the manual: one on every machine, as etcd requires, and a *trial*: a test restore on a new machine
+//! that keeps a member's flags. Clusters that were restored from one parent are *siblings*.
 //!
 //! - A restored sole voter acknowledges no write before its addresses have answered or its wait is over.
-//! - Two siblings that have dialled each other do not both go on, unless both have grown.
-//! - A restored copy is set aside only if it has acknowledged no write, and only for a sibling that lists it.
-//! - No node takes a trial that it does not list for its cluster.
+//! - Two siblings that have dialled each other do not both keep serving, unless both have gained members.
+//! - A restored copy is quarantined only if it has acknowledged no write, and only for a sibling that lists it.
+//! - No empty node joins a trial whose address it does not list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ use crate::world::World;
 const SIBLING_RESOLUTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest time between two dials of an address that answers.
 const REDIAL_INTERVAL_MAX: Duration = Duration::from_millis(1_500);
-/// Where the source of a restore is.
+/// The directory that holds the source of a restore.
 const SOURCE_DIR: &str = "/left";
 
 /// A backup or a data directory, as the only files of a disk.
@@ -41,11 +41,11 @@ pub struct RestoreSource(ModelFs, PathBuf);
 /// The handshakes that one process has seen.
 #[derive(Debug, Default)]
 pub(super) struct HandshakeHistory {
-    /// The machines whose handshakes it has read.
+    /// The machines whose handshakes the process has read.
     machines: BTreeSet<usize>,
-    /// The other clusters that it has dialled: since when without a long pause, and when last.
+    /// The other clusters that the process has dialled, with the first and last time of the current series of dials.
     dialled: BTreeMap<ClusterUuid, (Duration, Duration)>,
-    /// The other clusters that have dialled it.
+    /// The other clusters that have dialled the process.
     callers: BTreeSet<ClusterUuid>,
 }
 
@@ -92,7 +92,8 @@ impl World {
         RestoreSource(disk, SOURCE_DIR.into())
     }
 
-    /// The machine is stopped, its volume goes onto the shelf, and it gets one that is restored from `source`: or else an empty one.
+    /// Stops the machine, unmounts its volume, and mounts one restored from `source`. If the source is refused, the volume is
+    /// empty.
     pub fn restore_machine(&mut self, node_index: usize, RestoreSource(source, path): &RestoreSource) {
         self.stop_machine(node_index);
         self.unmount_and_keep_volume(node_index);
@@ -116,7 +117,7 @@ impl World {
         );
     }
 
-    /// Each machine is restored: from one backup, from a backup of its own, or from its directory. Most keep their command lines.
+    /// Restores every machine: from one backup, from a backup of its own, or from its directory. Most machines keep their flags.
     pub(super) fn restore_everywhere(&mut self, one: usize) {
         let (homes, kind) = (self.member_machines(), self.fault_rng.below(4));
         let Some(backup) = self.backup_of(one) else { return };
@@ -141,7 +142,7 @@ impl World {
         homes.into_iter().for_each(|at| self.schedule_start_within(at, skew));
     }
 
-    /// Starts a trial on a new machine, with the id and the other members of the one at `like`, and perhaps with its address.
+    /// Starts a trial on a new machine, with the id and peers of the machine at `like`, and perhaps advertising its address.
     pub fn start_trial_restore(
         &mut self,
         like: usize,
@@ -162,7 +163,7 @@ impl World {
         Some(at)
     }
 
-    /// A trial begins. Meanwhile a member may be replaced, or the leader restart.
+    /// Starts a trial. Meanwhile a member may be replaced, or the leader may restart.
     pub(super) fn inject_trial_restore(&mut self, one: usize) {
         let (homes, keeps_address) = (self.member_machines(), self.fault_rng.below(4) > 0);
         let Some(backup) = self.backup_of(one) else { return };
@@ -179,7 +180,7 @@ impl World {
         }
     }
 
-    /// The machine loses its volume, and is started with `--join`.
+    /// Replaces the machine's volume by an empty one, and restarts it with `--join`.
     pub fn replace_with_empty(&mut self, node_index: usize) {
         self.stop_machine(node_index);
         self.mount_empty(node_index);
@@ -190,7 +191,7 @@ impl World {
 
 /// The invariants.
 impl World {
-    /// The node at `node_index` has read the handshake of the node at `other`.
+    /// Records that the node at `node_index` has read the handshake of the node at `other`.
     pub(super) fn record_handshake(&mut self, node_index: usize, other: usize, has_dialled: bool) {
         let (ours, now) = (self.cluster_of(node_index), self.now);
         let theirs = self.cluster_of(other).filter(|theirs| Some(*theirs) != ours);
@@ -242,7 +243,8 @@ impl World {
             && dialled.keys().any(|other| callers.contains(other) && self.are_siblings(id, *other))
     }
 
-    /// Whether the node is a restored sole voter that finds another restored cluster at one of its addresses. It may wait for ever.
+    /// Whether the node is a restored sole voter with another restored cluster at a listed address. Such a node may wait for
+    /// ever.
     pub(super) fn lists_restored_cluster(&self, node_index: usize) -> bool {
         let is_restored = |other: usize| {
             let configuration = self.nodes[other].configuration.as_ref();
@@ -253,7 +255,8 @@ impl World {
             && self.machines_listed_by(node_index).into_iter().any(is_restored)
     }
 
-    /// A node of this cluster acknowledges a write.
+    /// Checks that a restored sole voter that acknowledges a write has waited for its listed addresses, and has no serving
+    /// sibling.
     pub(super) fn check_restored_node_may_acknowledge(&self, node_index: usize, id: ClusterUuid) {
         let now = self.now;
         let node = &self.nodes[node_index];
@@ -294,7 +297,7 @@ impl World {
         }
     }
 
-    /// The node at `node_index` is about to be connected to the one at `other`.
+    /// Checks that an empty node does not connect to a trial at `other` whose address it does not list.
     pub(super) fn check_trial_is_not_joined(&self, node_index: usize, other: usize) {
         let is_unasked = self.nodes[other].volume.is_trial
             && self.is_restored_sole_voter(other)
@@ -307,7 +310,7 @@ impl World {
         );
     }
 
-    /// A node has started. If its restored copy is gone, it has set that aside.
+    /// Checks a node that starts with an empty log in place of its restored copy: it must have been right to quarantine the copy.
     pub fn check_quarantined_restore(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
         let is_empty = node.process.as_ref().is_some_and(|process| !process.replica.raft().is_bootstrapped());

@@ -16,24 +16,24 @@ use crate::setup::node_address;
 use crate::shadow::{EntryFingerprint, ShadowLog};
 use crate::world::{Event, World};
 
-/// A node that must be fenced has stopped by then, unless it is paused.
+/// A node that must be fenced stops within this time, unless it is paused.
 const FENCING_TIMEOUT: Duration = Duration::from_secs(1);
-/// For so long a process stands back after a voter has refused it, at least.
+/// The minimum time for which a copy stays passive after a voter has refused it.
 const REFUSED_COPY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The world's expectations of one process.
 #[derive(Debug, Default)]
 pub struct FencingState {
-    /// The entry that `COMMIT` named at its start.
+    /// The entry that the `COMMIT` file named when the process started.
     pub(super) commit_mark: Option<(Index, EntryFingerprint)>,
     pub(super) has_bootstrapped_alone: bool,
-    /// It has met a peer that proves that it must be fenced, at this time.
+    /// A description of the peer whose handshake requires fencing, and the time of that handshake.
     must_be_fenced: Option<(&'static str, Duration)>,
-    /// It has met a peer for which it may be fenced.
+    /// Whether the process has met a peer that permits fencing.
     may_be_fenced: bool,
-    /// The term in which it first met its cluster's successor.
+    /// The term in which the process first met a cluster that was restored from its own.
     met_successor_in: Option<Term>,
-    /// It was connected to a member whose configuration names directories, and has not had its turn since.
+    /// Whether the process has connected, since its last replica step, to a member whose configuration names disk ids.
     has_met_existing_log: bool,
     refused_by: Option<RefusedCopy>,
     pub(super) handshakes: HandshakeHistory,
@@ -44,15 +44,15 @@ pub struct FencingState {
 struct RefusedCopy {
     /// The voter's index.
     voter: usize,
-    /// The number of its connection to the original.
+    /// The number of the voter's connection to the original.
     connection: u64,
     when: Duration,
-    /// The copy has had a turn since.
+    /// Whether the copy's replica has run since the refusal.
     has_processed_refusal: bool,
 }
 
 impl World {
-    /// The node at `node_index` has read the handshake of the node at `other`.
+    /// Decides whether the node must or may be fenced, after it has read the handshake of the node at `other`.
     pub fn update_fencing_expectation(&mut self, node_index: usize, other: usize, contact: &PeerHandshake) {
         if !self.has_operator() {
             return;
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// The node at `node_index` is about to be connected to the one at `other`.
+    /// Checks and records a connection that the node at `node_index` is about to make with the one at `other`.
     pub fn check_new_peer_connection(&mut self, node_index: usize, other: usize) {
         if !self.has_operator() {
             return;
@@ -194,7 +194,7 @@ impl World {
         run.refused_by.take_if(|_| refusing == Some(id));
     }
 
-    /// A replica has taken its turn.
+    /// Checks after a replica step that a node that must be fenced has not outlasted [`FENCING_TIMEOUT`].
     pub(super) fn check_fenced_in_time(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let Some(process) = &mut node.process else { return };
@@ -220,7 +220,7 @@ impl World {
         }
     }
 
-    /// A copy that a voter refuses takes no part, for as long as that voter is connected to the original.
+    /// Checks that a copy that a voter refuses takes no part, for as long as that voter is connected to the original.
     pub(super) fn check_refused_copy_is_passive(&self, node_index: usize, body: &MessageBody) {
         let node = &self.nodes[node_index];
         let Some(RefusedCopy { voter, connection, when, has_processed_refusal: true }) =
@@ -239,7 +239,7 @@ impl World {
         );
     }
 
-    /// A node stops by itself. A supervisor starts it again, unless it is out.
+    /// Checks that a node had a reason to stop by itself. Then restarts it as a supervisor would, unless it was removed.
     pub fn check_stop_is_justified(&mut self, node_index: usize, why: &str) {
         let node = &self.nodes[node_index];
         let Some(process) = &node.process else { return };
@@ -291,7 +291,7 @@ impl World {
         }
     }
 
-    /// Whether a stale directory leads this node's cluster, and has not been counted yet.
+    /// Whether the leader of this node's cluster runs on a stale directory, which the ledger may not have recorded yet.
     fn has_stale_leader(&self, node_index: usize) -> bool {
         (0..self.nodes.len()).any(|other| {
             self.is_leader(other)
@@ -300,7 +300,7 @@ impl World {
         })
     }
 
-    /// A node does not open. Returns whether the operator's world knows why.
+    /// Handles a node's refusal to start. Returns whether the operator's mistakes explain the refusal.
     pub fn handle_refused_start(&mut self, node_index: usize, why: &str) -> bool {
         if why.contains("is fenced") {
             self.trace.sometimes("a fenced node refused to start");
@@ -319,7 +319,8 @@ impl World {
         true
     }
 
-    /// Half of the operators follow the message: the volume goes onto the shelf, and the node joins with a new one.
+    /// Keeps the node from starting. Half of the time, the operator follows the error's advice and lets it join with a new
+    /// volume.
     fn mark_unstartable(&mut self, node_index: usize) {
         self.nodes[node_index].refuses_to_start = true;
         if self.faults_ended_at.is_none() && self.follow_up_rng.below(2) == 0 && node_index < self.setup.nodes
@@ -330,7 +331,7 @@ impl World {
         }
     }
 
-    /// As the product's start does it: the files are quarantined once a leader confirms this very directory.
+    /// Quarantines the files as a real start does: only once a leader confirms that this directory is the member's.
     fn quarantine_damaged_volume(&mut self, node_index: usize) {
         self.heal_disk(node_index);
         let node = &self.nodes[node_index];
