@@ -1,4 +1,4 @@
-//! 2B: commands are agreed on by a majority, never by less, cheaply, and members that were away catch up.
+//! 2B: commands commit only with a majority and with few messages, and members that were disconnected catch up.
 
 use bytes::Bytes;
 use raftmap::Timing;
@@ -8,17 +8,16 @@ use raftmap_sim::script_observer::Traffic;
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::seeds::for_each_seed;
 
-/// For a command that cannot be agreed on to be agreed on nevertheless.
+/// How long a test waits to see whether a command commits.
 const NO_COMMIT_WINDOW: std::time::Duration = millis(2_000);
-/// For commands to stand in the log of the leader that is given them.
+/// The time that a leader gets to append submitted commands to its log.
 const APPEND_TIME: std::time::Duration = millis(20);
-/// Bytes of a message, without the commands in it. A heartbeat has 8 and an append 18, while indexes are
-/// small.
+/// The bytes allowed for a message, without its entries. While indexes are small, a heartbeat has 8 and an append 18.
 const MESSAGE_OVERHEAD_BYTES: u64 = 16;
-/// Bytes of an entry on the way, besides what its command writes: place, checksum, time, session, number,
-/// kinds, lengths.
+/// The bytes of an entry on the wire besides its key and value: position, checksum, log time, session, sequence
+/// number, kinds and lengths.
 const ENTRY_OVERHEAD_BYTES: u64 = 36;
-/// Bytes that a command of ours writes, and where: `12;` to `commands`.
+/// The bytes of a test command's key and value, such as `commands` and `12;`.
 const COMMAND_BYTES: u64 = 8 + 3;
 
 /// The traffic between two readings.
@@ -36,7 +35,7 @@ fn message_count(reported: Traffic) -> u64 {
 }
 
 impl Lab {
-    /// A leader accepts a command that must not commit.
+    /// Gives an isolated leader a command, which must become command number `place` in its log and must not commit.
     #[track_caller]
     fn propose_without_quorum(&mut self, leader: usize, place: u64) {
         let ticket = self.start(leader).expect("it still takes itself for the leader");
@@ -46,14 +45,15 @@ impl Lab {
         assert_eq!(self.commit_position(ticket.sequence), None, "agreed on without a majority");
     }
 
-    /// Counts from the start of the test, because a reply may come just after its request.
+    /// Counts from the start of the test, because a shorter interval could include a reply without its request.
     #[track_caller]
     fn assert_no_more_replies_than_requests(&mut self) {
         let all = self.traffic();
         assert!(all.replies <= all.requests, "more replies than requests: {all:?}");
     }
 
-    /// Exactly these members hold the commands, at the expected position.
+    /// Asserts that only `holders` have `commands` in their logs, right after the first `behind` commands, and
+    /// that none is committed.
     #[track_caller]
     fn uncommitted_commands_held(&mut self, commands: &[u64], behind: u64, holders: [usize; 2]) {
         for (command, expected) in commands.iter().zip(behind + 1..) {
@@ -105,17 +105,17 @@ fn rpc_bytes_2b_each_command_is_sent_to_each_follower_once() {
             lab.submit_until_committed(sequence, Command::Put { key: "large".into(), value }, 3, false);
         }
         let reported = traffic_between(before, lab.traffic());
-        // Each command to each of the two others; the course allows for three, and 50,000 bytes beside.
+        // Each command goes to two followers. The course allows three copies, plus 50,000 bytes.
         let payload = COMMANDS * VALUE_BYTES as u64;
         assert!(reported.bytes <= 3 * payload + 50_000, "{reported:?}");
         assert!(reported.bytes >= 2 * payload, "{reported:?} cannot have carried it");
-        // Ours: it crosses once to each, and the rest is small.
+        // A stricter bound than the course's: each command is sent once to each follower, with little overhead.
         let once = 2 * COMMANDS * (VALUE_BYTES as u64 + ENTRY_OVERHEAD_BYTES);
         assert!(
             reported.bytes <= once + message_count(reported) * MESSAGE_OVERHEAD_BYTES,
             "{reported:?} for {payload} bytes to two members"
         );
-        // To each of the two, the command, and the word that it is committed; and heartbeats meanwhile.
+        // Each follower gets two requests per command, the append and the new commit index, plus heartbeats.
         let heartbeats = (lab.world.now - begun).div_duration_f64(Timing::default().heartbeat) as u64 + 1;
         assert!(reported.requests <= 2 * (2 * COMMANDS + heartbeats), "{reported:?} for {COMMANDS} commands");
         lab.assert_no_more_replies_than_requests();
@@ -205,8 +205,7 @@ fn fail_no_agree_2b_nothing_commits_without_a_majority() {
         lab.propose_without_quorum(leader, 2);
 
         lab.connect_all();
-        // The majority may have chosen a leader of its own meanwhile, and that one may have dropped the
-        // command.
+        // The majority may have elected another leader meanwhile, which may have discarded the uncommitted command.
         let leader = lab.expect_one_leader();
         let ticket = lab.start(leader).expect("it leads");
         let place = lab.log_index_of(leader, ticket.sequence);
@@ -277,12 +276,12 @@ fn rejoin_2b_a_rejoining_leader_discards_its_uncommitted_entries() {
 #[test]
 fn backup_2b_long_conflicting_logs_are_repaired_with_few_rejections() {
     const COMMANDS: usize = 50;
-    /// Append rejections by four members that share few terms with the leader and lack fifty entries or more.
+    /// The bound on rejected appends, for four members that share few terms with the leader and lack fifty entries or more.
     const REFUSALS_MAX: u64 = 20;
     for_each_seed("backup_2b_long_conflicting_logs_are_repaired_with_few_rejections", |seed| {
         let mut lab = LabBuilder::new(seed, 5).start();
         lab.commit_command(5);
-        // The leader and one more collect what cannot be agreed on.
+        // The leader and one follower collect entries that cannot commit.
         let first = lab.expect_one_leader();
         (2..=4).for_each(|steps| lab.disconnect(lab.member_after(first, steps)));
         let mut vain = lab.propose_many(first, COMMANDS);
@@ -291,11 +290,11 @@ fn backup_2b_long_conflicting_logs_are_repaired_with_few_rejections() {
         lab.disconnect(first);
         lab.disconnect(lab.member_after(first, 1));
 
-        // The other three agree on as much.
+        // The other three members commit as many commands.
         (2..=4).for_each(|steps| lab.connect(lab.member_after(first, steps)));
         lab.commit_commands(COMMANDS, 3);
 
-        // Of those, the leader and one follower collect entries that cannot commit.
+        // Among those three, the leader and one follower collect entries that cannot commit.
         let second = lab.expect_one_leader();
         let other =
             (2..=4).map(|steps| lab.member_after(first, steps)).find(|at| *at != second).expect("three");
@@ -307,7 +306,7 @@ fn backup_2b_long_conflicting_logs_are_repaired_with_few_rejections() {
         lab.uncommitted_commands_held(&more, 1 + COMMANDS as u64, [second, follower.expect("three")]);
         vain.extend(more);
 
-        // The first leader, its companion and the third one agree on as much again.
+        // The first leader, its follower and the member `other` commit as many commands again.
         lab.member_indexes().for_each(|at| lab.disconnect(at));
         [first, lab.member_after(first, 1), other].into_iter().for_each(|at| lab.connect(at));
         lab.commit_commands(COMMANDS, 3);
@@ -315,8 +314,8 @@ fn backup_2b_long_conflicting_logs_are_repaired_with_few_rejections() {
         lab.connect_all();
         let rejoined = lab.world.now;
         lab.commit_command_with_retries(5);
-        // By terms, not by entries. The leader knows the members that miss most from its election on, so all
-        // of it counts.
+        // The leader must back up by a term per rejection, not by an entry. The count covers the whole test, because the leader
+        // has been repairing the logs that lag most since its election.
         let (took, refusals) = (lab.world.now - rejoined, lab.traffic().append_rejections);
         assert!(took < ELECTION_TIMEOUT, "{took:?} to catch up");
         assert!((1..REFUSALS_MAX).contains(&refusals), "{refusals} refusals to catch up");

@@ -1,4 +1,4 @@
-//! Clerks that a test lets call by hand, and which servers they reach.
+//! Single client calls that a test makes, and partitions that limit which servers a client reaches.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,21 +8,20 @@ use raftmap_sim::net::LinkEnd;
 
 use crate::cluster::{Lab, millis};
 
-/// For one call with a majority there.
+/// The time limit for one call while a majority is available.
 const CALL_MAX: Duration = millis(10_000);
 
-/// Both directions.
 fn both_directions(a: LinkEnd, b: LinkEnd) -> [(LinkEnd, LinkEnd); 2] {
     [(a, b), (b, a)]
 }
 
 impl Lab {
-    /// How the call in this place of the history ended; `Unknown` before that.
+    /// The outcome of the call with this index in the history; `Unknown` until the call has ended.
     pub(crate) fn call_outcome(&self, call: usize) -> RecordedOutcome {
         self.world.history[call].outcome.clone()
     }
 
-    /// One call to its end.
+    /// Makes one call, and runs the simulation until the call has ended.
     #[track_caller]
     pub(crate) fn run_client_call(
         &mut self,
@@ -48,7 +47,7 @@ impl Lab {
         assert!(matches!(end, RecordedOutcome::Written { .. }), "{end:?}");
     }
 
-    /// It reads this value.
+    /// Asserts that `clerk` reads `value` from `key`.
     #[track_caller]
     pub(crate) fn assert_client_reads(&mut self, clerk: usize, key: &str, value: &str) {
         let RecordedOutcome::Read { found, .. } = self.run_client_call(clerk, key, RecordedCallKind::Read)
@@ -58,7 +57,7 @@ impl Lab {
         assert_eq!(found.map(|(_, value)| value).as_deref(), Some(value), "{key}");
     }
 
-    /// Two parts, `one` and the rest, and for each clerk the members it reaches.
+    /// Partitions the members in `one` from the others. `reach` lists, for each clerk, the members that it can reach.
     pub(crate) fn partition_with_clients(&mut self, one: &[usize], reach: &[&[usize]]) {
         let mut cut: BTreeSet<(LinkEnd, LinkEnd)> = BTreeSet::new();
         for at in self.member_indexes().filter(|at| one.contains(at)) {

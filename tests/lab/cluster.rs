@@ -26,40 +26,39 @@ pub(crate) const fn millis(millis: u64) -> Duration {
 
 /// The course's election timeout.
 pub(crate) const ELECTION_TIMEOUT: Duration = millis(1_000);
-/// Looks for a leader, about half a second apart.
+/// How many times [`Lab::expect_one_leader`] polls for a leader, about half a second apart.
 const LEADER_POLLS: u64 = 10;
 /// The limit on a test's simulated time.
 const TEST_MAX: Duration = Duration::from_secs(120);
 
-/// See the module's description.
+/// A simulated cluster, and the commands that the test has submitted to it.
 pub(crate) struct Lab {
     pub(crate) world: World,
     connected: Vec<bool>,
     pub(crate) rng: SimRng,
-    /// The session that the script writes in, once it is open.
+    /// The session of the test's commands, once it is open.
     pub(crate) session: Option<SessionId>,
     pub(crate) sequence: u64,
     pub(crate) requests: u64,
-    /// The numbers of all commands, by their requests.
+    /// For each request id, the sequence number of the request's command.
     pub(crate) sequence_by_request: BTreeMap<u64, u64>,
-    /// Those of them that append to the common key.
+    /// The sequence numbers of the commands that append to [`KEY`](crate::commands::KEY).
     pub(crate) tokens: BTreeSet<u64>,
     pub(crate) agreed: CommittedCommands,
 }
 
-/// A cluster before it begins.
+/// The settings of a [`Lab`] that has not started yet.
 pub(crate) struct LabBuilder {
     setup: Setup,
 }
 
 impl LabBuilder {
-    /// `nodes` with production's times and sizes, but small segments, on a network and disks that the seed
-    /// draws.
+    /// A cluster of `nodes` members with production's timing and sizes, but small segments. The seed determines the latencies of
+    /// the network and the disks.
     pub(crate) fn new(seed: u64, nodes: usize) -> Self {
         let mut rng = SimRng::new(seed, "lab");
         let mut setup = Setup::draw_with_static_members(seed);
-        // A value holds the tokens of the longest story: three commands in 10 ms for 14 seconds, six bytes
-        // each.
+        // One value must hold the tokens of the longest test: three commands every 10 ms for 14 seconds, at six bytes each.
         let limits = Limits { key_bytes: 64, value_bytes: 32 * 1_024, sessions: 1_024, ..Limits::default() };
         let payload_max = limits.proposal_bytes() as u32 + 1;
         let log = Options { segment_bytes: 64 * 1_024, payload_max, spares: 2, batch_bytes: 4 << 20 };
@@ -86,7 +85,7 @@ impl LabBuilder {
         setup.clock_offsets = vec![Duration::ZERO; nodes];
         setup.sync_durations = (0..nodes).map(|_| rng.duration_between(millis(1) / 10, millis(3))).collect();
         setup.wake_delay_max = WAKE_DELAY_MAX;
-        // Never by itself.
+        // The simulator must never end its fault phase by itself during a test.
         setup.fault_duration = TEST_MAX * 1_000;
         setup.planted_bug = None;
         Self { setup }
@@ -99,22 +98,22 @@ impl LabBuilder {
         self
     }
 
-    /// But for production's tail, which stays on the heap.
+    /// Keeps as much of the log's tail in memory as production does, which `max_raft_state` has turned off.
     pub(crate) fn with_production_log_tail(mut self) -> Self {
         let Setup { max_raft_state, sizes, .. } = &mut self.setup;
         sizes.tail_bytes = NodeSizeLimits::new(*max_raft_state, sizes.log.payload_max).tail_bytes;
         self
     }
 
-    /// With as many clerks.
+    /// Adds `clerks` simulated clients.
     pub(crate) fn with_clients(mut self, clerks: usize) -> Self {
         self.setup.load.clients = clerks;
         self.setup.load.window = 1_024;
         self
     }
 
-    /// The course's bad network: up to 26 ms each way, one message of ten lost, and one of ten that a clerk
-    /// sends or is sent: with its connection, for a stream repeats what is lost as long as it stands.
+    /// Uses the course's unreliable network: up to 26 ms of delay each way, and one message in ten lost. A client's message is
+    /// lost together with its connection, because a live stream would retransmit it.
     pub(crate) fn unreliable(mut self) -> Self {
         self.setup.net = NetworkConditions {
             delay: Duration::ZERO,
@@ -156,7 +155,7 @@ impl Lab {
         assert!(self.world.now < TEST_MAX, "the test takes longer than {TEST_MAX:?} of its own time");
     }
 
-    /// Whether it comes true in this time; looked at every 20 ms.
+    /// Runs until `holds` is true, polling every 20 ms. Returns `false` if `time` passes first.
     pub(crate) fn becomes_true_within(
         &mut self,
         time: Duration,
@@ -203,7 +202,7 @@ impl Lab {
         self.world.nodes[node_index].process.as_ref().map(|process| process.replica.raft().status())
     }
 
-    /// Whether it takes itself for the leader.
+    /// Whether the member considers itself the leader.
     pub(crate) fn is_leader(&self, node_index: usize) -> bool {
         self.status(node_index).is_some_and(|status| status.role == RoleKind::Leader)
     }
@@ -216,7 +215,7 @@ impl Lab {
         self.observer().traffic
     }
 
-    /// How often the world noted this.
+    /// How often the simulator has hit the coverage mark `name`.
     pub(crate) fn mark_count(&self, name: &str) -> u64 {
         self.world.trace.marks.get(name).copied().unwrap_or(0)
     }
@@ -259,7 +258,8 @@ impl Lab {
         self.set_cut_links(cut);
     }
 
-    /// Exactly these links are cut: some may lose their leader by it, and some may find another one.
+    /// Cuts exactly these links. The simulator's check of the term allows for two more elections: members may lose their leader,
+    /// and may find another.
     pub(crate) fn set_cut_links(&mut self, cut: BTreeSet<(LinkEnd, LinkEnd)>) {
         self.world.election_budget += 2;
         self.world.links.set_cut_links(cut);
@@ -273,8 +273,7 @@ impl Lab {
         self.set_cut_links(cut);
     }
 
-    /// Cuts links between members by this shape, often around the leader, and some of those between clerks
-    /// and members.
+    /// Partitions the members in the given `shape`, often around the leader, and cuts some links between clerks and members.
     #[track_caller]
     pub(crate) fn partition_by_shape(&mut self, shape: PartitionShape) {
         let leader = self.world.leader().unwrap_or(0);
@@ -285,7 +284,7 @@ impl Lab {
         assert!(self.world.links.is_any_node_link_cut(), "{shape:?} cut nothing");
     }
 
-    /// As the course's reliable network: nothing is lost or late from now on.
+    /// Switches to the course's reliable network: no message is lost or late from now on.
     pub(crate) fn make_network_reliable(&mut self) {
         let calm = NetworkConditions {
             delay: millis(1),
@@ -300,7 +299,7 @@ impl Lab {
         self.observer().reply_delay_rng = None;
     }
 
-    /// Two replies of three come 200 ms late and more.
+    /// Delays two replies in three by 200 ms or more.
     pub(crate) fn reorder_replies(&mut self) {
         let rng = SimRng::new(self.world.setup.seed, "late replies");
         self.observer().reply_delay_rng = Some(rng);
@@ -308,13 +307,13 @@ impl Lab {
 
     // ---- Processes ----
 
-    /// Killed, or the power is cut.
+    /// Crashes the member by a kill or a power cut, chosen at random.
     pub(crate) fn crash(&mut self, node_index: usize) {
         let crash = self.world.draw_crash();
         self.world.crash(node_index, crash);
     }
 
-    /// Begins again, connected.
+    /// Restarts the member, and reconnects it.
     pub(crate) fn restart(&mut self, node_index: usize) {
         self.world.start_node(node_index);
         self.connect(node_index);
@@ -335,9 +334,9 @@ impl Lab {
         self.crash_all();
     }
 
-    // ---- What they say ----
+    // ---- The members' status ----
 
-    /// The leader of the latest term among the connected members. No term may have two.
+    /// Waits for a leader among the connected members, and returns the one with the highest term. No term may have two leaders.
     #[track_caller]
     pub(crate) fn expect_one_leader(&mut self) -> usize {
         for _ in 0..LEADER_POLLS {
@@ -376,7 +375,7 @@ impl Lab {
         terms.into_iter().next().expect("one")
     }
 
-    /// Bytes of the log that counts, on the member that has most.
+    /// The largest Raft state of any running member: the bytes of its log after the snapshot, and of its hard state.
     pub(crate) fn raft_state_bytes(&self) -> u64 {
         self.member_indexes()
             .filter_map(|at| self.status(at))
@@ -396,7 +395,7 @@ impl Lab {
         self.member_indexes().filter_map(latest).max().unwrap_or(0)
     }
 
-    // ---- The end ----
+    // ---- Final checks ----
 
     /// Restarts and reconnects all members, which must converge within five seconds. Then checks logs, disks, maps and the
     /// clients' history, and returns the number of checks.
@@ -410,7 +409,7 @@ impl Lab {
         self.check_outcomes();
         self.world.check_final_state();
         let checks = history::checks_from_counts(|name| self.world.checked.get(name).copied().unwrap_or(0));
-        // A check that gave up has not passed.
+        // An inconclusive linearizability check does not count as passed.
         assert!(!checks.too_many_unknown(), "too many checks came to no end: {checks:?}");
         assert!(checks.all() > 0 || self.world.history.is_empty(), "clerks called, and nothing was checked");
         checks

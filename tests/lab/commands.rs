@@ -15,46 +15,46 @@ use crate::cluster::{Lab, millis};
 
 /// The key to which all commands append.
 pub(crate) const KEY: &[u8] = b"commands";
-/// For a command to be taken and agreed on.
+/// The time limit for a command to be accepted and applied, including retries.
 const AGREE_MAX: std::time::Duration = millis(10_000);
-/// For a command that was taken to be agreed on.
+/// The time limit for an accepted command to be applied.
 const COMMIT_MAX: std::time::Duration = millis(2_000);
-/// Numbers that may be without an answer: older ones count as answered.
+/// The number of sequence numbers that may be outstanding. Older ones are reported to the session as acknowledged.
 const WINDOW: u64 = 1_000;
 
-/// A command on its way.
+/// A command that was submitted to a member.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SubmittedCommand {
     pub(crate) request: u64,
-    /// Its number in the session.
+    /// The command's sequence number in the session.
     pub(crate) sequence: u64,
 }
 
 /// The committed commands, as of the last update.
 #[derive(Default)]
 pub(crate) struct CommittedCommands {
-    /// Entries looked at.
+    /// The number of committed entries that have been examined.
     entries_seen: u64,
-    /// Commands among them. One that was asked again may be there twice.
+    /// The number of commands among those entries. A retried command may count twice.
     count: u64,
-    /// By number: where it first stands in the log, and among the commands.
+    /// For each sequence number, the log index of its first occurrence, and its position among the commands.
     positions: BTreeMap<u64, (Index, u64)>,
 }
 
 impl Lab {
-    /// A new command's number.
+    /// Allocates the sequence number for a new command.
     pub(crate) fn next_sequence(&mut self) -> u64 {
         self.sequence += 1;
         self.sequence
     }
 
-    /// The command of this number.
+    /// The command that appends the token of `sequence` to [`KEY`].
     pub(crate) fn append_command(sequence: u64) -> Command {
         let value = Bytes::from(format!("{sequence};"));
         Command::Append { key: Bytes::from_static(KEY), value }
     }
 
-    /// Asks the member for something, right there.
+    /// Puts a client request directly into the member's inbox, and returns the request's id.
     pub(crate) fn send_request(&mut self, node_index: usize, body: RequestBody) -> u64 {
         self.requests += 1;
         let request = Request { id: self.requests, body };
@@ -65,7 +65,7 @@ impl Lab {
         self.requests
     }
 
-    /// Gives the member the command of this number, and does not wait.
+    /// Submits `command` to the member under `sequence`, without waiting for a response.
     pub(crate) fn submit_command(
         &mut self,
         node_index: usize,
@@ -85,7 +85,7 @@ impl Lab {
         SubmittedCommand { request, sequence }
     }
 
-    /// As [`Lab::submit_command`]; `None` where the member did not take it.
+    /// Like [`Lab::submit_command`], but returns `None` if the member is down or refuses the command.
     pub(crate) fn propose(
         &mut self,
         node_index: usize,
@@ -96,7 +96,7 @@ impl Lab {
             return None;
         }
         let ticket = self.submit_command(node_index, sequence, command);
-        // The inbox is emptied within 0.2 ms.
+        // A member drains its inbox within 0.2 ms.
         self.run_for(millis(1) / 4);
         match self.observer().responses.get(&ticket.request).map(|response| &response.body) {
             Some(Err(Refusal::NotLeader { .. } | Refusal::Busy | Refusal::Stopping)) => None,
@@ -105,7 +105,7 @@ impl Lab {
         }
     }
 
-    /// A new command for this member.
+    /// Proposes a new command to the member, like the course's `Start`.
     pub(crate) fn start(&mut self, node_index: usize) -> Option<SubmittedCommand> {
         let sequence = self.next_sequence();
         self.propose(node_index, sequence, Self::append_command(sequence))
@@ -135,9 +135,9 @@ impl Lab {
         assert!(opened, "no session in {AGREE_MAX:?}");
     }
 
-    // ---- What was agreed on ----
+    // ---- Committed commands ----
 
-    /// Takes in what was agreed on since the last look.
+    /// Records the commands that were committed since the last call.
     fn update_committed(&mut self) {
         let tap = self.world.observer.as_ref().expect("a lab has one");
         for (term, _) in self.world.checker.committed().iter().skip(self.agreed.entries_seen as usize) {
@@ -151,13 +151,13 @@ impl Lab {
         }
     }
 
-    /// How many commands are agreed on.
+    /// The number of committed commands.
     pub(crate) fn committed_count(&mut self) -> u64 {
         self.update_committed();
         self.agreed.count
     }
 
-    /// How many members have executed it.
+    /// The number of running members that have applied the command.
     pub(crate) fn members_that_applied(&mut self, sequence: u64) -> usize {
         self.update_committed();
         let Some((index, _)) = self.agreed.positions.get(&sequence) else { return 0 };
@@ -165,13 +165,13 @@ impl Lab {
         processes.filter(|process| process.replica.map().applied_index() >= *index).count()
     }
 
-    /// Its place among the commands agreed on, from 1.
+    /// The command's position among the committed commands, from 1.
     pub(crate) fn commit_position(&mut self, sequence: u64) -> Option<u64> {
         self.update_committed();
         self.agreed.positions.get(&sequence).map(|(_, place)| *place)
     }
 
-    /// The place it would have among the commands of this member's log.
+    /// The command's position among the commands in this member's log, from 1. No-ops and other entries do not count.
     pub(crate) fn log_index_of(&self, node_index: usize, sequence: u64) -> Option<u64> {
         let tap = self.world.observer.as_ref().expect("a lab has one");
         let entries = self.world.nodes[node_index].shadow.log.entries.iter_from(Index(0));
@@ -179,21 +179,22 @@ impl Lab {
         writes.position(|(_, found)| found == sequence).map(|node_index| node_index as u64 + 1)
     }
 
-    /// A new command is agreed on by `members` at least; its place. Not asked again.
+    /// Submits a new command, waits until at least `members` members have applied it, and returns its position among the
+    /// commands. An accepted command is not retried.
     #[track_caller]
     pub(crate) fn commit_command(&mut self, members: usize) -> u64 {
         let sequence = self.next_sequence();
         self.submit_until_committed(sequence, Self::append_command(sequence), members, false)
     }
 
-    /// As [`Lab::commit_command`], but asked again, under the same number, until it is.
+    /// Like [`Lab::commit_command`], but retries the command under the same sequence number until it is applied.
     #[track_caller]
     pub(crate) fn commit_command_with_retries(&mut self, members: usize) -> u64 {
         let sequence = self.next_sequence();
         self.submit_until_committed(sequence, Self::append_command(sequence), members, true)
     }
 
-    /// So many commands, one after the other.
+    /// Commits `count` commands, one after the other.
     #[track_caller]
     pub(crate) fn commit_commands(&mut self, count: usize, members: usize) {
         for _ in 0..count {
@@ -241,13 +242,13 @@ impl Lab {
         self.member_indexes().filter_map(|at| Some((at, value(at)?))).collect()
     }
 
-    /// The same of the member that is furthest.
+    /// The applied tokens of the member that has applied the most.
     pub(crate) fn longest_applied_tokens(&self) -> String {
         self.applied_tokens_by_member().into_values().max_by_key(String::len).unwrap_or_default()
     }
 
-    /// Each running member has applied a prefix of the longest sequence, with each command once. Every acknowledged command is
-    /// in that sequence.
+    /// Checks that each running member has applied a prefix of the longest sequence, with each command once, and that every
+    /// acknowledged command is in that sequence.
     #[track_caller]
     pub(crate) fn check_commands(&self) {
         let longest = self.longest_applied_tokens();
@@ -273,7 +274,7 @@ impl Lab {
         }
     }
 
-    /// Every acknowledged command is in the log, and no command whose attempts were all refused.
+    /// Checks that every acknowledged command is committed, and that no command is committed whose attempts were all refused.
     #[track_caller]
     pub(crate) fn check_outcomes(&mut self) {
         self.update_committed();

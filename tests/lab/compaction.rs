@@ -6,16 +6,16 @@ use raftmap::wire::client::Refusal;
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::seeds::for_each_seed;
 
-/// The bound of the log: about ten commands, which is the course's distance between snapshots.
+/// The log bound: about ten commands, which is the course's interval between snapshots.
 const LOG_BOUND: u64 = 1_000;
-/// Bytes of Raft state on any member at which no command is taken any more.
+/// The size of Raft state, in bytes, at which a member accepts no more commands.
 const LOG_MAX: u64 = 2_000;
-/// Bytes of one of our commands in the log, and of a new leader's no-op.
+/// The bytes that a test command takes in the log. The next constant is the same for a new leader's no-op.
 const COMMAND_FRAME_BYTES: u64 = frame_len(48);
 const NO_OP_FRAME_BYTES: u64 = frame_len(1);
 const ROUNDS: usize = 30;
 
-/// The fault of a round's victim.
+/// The fault that one member suffers in each round.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MemberFault {
     None,
@@ -28,7 +28,7 @@ fn builder_with_log_bound(seed: u64) -> LabBuilder {
 }
 
 impl Lab {
-    /// As many commands as make a snapshot due, more or less; how many of them were taken.
+    /// Proposes 5 to 14 commands, about enough for a snapshot. Returns the number accepted and the number proposed.
     fn submit_some_commands(&mut self, node_index: usize) -> (usize, usize) {
         let count = self.rng.between(5, 14) as usize;
         let taken = (0..count).filter(|_| {
@@ -51,8 +51,7 @@ impl Lab {
         }
     }
 
-    /// When a round is over: soon every member that runs is below the limit, whatever a command or a no-op
-    /// added.
+    /// Asserts that every running member is below [`LOG_MAX`] within an election timeout, whatever a command or a no-op added.
     #[track_caller]
     fn assert_log_bound_at_round_end(&mut self) {
         let below = self.becomes_true_within(ELECTION_TIMEOUT, |lab| lab.raft_state_bytes() < LOG_MAX);
@@ -101,7 +100,7 @@ fn run_snapshot_rounds(plan: LabBuilder, harm: MemberFault) {
         assert_eq!(taken, count, "round {round}: of {count} commands {taken} were taken");
         lab.commit_command_with_retries(there);
         if harm != MemberFault::None && round % 3 == 2 {
-            // For a member that is silent for so long, nothing is kept that a snapshot holds.
+            // After a member has been silent for this long, the leader stops keeping compacted entries for it.
             lab.run_for(3 * ELECTION_TIMEOUT);
         }
         match harm {
@@ -127,9 +126,8 @@ fn run_snapshot_rounds(plan: LabBuilder, harm: MemberFault) {
 
 #[test]
 fn snapshot_basic_2d_snapshots_keep_the_log_within_its_bound() {
-    // A follower whose log is full, since its own snapshot takes longer, leaves entries out, and the leader
-    // has cut them meanwhile: without a tail on the heap that is a snapshot to send, though nothing went
-    // wrong.
+    // A follower with a slow snapshot may fill its log and leave out entries, which the leader compacts meanwhile. Without the
+    // in-memory tail, the leader would then have to send a snapshot although there was no fault.
     for_each_seed("snapshot_basic_2d_snapshots_keep_the_log_within_its_bound", |seed| {
         run_snapshot_rounds(builder_with_log_bound(seed).with_production_log_tail(), MemberFault::None)
     });
@@ -167,7 +165,7 @@ fn snapshot_install_un_crash_2d_a_crashed_member_catches_up_despite_message_loss
 #[test]
 fn snapshot_all_crash_2d_all_members_restart_from_their_snapshots() {
     for_each_seed("snapshot_all_crash_2d_all_members_restart_from_their_snapshots", |seed| {
-        // Half of the seeds on the bad network: both have been the course's.
+        // Half of the seeds use the unreliable network, because versions of the course's test have used either network.
         let plan = if seed % 2 == 0 {
             builder_with_log_bound(seed)
         } else {
@@ -211,8 +209,8 @@ fn snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts() {
     });
 }
 
-/// Ours: commands come faster than a snapshot can be written. The log stops at its limit, not before, and
-/// goes on later.
+/// This test is not from the course. Commands arrive faster than a snapshot can be written, so the leader must refuse them at the
+/// log's limit, not before, and accept commands again later.
 #[test]
 fn snapshot_rush_2d_writes_that_outpace_snapshots_wait_at_the_log_limit() {
     const BURST_COMMANDS: usize = 100;

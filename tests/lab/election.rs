@@ -1,4 +1,4 @@
-//! 2A: leaders are elected, stay, and do not come to be without a majority.
+//! 2A: a leader is elected and keeps its term, and no leader is elected without a majority.
 
 use crate::cluster::{ELECTION_TIMEOUT, LabBuilder, millis};
 use crate::seeds::for_each_seed;
@@ -61,7 +61,7 @@ fn many_elections_2a_seven_members_keep_electing_a_leader_under_random_disconnec
             for _ in 0..9 {
                 let away = [lab.rng.index_below(7), lab.rng.index_below(7), lab.rng.index_below(7)];
                 away.into_iter().for_each(|at| lab.disconnect(at));
-                // Four or more are left: a majority.
+                // At least four members remain connected, which is a majority.
                 lab.expect_one_leader();
                 lab.connect_all();
             }

@@ -1,11 +1,11 @@
-//! The tests of the well-known distributed systems course, each under its name there and its claim: elections, logs, persistence
-//! and compaction (2A to 2D), the key-value service without and with snapshots (3A, 3B), and the layer
-//! between the two (4A, 4C). The numbers are the course's; the code is ours, and so is what runs: real
-//! replicas, logs on model disks, clerks, in the world of `tests/sim`. A crash here is a kill or a power cut,
-//! and everything that the world checks after each event is checked here too.
+//! The tests of MIT's distributed systems course 6.5840: elections, log replication, persistence and compaction (2A to 2D), the
+//! key-value service without and with snapshots (3A, 3B), and the layer between Raft and the service (4A, 4C). A test's name is
+//! its name in the course, followed by what it checks. The parameters are the course's, but the code is ours: real replicas, logs
+//! on model disks and clerks run in the simulator of `tests/sim`. A crash is a kill or a power cut, and the simulator checks its
+//! invariants after each event.
 //!
-//! Each test runs with one seed, or as many as `RAFTMAP_SEEDS` says: four in `.ci/run`, a hundred at night
-//! (docs/internals/testing.md). A failure prints the one command that shows it again:
+//! Each test runs with one seed, or with `RAFTMAP_SEEDS` seeds: four in `.ci/run`, and a hundred overnight
+//! (docs/internals/testing.md). A failure prints the command that reproduces it:
 //! `RAFTMAP_SEED=n cargo test --test lab NAME`.
 //!
 //! | file in `lab/` | tests                                                     |
@@ -14,8 +14,8 @@
 //! | `agreement`    | 2B                                                        |
 //! | `persistence`  | 2C                                                        |
 //! | `compaction`   | 2D                                                        |
-//! | `service`      | 3A and 3B that are runs of the one workload in `workload` |
-//! | `scripted`     | 3A and 3B that are stories of their own                   |
+//! | `service`      | 3A and 3B that run the shared workload in `workload`      |
+//! | `scripted`     | 3A and 3B that follow a script of their own               |
 //! | `rsm`          | 4A and 4C                                                 |
 //!
 //! Differences from the course. A new leader writes a no-op, so commands are counted as client writes, not as log indexes. The

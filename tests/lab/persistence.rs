@@ -10,18 +10,18 @@ use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::commands::SubmittedCommand;
 use crate::seeds::for_each_seed;
 
-/// Steps of the long stories.
+/// The number of iterations in each Figure 8 test.
 const ITERATIONS: usize = 1_000;
 
-/// The events of one long test.
+/// The counts that show how much happened in one run of a Figure 8 test.
 #[derive(Clone, Copy, Debug)]
 struct ChurnCounts {
     elections: u64,
-    /// Logs whose end was cut off for another leader's entries.
+    /// How often a log was truncated in favour of another leader's entries.
     truncated: u64,
-    /// Commands, those that opened and ended the story not counted.
+    /// Committed commands, without the test's first and last.
     committed: u64,
-    /// Messages by a later one.
+    /// Messages that were overtaken by a later message.
     overtaken: u64,
 }
 
@@ -34,19 +34,19 @@ impl ChurnCounts {
     }
 }
 
-/// The events of all seeds. One seed may be uneventful, but not four.
+/// The counts of each seed. One seed may be uneventful, but the mean of four or more must not be.
 #[derive(Default)]
 struct ChurnAcrossSeeds(RefCell<Vec<ChurnCounts>>);
 
 impl ChurnAcrossSeeds {
-    /// In one more seed.
+    /// Records the counts of one seed, which must reach `least`.
     #[track_caller]
     fn add(&self, churned: ChurnCounts, least: ChurnCounts) {
         assert!(churned.is_at_least(least), "{churned:?} shows nothing");
         self.0.borrow_mut().push(churned);
     }
 
-    /// So much under each seed on average.
+    /// Asserts that the mean counts reach `least`, if at least four seeds ran.
     #[track_caller]
     fn assert_mean_at_least(self, least: ChurnCounts) {
         let all = self.0.into_inner();
@@ -66,7 +66,7 @@ impl ChurnAcrossSeeds {
 }
 
 impl Lab {
-    /// Half a second now and then, mostly hardly anything.
+    /// Runs for a random time: up to 12 ms, or in one call of ten up to half a second.
     fn run_for_random_time(&mut self) {
         let most = if self.rng.below(10) == 0 { 500_000 } else { 12_000 };
         let time = self.rng.below(most);
@@ -74,7 +74,7 @@ impl Lab {
     }
 
     fn churn_counts(&mut self) -> ChurnCounts {
-        // The opening command came before all of it.
+        // The test's first command was committed before the faults began, and does not count.
         let agreed = self.committed_count() - 1;
         let overtaken = self.mark_count("a message overtook another");
         ChurnCounts {
@@ -188,7 +188,7 @@ fn persist3_2c_a_restarted_follower_passes_its_entries_to_a_lagging_member() {
     });
 }
 
-/// Entries of an earlier term that lie on a majority are not agreed on for that alone (Raft paper, Figure 8).
+/// An entry of an earlier term is not committed just because a majority stores it (Raft paper, Figure 8).
 ///
 /// Here a leader does not reach every member. Otherwise each command would be on a majority before its leader can crash, and
 /// the situation would never arise.
@@ -246,8 +246,7 @@ fn unreliable_agree_2c_every_command_commits_despite_message_loss() {
     });
 }
 
-/// As Figure 8 with links that are cut, messages that are lost, and, later on, replies that come seconds
-/// late.
+/// The Figure 8 test with disconnected leaders, lost messages and, from iteration 200 on, replies that are up to seconds late.
 #[test]
 fn figure_8_unreliable_2c_logs_agree_despite_leader_changes_and_late_messages() {
     let all = ChurnAcrossSeeds::default();
@@ -281,11 +280,12 @@ fn figure_8_unreliable_2c_logs_agree_despite_leader_changes_and_late_messages() 
 /// A command that a churn client is waiting for.
 struct TrackedCommand {
     sequence: u64,
-    /// Looks that are left, at these times.
+    /// The times at which the client will check whether the command was applied, latest first.
     remaining_checks: Vec<std::time::Duration>,
 }
 
-/// Three clients put in what they like and note what they see agreed on, while members come and go.
+/// Three clients submit commands and note those that they see applied, while members crash, restart and disconnect. In the end,
+/// every member must have applied each noted command exactly once.
 fn run_churn(seed: u64, plan: LabBuilder) {
     let mut lab = plan.start();
     lab.open_session();
@@ -313,7 +313,7 @@ fn run_churn(seed: u64, plan: LabBuilder) {
             while waiting.len() < 3 {
                 let sequence = lab.propose_to_any_leader().map(|(_, ticket)| ticket.sequence);
                 let now = lab.world.now;
-                // Without a leader they look all the same, and pause by that.
+                // If no member accepted the command, the client polls for the unused number 0, which serves as a pause.
                 let sequence = sequence.unwrap_or(0);
                 let looks =
                     [10, 30, 80, 180, 380].into_iter().rev().map(|after| now + millis(after)).collect();

@@ -13,27 +13,27 @@ use crate::commands::SubmittedCommand;
 use crate::seeds::for_each_seed;
 
 const COUNTER: &[u8] = b"counter";
-/// For an increment to be done, and for all counters to show it.
+/// The time limit for an increment to complete, and for the members' counters to show it.
 const DONE_MAX: Duration = millis(10_000);
 
 /// The response to a submitted command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SubmitOutcome {
     Pending,
-    /// Done; the counter's value right after.
+    /// The command was applied, and left the counter at this value.
     Count(u64),
-    /// It may be done or not.
+    /// The outcome is unknown: the command may or may not be applied.
     Lost,
-    /// It is not done.
+    /// The command was refused, and will not be applied.
     Refused,
 }
 
-/// Adds one.
+/// The command that adds one to the counter.
 fn increment() -> Command {
     Command::Append { key: Bytes::from_static(COUNTER), value: Bytes::from_static(b"+") }
 }
 
-/// Changes nothing.
+/// A command that leaves the counter unchanged.
 fn no_op() -> Command {
     Command::Append { key: Bytes::from_static(b"no-op"), value: Bytes::new() }
 }
@@ -54,7 +54,7 @@ impl Lab {
         }
     }
 
-    /// The counters of the members that run.
+    /// The counter of each running member.
     fn counters(&self) -> Vec<u64> {
         let processes = self.world.nodes.iter().filter_map(|node| node.process.as_ref());
         processes
@@ -64,7 +64,7 @@ impl Lab {
             .collect()
     }
 
-    /// So many show it, within the usual time.
+    /// Waits up to [`DONE_MAX`] until `members` members have the counter at `count`. No counter may be higher.
     #[track_caller]
     fn expect_counter_on(&mut self, count: u64, members: usize) {
         let showing = |lab: &Self| lab.counters().into_iter().filter(|it| *it == count).count();
@@ -73,7 +73,7 @@ impl Lab {
         assert!(self.counters().iter().all(|it| *it <= count), "{:?}, the count is {count}", self.counters());
     }
 
-    /// Asks until it is done, under one number; the value it made.
+    /// Retries an increment under one sequence number until it is applied, and returns the counter's new value.
     #[track_caller]
     fn increment(&mut self) -> u64 {
         self.open_session();
@@ -96,7 +96,7 @@ impl Lab {
         panic!("an increment is not done after {DONE_MAX:?}");
     }
 
-    /// Increments one after the other, each of which makes one more than the last.
+    /// Increments the counter from 0 to `count`, and checks the result of each increment.
     #[track_caller]
     fn increment_to(&mut self, count: u64) {
         for expected in 1..=count {
@@ -104,7 +104,7 @@ impl Lab {
         }
     }
 
-    /// So many at once.
+    /// Submits `command` `count` times, each under a new sequence number, without waiting.
     fn submit_many(&mut self, node_index: usize, count: usize, command: &Command) -> Vec<SubmittedCommand> {
         (0..count)
             .map(|_| {
@@ -121,7 +121,7 @@ impl Lab {
         let last = |lab: &Self| lab.status(leader).expect("runs").last.index;
         let before = last(self);
         let mut waiting = self.submit_many(leader, 50, &no_op());
-        // No longer than until they are in the log: fast disks commit them within a millisecond.
+        // Run only until the commands are in the leader's log, because fast disks would commit them within a millisecond.
         for _ in 0..100 {
             if last(self) > before {
                 break;
@@ -220,7 +220,8 @@ fn leader_partition_4a_a_leader_without_a_majority_applies_no_command() {
     });
 }
 
-/// The same through a clerk: as long as only that leader can be reached no call ends, and then all do.
+/// The previous test, through a clerk. No call ends while the clerk reaches only the isolated leader, and all calls succeed once
+/// the partition heals.
 #[test]
 fn leader_partition_clerk_4a_client_calls_complete_only_after_the_partition_heals() {
     const COUNT: usize = 100;
@@ -230,7 +231,7 @@ fn leader_partition_clerk_4a_client_calls_complete_only_after_the_partition_heal
         lab.run_client_call(0, "log", append(0));
         let leader = lab.expect_one_leader();
         lab.partition_with_clients(&[leader], &[&[leader]]);
-        // To many keys: the search by all orders has no end for a hundred appends at once to one.
+        // The appends go to 25 keys, because the linearizability search would not finish for a hundred concurrent appends to one.
         let key = |at: usize| format!("log-{}", at % 25);
         let calls: Vec<usize> =
             (1..=COUNT).map(|at| lab.world.issue_scripted_call(0, &key(at), append(at))).collect();
@@ -249,7 +250,7 @@ fn leader_partition_clerk_4a_client_calls_complete_only_after_the_partition_heal
     });
 }
 
-/// Three nodes that have counted to `count` and, after all of them were restarted, one further.
+/// Returns three members that have counted to `count`, were all restarted, and have counted one further.
 fn count_up_and_restart_all(seed: u64, count: u64) -> Lab {
     let mut lab = LabBuilder::new(seed, 3).start();
     lab.increment_to(count);

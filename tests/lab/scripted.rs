@@ -1,4 +1,4 @@
-//! 3A and 3B: those that are stories of their own.
+//! 3A and 3B: the tests that follow a script of their own, instead of the shared workload.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::seeds::for_each_seed;
 
-/// The course's bound, and our least one.
+/// The log bound of the course's tests, which is also the smallest that raftmap accepts.
 const LOG_BOUND: u64 = 1_000;
 /// The course's bound on the mean latency: a third of its heartbeat interval. Ours is 50 ms, so a leader that commits only on
 /// heartbeats is too slow here as well.
 const OPERATION_MAX: Duration = Duration::from_micros(33_300);
-/// For a snapshot of one small pair and one client.
+/// The most bytes that a snapshot with one small pair and one session may take.
 const SNAPSHOT_MAX: u64 = 500;
 
 impl Lab {
@@ -39,7 +39,7 @@ fn check_write_latency(plan: LabBuilder) {
     let each = (lab.world.now - begun) / COUNT;
     lab.assert_client_reads(0, key, &value);
     assert!(each <= OPERATION_MAX, "{each:?} an operation");
-    // Ours: two trips and two syncs, none of them above 4 ms here, and nothing that waits for a tick.
+    // A stricter bound than the course's: a write needs two round trips and two syncs, each under 4 ms here, and no tick.
     assert!(each <= millis(10), "{each:?} an operation");
     lab.converge_and_check();
 }
@@ -65,7 +65,7 @@ fn unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss() {
     for_each_seed("unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss", |seed| {
         let mut lab = LabBuilder::new(seed, 3).unreliable().with_clients(CLERKS).start();
         let mut calls: Vec<Vec<usize>> = vec![Vec::new(); CLERKS];
-        // All at once, each clerk one after the other.
+        // The clerks run concurrently, and each makes one append at a time.
         let done = lab.becomes_true_within(millis(60_000), |lab| {
             for (clerk, calls) in calls.iter_mut().enumerate() {
                 let idle =
@@ -103,7 +103,7 @@ fn unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss() {
 #[test]
 fn one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing() {
     for_each_seed("one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing", |seed| {
-        // Half of the seeds on the bad network: both have been the course's.
+        // Half of the seeds use the unreliable network, because versions of the course's test have used either network.
         let plan = LabBuilder::new(seed, 5).with_clients(4);
         let plan = if seed % 2 == 0 { plan } else { plan.unreliable() };
         let mut lab = plan.start();
@@ -154,7 +154,7 @@ fn one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing()
     });
 }
 
-/// The member has missed compacted entries.
+/// The partitioned member misses entries that the others compact.
 #[test]
 fn snapshot_rpc_3b_a_partitioned_member_catches_up_by_snapshot_and_serves() {
     for_each_seed("snapshot_rpc_3b_a_partitioned_member_catches_up_by_snapshot_and_serves", |seed| {
@@ -187,7 +187,6 @@ fn snapshot_rpc_3b_a_partitioned_member_catches_up_by_snapshot_and_serves() {
     });
 }
 
-/// A snapshot holds what is there, not what was.
 #[test]
 fn snapshot_size_3b_a_snapshot_holds_no_overwritten_values() {
     for_each_seed("snapshot_size_3b_a_snapshot_holds_no_overwritten_values", |seed| {

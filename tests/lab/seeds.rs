@@ -1,6 +1,6 @@
-//! Each test under several seeds.
+//! Runs a test with one or more seeds.
 
-/// Seeds of a test in `cargo test`; `.ci/run` asks for four.
+/// The number of seeds in a plain `cargo test`. `.ci/run` uses four.
 const DEFAULT_SEED_COUNT: u64 = 1;
 
 fn env_number(name: &str) -> Option<u64> {
@@ -21,7 +21,7 @@ pub(crate) fn for_each_seed(name: &str, test: impl Fn(u64)) {
     }
 }
 
-/// Says how to see a failure again.
+/// A guard that prints the command to reproduce a failure, if it is dropped during a panic.
 struct PrintSeedOnPanic<'a> {
     name: &'a str,
     seed: u64,

@@ -1,9 +1,9 @@
-//! 3A and 3B: the runs of the one workload.
+//! 3A and 3B: the tests that run the shared [`Workload`] with different faults.
 
 use crate::seeds::for_each_seed;
 use crate::workload::{NO_FAULTS, Workload};
 
-/// The course's bound, and our least one.
+/// The log bound of the course's tests, which is also the smallest that raftmap accepts.
 const LOG_BOUND: Option<u64> = Some(1_000);
 
 #[test]

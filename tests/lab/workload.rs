@@ -1,12 +1,12 @@
 //! The workload of most service tests: clients append to their keys and read them back in three iterations of five seconds.
 //! Optionally the network is unreliable, partitions come and go, and all members crash after each iteration.
 //!
-//! The course's only partition is one of two random sides, both ways. It is one of six here: the others are
-//! the shapes of the simulated world, often around the leader, in which a client also sees some of the
-//! members alone. The six come by turns, in a new order each time, so each run has them all.
+//! The course has one kind of partition: two random sides, cut in both directions. This workload adds the simulator's five
+//! shapes, which often isolate the leader and also hide some members from clients. The six kinds take turns in a shuffled order,
+//! so every run has them all.
 //!
-//! Under every tenth seed, 9 and 19 and so on, an iteration takes 20 seconds, so that the history is a minute
-//! long: with `RAFTMAP_SEEDS=10` and more, not in an ordinary run.
+//! With every tenth seed (9, 19 and so on), an iteration takes 20 seconds, so that the history is a minute long. An ordinary run
+//! has no such seed; `RAFTMAP_SEEDS=10` or more does.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,31 +20,30 @@ use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 const JOURNAL_KEY: &str = "journal";
 const ITERATIONS: usize = 3;
 const ITERATION_TIME: Duration = millis(5_000);
-/// Between two calls of all clients together, on average. The course has none; ours bounds what there is to
-/// simulate.
+/// The mean time between two calls, over all clients. The course's clients never pause; the pause bounds the simulation's work.
 const MEAN_CALL_INTERVAL: Duration = millis(8);
 /// During a burst each client calls again as soon as it has a response, as the course's clients always do.
 const BURST_LENGTH_AND_PERIOD: (Duration, Duration) = (millis(10), millis(250));
-/// For a client's last call to end when everything is whole again.
+/// The time limit for the clients' last calls to end after all faults are healed.
 const LAST_CALL_TIMEOUT: Duration = millis(20_000);
 /// The fewest calls of all clients in five seconds for a run to count: about half of the slowest of hundreds of runs. The first
 /// figure is without partitions. With them there are fewer, and fewest if the only client is repeatedly cut off from the
 /// leader. On a lossy network a call takes two heartbeats or more.
 const CALLS_MIN: [u64; 2] = [270, 60];
 const CALLS_MIN_UNRELIABLE: [u64; 2] = [95, 28];
-/// For each client over three iterations, without and with loss. A client that is cut off from the leader may do almost nothing
-/// in one of them.
+/// The fewest calls of each client in three iterations, without and with message loss. A client that is cut off from the leader
+/// may do almost nothing in one iteration.
 const CALLS_PER_CLIENT_MIN: [u64; 2] = [40, 6];
 
-/// One call in this many overlaps another client's: half of the minimum of hundreds of runs.
+/// At least one call in this many must overlap another client's call: half of the lowest rate in hundreds of runs.
 const CONCURRENT_CALLS_MIN: u64 = 14;
 
-/// How many times as long a seed's iterations are.
+/// The factor by which this seed lengthens the iterations.
 fn duration_factor(seed: u64) -> u64 {
     if seed % 10 == 9 { 4 } else { 1 }
 }
 
-/// The seven parameters.
+/// The parameters of the course's generic service test.
 #[derive(Clone, Copy)]
 pub(crate) struct Workload {
     pub(crate) clients: usize,
@@ -53,11 +52,11 @@ pub(crate) struct Workload {
     pub(crate) crash: bool,
     pub(crate) partitions: bool,
     pub(crate) max_raft_state: Option<u64>,
-    /// All clients use all keys, instead of each its own.
+    /// Whether all clients use all keys, instead of one key each.
     pub(crate) random_keys: bool,
 }
 
-/// Five clients and five servers, and nothing goes wrong.
+/// Five clients and five servers, without faults.
 pub(crate) const NO_FAULTS: Workload = Workload {
     clients: 5,
     servers: 5,
@@ -70,15 +69,15 @@ pub(crate) const NO_FAULTS: Workload = Workload {
 
 /// One client and its expectations.
 struct WorkloadClient {
-    /// The expected value of its own key, which no other client writes.
+    /// The expected value of the client's own key, which no other client writes.
     value: String,
     tokens: u64,
-    /// It has begun this iteration by emptying its key.
+    /// Whether the client has emptied its key, which is its first call in each iteration.
     begun: bool,
-    /// Its call under way.
+    /// The history index of the client's call in progress.
     call: Option<usize>,
     done: u64,
-    /// Its calls that began while another client's was under way.
+    /// The number of this client's calls that began during another client's call.
     concurrent_calls: u64,
 }
 
@@ -86,15 +85,15 @@ struct WorkloadRun {
     workload: Workload,
     lab: Lab,
     users: Vec<WorkloadClient>,
-    /// As often as the course's time an iteration takes.
+    /// The length of an iteration, as a multiple of [`ITERATION_TIME`].
     duration_factor: u64,
-    /// Calls done in this iteration.
+    /// The number of calls that have completed in this iteration.
     done: u64,
-    /// The next call of each client, by time.
+    /// The time of each idle client's next call, with the client's index.
     due: BTreeSet<(Duration, usize)>,
     /// Whether a client whose call has ended makes another one.
     issues_calls: bool,
-    /// Of the next partitions; `None` is the course's: each member on one of two sides.
+    /// The shapes of the next partitions. `None` is the course's shape, with each member on one of two random sides.
     shapes: Vec<Option<PartitionShape>>,
     partition_count: usize,
 }
@@ -144,7 +143,7 @@ impl Workload {
         }
         run.check_after_last_iteration();
         if self.unreliable {
-            // Otherwise the check could not detect writes that are confused with each other.
+            // The run must include a retried write, or it would not have tested deduplication.
             assert!(run.lab.mark_count("a write came twice and was answered from its session") > 0);
         }
         let checks = run.lab.converge_and_check();
@@ -171,7 +170,7 @@ impl WorkloadRun {
             split += millis(self.lab.rng.between(1_000, 1_200));
         }
         self.run_clients_until(end);
-        // From here on the calls under way end, and no others begin.
+        // From here on, the calls in progress finish and no new calls begin.
         self.issues_calls = false;
         self.due.clear();
         if self.workload.partitions {
@@ -187,7 +186,7 @@ impl WorkloadRun {
         self.check_iteration();
     }
 
-    /// When all iterations are over.
+    /// Checks that the run had enough calls, concurrency and partitions to be meaningful.
     #[track_caller]
     fn check_after_last_iteration(&self) {
         let least = self.workload.calls_per_client_min() * self.duration_factor;
@@ -214,7 +213,7 @@ impl WorkloadRun {
         }
     }
 
-    /// The next shape: each comes as often as any other.
+    /// Applies the next partition shape. Each shape is used once before any is repeated.
     fn apply_next_partition(&mut self) {
         if self.shapes.is_empty() {
             let order = self.lab.rng.permutation(PARTITION_SHAPES.len() + 1);
@@ -230,7 +229,7 @@ impl WorkloadRun {
         self.partition_count += 1;
     }
 
-    /// Lets clients go on until then.
+    /// Runs the simulation until `time`, and issues each client's calls when they are due.
     fn run_clients_until(&mut self, time: Duration) {
         loop {
             let next = self.due.first().map_or(time, |(at, _)| (*at).min(time));
@@ -248,7 +247,7 @@ impl WorkloadRun {
         }
     }
 
-    /// Waits for the calls under way.
+    /// Runs the simulation until all calls in progress have ended.
     fn wait_for_open_calls(&mut self) {
         let until = self.lab.world.now + LAST_CALL_TIMEOUT;
         while let Some(at) = self.users.iter().position(|user| user.call.is_some()) {
@@ -279,7 +278,7 @@ impl WorkloadRun {
         } else {
             RecordedCallKind::Read
         };
-        // Without puts in between, a value shows the order of its appends.
+        // The journal key gets no puts, so its value shows the order of all its appends.
         if workload.random_keys
             && !matches!(what, RecordedCallKind::Put { .. })
             && lab.rng.chance_per_mille(200)
@@ -290,7 +289,7 @@ impl WorkloadRun {
         self.collect_ended_calls();
     }
 
-    /// Takes in what has ended.
+    /// Handles the calls that have ended: retries them or checks their outcome, and schedules each client's next call.
     fn collect_ended_calls(&mut self) {
         for (at, number) in std::mem::take(&mut self.lab.observer().ended_calls) {
             assert_eq!(self.users[at].call.take(), Some(number), "one call at a time");
@@ -318,7 +317,7 @@ impl WorkloadRun {
         }
     }
 
-    /// Before a client's next call.
+    /// Draws the pause before a client's next call, which is zero during a burst.
     fn draw_think_time(&mut self) -> Duration {
         let (rush, every) = BURST_LENGTH_AND_PERIOD;
         if self.lab.world.now.as_micros() % every.as_micros() < rush.as_micros() {
@@ -357,7 +356,7 @@ impl WorkloadRun {
 }
 
 impl WorkloadClient {
-    /// A call on its own key has ended.
+    /// Applies a completed write to the expected value of the client's key, or compares a completed read with that value.
     #[track_caller]
     fn update_expected_value(&mut self, kind: &RecordedCallKind, end: &RecordedOutcome) {
         match (kind, end) {

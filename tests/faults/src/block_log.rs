@@ -18,20 +18,20 @@ const COUNT_OFFSET: u64 = 16;
 const FLUSH_FLAG: u64 = 1;
 const DISCARD_FLAG: u64 = 4;
 
-/// One entry.
+/// One logged write or flush.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlockLogEntry {
-    /// Where on the device, in bytes.
+    /// The write's offset on the device, in bytes.
     pub(crate) device_offset: u64,
-    /// How many bytes; 0 for a bare flush.
+    /// The number of bytes written; 0 for a flush without data.
     pub(crate) length: u64,
-    /// Where its bytes stand in the log.
+    /// The offset of the written bytes in the log file.
     pub(crate) log_offset: u64,
-    /// Everything logged before it is on the disk once it is done.
+    /// Whether the entry is a flush, whose completion makes all earlier entries durable.
     pub(crate) is_flush: bool,
 }
 
-/// A log that is finished.
+/// The parsed block log of a finished recording.
 #[derive(Debug)]
 pub(crate) struct BlockLog {
     file: File,
@@ -87,7 +87,7 @@ impl BlockLog {
         Ok(bytes)
     }
 
-    /// How many of the first `cut` entries a flush among them covers.
+    /// The number of entries up to and including the last flush among the first `cut` entries.
     pub(crate) fn flushed_entry_count(&self, cut: usize) -> usize {
         self.entries.iter().take(cut).rposition(|entry| entry.is_flush).map_or(0, |at| at + 1)
     }

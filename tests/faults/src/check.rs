@@ -16,19 +16,19 @@ use raftmap::storage::{self, Identity, OpenError, Options, Recovered};
 use crate::cluster::{LOG_BYTES, NODES, VALUE_BYTES};
 use crate::ledger::{AckedWrite, BlockLogPosition, Election, Ledger};
 
-/// Violations reported of one cut, at most.
+/// The most lost writes that are reported for one power cut.
 const REPORTED_MAX: usize = 8;
 
-/// A promise that was broken.
+/// A guarantee that did not hold after a power cut.
 #[derive(Clone, Debug)]
 pub(crate) enum Violation {
-    /// A directory does not open, or opening and looking disagree.
+    /// A directory does not open, or recovery and `verify` disagree.
     Refused(String),
-    /// Something acknowledged is gone: a write or an election from the majority.
+    /// An acknowledged write, or the votes of an election, did not survive on a majority.
     Lost(String),
     /// A member's disk holds less than the member reported as durable.
     Regressed(String),
-    /// The cluster that was started again does not do as it should.
+    /// The restarted cluster does not serve, or has wrong data.
     Restart(String),
 }
 
@@ -47,11 +47,11 @@ impl fmt::Display for Violation {
 struct RecoveredNode {
     node: u64,
     recovered: Recovered,
-    /// The map of the snapshot in force.
+    /// The map in the latest snapshot, if there is a snapshot.
     map: Option<StateMachine>,
 }
 
-/// Every promise made up to `at`, held against the directories below `dir`. Empty is green.
+/// Checks the directories below `dir` against the ledger's records up to `at`, and returns the violations.
 pub(crate) fn find_violations_on_disk(dir: &Path, ledger: &Ledger, at: BlockLogPosition) -> Vec<Violation> {
     let mut broken = Vec::new();
     let mut nodes = Vec::new();

@@ -1,4 +1,4 @@
-//! Three members in this process, on real files and real sockets, in directories `1`, `2`, `3` of one place.
+//! Three members in this process, on real files and real sockets, in the subdirectories `1`, `2` and `3` of one directory.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,11 +10,11 @@ use raftmap::{Clerk, ConnectOptions, Node, NodeConfig, StartError};
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::skipped_syncs::{SkippedSync, SyncSkippingFs};
 
-/// Members.
+/// The number of members.
 pub(crate) const NODES: u64 = 3;
-/// The log's bound: small, so that segments (64 KiB) and snapshots come and go within seconds.
+/// The log bound. It is small, so that segments (64 KiB) and snapshots are created and deleted within seconds.
 pub(crate) const LOG_BYTES: u64 = 256 * 1024;
-/// Largest value.
+/// The limit on a value's size.
 pub(crate) const VALUE_BYTES: u32 = 8 * 1024;
 
 const START_DEADLINE: Duration = Duration::from_secs(10);
@@ -42,7 +42,8 @@ impl InProcessCluster {
         config
     }
 
-    /// Starts one member. A directory that does not open is red; a port that is not free yet is waited for.
+    /// Starts one member. A storage error fails the check. Other errors, such as a port or a directory that is still in use, are
+    /// retried until [`START_DEADLINE`].
     pub(crate) async fn start(&self, id: u64) -> Result<Node> {
         let begin = Instant::now();
         loop {

@@ -9,10 +9,10 @@ use crate::block_log;
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::tools::{self, Tool};
 
-/// How long the storage daemon may take to show its device.
+/// How long `qemu-storage-daemon` may take to export its device.
 const EXPORT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// A file system that the cuts are made on.
+/// The file system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum FileSystemKind {
     Ext4,
@@ -34,7 +34,7 @@ impl FileSystemKind {
         }
     }
 
-    /// The least that its mkfs makes in earnest.
+    /// The image size, close to the smallest that mkfs accepts for a regular file system.
     fn image_bytes_min(self) -> u64 {
         match self {
             Self::Ext4 => 192 << 20,
@@ -42,7 +42,7 @@ impl FileSystemKind {
         }
     }
 
-    /// Formats in full and at once: blocks that the kernel zeroes later would not be in the log.
+    /// Formats the image without lazy initialization or discards, which would change blocks without a logged write.
     fn format(self, image: &str) -> Result<()> {
         match self {
             Self::Ext4 => {
@@ -54,14 +54,13 @@ impl FileSystemKind {
     }
 }
 
-/// An image of `bytes` with ext4 on it.
+/// Creates an ext4 image of `bytes` bytes.
 pub(crate) fn make_ext4(image: &Path, bytes: u64) -> Result<()> {
     create_empty_image(image, bytes)?;
     FileSystemKind::Ext4.format(&image.display().to_string())
 }
 
-/// An image of `bytes` with btrfs on it, which writes nothing in place: even zeros that are written over want
-/// space.
+/// Creates a btrfs image of `bytes` bytes. btrfs is copy-on-write, so even overwriting preallocated zeros needs free space.
 pub(crate) fn make_btrfs(image: &Path, bytes: u64) -> Result<()> {
     create_empty_image(image, bytes)?;
     tools::run("mkfs.btrfs", &["-q", "-f", "-m", "single", "-d", "single", &image.display().to_string()])
@@ -84,7 +83,7 @@ pub(crate) fn require_power_cut_tools(kind: FileSystemKind) -> Result<()> {
     tools::require_device("/dev/loop-control")
 }
 
-/// The logged device, mounted. Dropping it unmounts and ends the daemon.
+/// A mounted device whose writes and flushes are logged. Dropping it unmounts the device and kills the daemon.
 #[derive(Debug)]
 pub(crate) struct LoggedDevice {
     daemon: Child,
@@ -93,8 +92,8 @@ pub(crate) struct LoggedDevice {
 }
 
 impl LoggedDevice {
-    /// Begins the log of a device below `work` and mounts it: `left` as a cut left it, or a new one. The file
-    /// of its first content stays beside it.
+    /// Creates a logged device in `work`, and mounts it. The device starts as a copy of `left`, the image after an earlier power
+    /// cut, or else newly formatted. Its initial content is kept as `base.raw`.
     pub(crate) fn start(kind: FileSystemKind, left: Option<&Path>, work: &Path) -> Result<Self> {
         let path = |name: &str| work.join(name).display().to_string();
         let image = path("disk.raw");
@@ -145,7 +144,7 @@ impl LoggedDevice {
         Ok(())
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub(crate) fn dir(&self) -> PathBuf {
         self.work_dir.join("live")
     }
@@ -168,7 +167,7 @@ impl Drop for LoggedDevice {
     }
 }
 
-/// Something mounted; an image over a loop device that goes with the mount.
+/// A mount point, which is unmounted on drop. Unmounting an image also releases its loop device.
 #[derive(Debug)]
 pub(crate) struct Mounted(PathBuf);
 
@@ -177,7 +176,7 @@ impl Mounted {
         Self::mount_with_args(&["-o", "loop,noatime", &image.display().to_string()], at)
     }
 
-    /// `mount` with these words ahead of the place.
+    /// Runs `mount` with `args`, followed by the mount point `at`.
     pub(crate) fn mount_with_args(args: &[&str], at: &Path) -> Result<Self> {
         fs::create_dir_all(at).or_broken("making a mount point")?;
         tools::run("mount", &[args, &[&at.display().to_string()]].concat())?;

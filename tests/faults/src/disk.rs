@@ -1,5 +1,5 @@
-//! One member's disk fails while it runs: it fills up, turns read-only, or refuses writes or flushes. The
-//! others go on; the one refuses or stops; nothing acknowledged is lost, whatever reached the disk.
+//! A running member's disk fills up, turns read-only, or fails writes or flushes. That member must refuse writes or stop, the
+//! others must keep serving, and no acknowledged write may be lost.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -19,7 +19,7 @@ use crate::work::CheckedWorkload;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(40);
 const SMALL_DISK_BYTES: u64 = 16 << 20;
-/// The least that btrfs takes.
+/// About the smallest disk that btrfs accepts.
 const SMALL_BTRFS_BYTES: u64 = 128 << 20;
 
 /// The fault to inject.
@@ -72,7 +72,8 @@ pub(crate) fn run(failure: DiskFailure) -> Result<()> {
 
 // ---- A full disk ----
 
-/// `count` members, each on a small disk of its own.
+/// Runs `count` members, each on a small disk of its own. With the disks full, writes must be refused and reads served. Writes
+/// must resume once space is freed.
 async fn check_full_disk(scratch: &Path, count: u64, make: impl Fn(&Path) -> Result<()>) -> Result<()> {
     let (members, _disks) = MemberLayout::on_disks(scratch, count, make)?;
     let ballast: Vec<PathBuf> = members.dirs.values().map(|dir| dir.with_file_name("ballast")).collect();
@@ -89,7 +90,7 @@ async fn check_full_disk(scratch: &Path, count: u64, make: impl Fn(&Path) -> Res
                 return Err(ScriptError::SetupFailed("the disk does not fill up".into()));
             }
             Ok(()) => {}
-            // Taken in before the disk was known to be full: it waits for room.
+            // The write was accepted before the disk was known to be full, and waits for space.
             Err(Error::Unknown(_)) if begin.elapsed() < SCENARIO_TIMEOUT => {}
             Err(error) => break error,
         }
@@ -106,7 +107,7 @@ async fn check_full_disk(scratch: &Path, count: u64, make: impl Fn(&Path) -> Res
     println!("full: {} writes went before the refusal; reads went on", work.acked - before);
 
     for ballast in &ballast {
-        // Where even unlinking wants space, cutting it short gives some.
+        // On a full btrfs even an unlink needs space, so the file is truncated first.
         File::create(ballast).and_then(|_| fs::remove_file(ballast)).or_broken("removing the ballast")?;
     }
     require_served(
@@ -121,7 +122,7 @@ async fn check_full_disk(scratch: &Path, count: u64, make: impl Fn(&Path) -> Res
     Ok(())
 }
 
-/// To the last byte that can be had.
+/// Writes to `ballast` until not even a sector fits on the disk.
 fn fill_disk(ballast: &Path) -> Result<()> {
     let mut file = File::create(ballast).or_broken("making the ballast")?;
     for piece in [vec![0; 64 << 10], vec![0; 4 << 10], vec![0; 512]] {
@@ -134,16 +135,16 @@ fn require_served(did: bool, when: &str) -> Result<()> {
     did.then_some(()).ok_or(ScriptError::CheckFailed(format!("the cluster does not serve {when}")))
 }
 
-// ---- One member, alone or of three ----
+// ---- One failing disk, under a single node or one of three members ----
 
-/// `count` members, the first one's directory on `mounted`, the others' beside it.
+/// A layout of `count` members, with member 1's directory on `mounted` and the others in `scratch`.
 fn members_with_first_on_mount(mounted: &Path, count: u64, scratch: &Path) -> Result<MemberLayout> {
     let mut members = MemberLayout::on_loopback(scratch, count)?;
     members.dirs.insert(1, mounted.join("1"));
     Ok(members)
 }
 
-/// Starts all, and has them work.
+/// Starts all members, and waits for 30 acknowledged writes. Returns member 1 and the others.
 async fn start_and_write(
     members: &MemberLayout,
     work: &mut CheckedWorkload,
@@ -155,8 +156,7 @@ async fn start_and_write(
     Ok((first, others))
 }
 
-/// The member that was hit ends by itself with the storage's code, and the others serve all the while and
-/// after.
+/// Checks that the member `hit` exits with [`STORAGE_EXIT_CODE`], and that the others, if any, still serve.
 async fn check_only_failing_member_stops(
     members: &MemberLayout,
     work: &mut CheckedWorkload,
@@ -228,7 +228,7 @@ fn check_log_names_read_only(output: &str) -> Result<()> {
     }
 }
 
-/// The file by which ext4 is made to find an error.
+/// The sysfs file that makes the ext4 mounted at `at` report a file system error.
 fn ext4_error_trigger_path(at: &Path) -> Result<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts").or_broken("reading the mounts")?;
     let at = at.display().to_string();
@@ -324,7 +324,7 @@ impl SwitchableDevice {
                 () if line.contains("\"error\"") => {
                     return Err(ScriptError::SetupFailed(format!("{doing}: {line}")));
                 }
-                // The greeting, and events.
+                // Other lines are QMP's greeting and its events.
                 () => {}
             }
         }

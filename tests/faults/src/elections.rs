@@ -10,16 +10,16 @@ use tracing_subscriber::registry::Registry;
 
 use crate::ledger::{Election, SharedLedger};
 
-/// Where what was heard is written.
+/// The ledger in which elections are recorded, if any.
 static LEDGER: Mutex<Option<SharedLedger>> = Mutex::new(None);
 
-/// Begins to listen; once in a process.
+/// Installs the recorder as the global `tracing` subscriber. Later calls have no effect.
 pub(crate) fn install() {
     let _installed_before =
         tracing::subscriber::set_global_default(Registry::default().with(ElectionRecorder));
 }
 
-/// From here on elections are written into `book`, or nowhere.
+/// Records elections in `book` from now on. `None` stops the recording.
 pub(crate) fn record_elections_in(book: Option<SharedLedger>) {
     *LEDGER.lock().unwrap_or_else(PoisonError::into_inner) = book;
 }

@@ -1,30 +1,29 @@
-//! How a script here can end other than well: a tool is missing, the machine refuses, or raftmap broke a
-//! promise.
+//! The errors that end a script: a missing tool, a failed setup, or a failed check of raftmap.
 
 use std::fmt;
 
 /// Why a script stopped.
 #[derive(Debug)]
 pub(crate) enum ScriptError {
-    /// Something that it needs is not here: no verdict.
+    /// A required tool, device or privilege is missing, so the script did not run.
     Skipped(String),
-    /// The scenery failed: no verdict either, and worth a look.
+    /// The test setup failed, so the result is inconclusive.
     SetupFailed(String),
-    /// The check is red.
+    /// raftmap failed a check.
     CheckFailed(String),
 }
 
 pub(crate) type Result<T> = std::result::Result<T, ScriptError>;
 
 impl ScriptError {
-    /// The reason, without the verdict.
+    /// The message, without the prefix that `Display` adds.
     pub(crate) fn message(&self) -> &str {
         match self {
             Self::Skipped(message) | Self::SetupFailed(message) | Self::CheckFailed(message) => message,
         }
     }
 
-    /// 1: red. 3: no verdict. 77: skipped, as automake has it.
+    /// The exit code: 1 for a failed check, 3 for an inconclusive run, and 77, automake's convention, for a skipped script.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::CheckFailed(_) => 1,

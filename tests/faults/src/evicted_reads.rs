@@ -18,13 +18,12 @@ use crate::work::CheckedWorkload;
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(40);
 const DISK_BYTES: u64 = 256 << 20;
-/// With it, segments take 8 MiB, and the entries below leave the heap before a snapshot replaces them.
+/// The log bound. It gives segments of 8 MiB, and lets the old entries be evicted from memory before a snapshot compacts them.
 const LOG_BYTES: u64 = 32 << 20;
 const OLD_ENTRIES: usize = 2_500;
 const OLD_VALUE_BYTES: usize = 8_000;
-/// Bytes a second that the slow disk gives back.
 const SLOW_READ_BYTES_PER_SECOND: u64 = 1 << 20;
-/// How long the others are watched.
+/// How long clients write after the absent member has returned.
 const OBSERVATION_TIME: Duration = Duration::from_secs(20);
 
 /// The read fault to inject.
@@ -51,7 +50,7 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
         ReadFault::Unreadable => device::make_btrfs(image, DISK_BYTES),
     })?;
     members.log_bytes = LOG_BYTES;
-    // Before the processes, so that it goes after them: only an empty group can be removed.
+    // The cgroup is declared before the processes, so that it is dropped after them: only an empty cgroup can be removed.
     let group;
     let mut processes = members.start_all()?;
     let (clerk, mut work) = (members.clerk(SCENARIO_TIMEOUT)?, CheckedWorkload::default());
@@ -91,7 +90,7 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
         let Some(ended) = process.try_exit() else { continue };
         let output = process.stderr()?;
         let last = output.lines().next_back().unwrap_or("nothing");
-        // Whose disk is damaged may stop, if it says so.
+        // The leader with the damaged disk may stop, if its last message gives the reason.
         let in_words = ended == ProcessExit::Code(STORAGE_EXIT_CODE) && last.contains("cannot be read");
         if reading == ReadFault::Slow || *id != leader || !in_words {
             return Err(ScriptError::CheckFailed(format!(
@@ -109,7 +108,7 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
     work.check_read_back(&members.clerk(SCENARIO_TIMEOUT)?).await
 }
 
-/// Values that each have a mark of their own.
+/// Writes [`OLD_ENTRIES`] values, each with a unique marker by which it can be found on the device.
 async fn write_old_entries(clerk: &Clerk) -> Result<()> {
     let mut writes = tokio::task::JoinSet::new();
     for nth in 0..OLD_ENTRIES {
@@ -191,7 +190,7 @@ fn drop_segments_from_page_cache(dir: &Path) -> Result<()> {
     })
 }
 
-/// A cgroup whose members read slowly from one device, version 1 or 2.
+/// A cgroup, v1 or v2, that throttles its processes' reads from one device.
 struct ReadThrottleCgroup(PathBuf);
 
 impl ReadThrottleCgroup {

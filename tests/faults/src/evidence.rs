@@ -1,4 +1,4 @@
-//! The files that repeat a failed power cut: the device's first content, its block log, the ledger and the cuts.
+//! The files that reproduce a failed power cut: the device's initial image, its block log, the ledger and the cuts.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -46,7 +46,7 @@ pub(crate) fn load_ledger<L: DeserializeOwned>(dir: &Path) -> Result<L> {
     serde_json::from_slice(&text).or_broken("reading the ledger")
 }
 
-/// Repeats the cuts that were kept in `dir`. `judge` describes what a cut broke; empty is green.
+/// Repeats the cuts that were saved in `dir`. `judge` describes a cut's violations, or returns an empty string if it has none.
 pub(crate) fn replay(
     dir: &Path,
     judge: impl Fn(&DiskImage, &BlockLog, &PowerCut) -> Result<String>,

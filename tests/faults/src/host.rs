@@ -1,5 +1,5 @@
-//! One member's machine is unkind: too little memory, files that it may not open, or a wall clock that leaps by years. The others go on,
-//! and nothing acknowledged is lost.
+//! Faults of one member's machine: too little memory, unreadable files, or a wall clock that jumps by years. The other members
+//! must keep serving, and no acknowledged write may be lost.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -41,7 +41,7 @@ pub(crate) fn run(fault: HostFault) -> Result<()> {
     })
 }
 
-/// A cgroup of our own, version 1 or 2.
+/// A memory cgroup, v1 or v2, that is removed on drop.
 struct MemoryCgroup {
     dir: PathBuf,
     limit_file: &'static str,
@@ -196,7 +196,7 @@ async fn check_wall_clock_jumps(scratch: &Path) -> Result<()> {
         }
         work.check_read_back(&clerk).await?;
     }
-    // It starts, and joins, with a clock that is off.
+    // The member must also restart and rejoin with a wrong clock.
     leaping.kill();
     fs::write(&offset, "-365d\n").or_broken("setting the clock")?;
     let mut leaping = members.start(1, &prefix)?;
@@ -213,7 +213,7 @@ async fn check_wall_clock_jumps(scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether the clock leaps at all.
+/// Checks that libfaketime really shifts the clock by `leap`.
 fn check_clock_is_shifted(prefix: &[String], leap: &str) -> Result<()> {
     let output = std::process::Command::new(&prefix[0]).args(&prefix[1..]).args(["date", "+%s"]).output();
     let text = String::from_utf8_lossy(&output.or_broken("starting date")?.stdout).into_owned();

@@ -1,4 +1,4 @@
-//! The device's content after a power cut, made from its first content and the block log.
+//! The device's content after a power cut, reconstructed from its initial image and the block log.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,25 +17,25 @@ const CHUNK_BYTES: u64 = 64 * 1024;
 /// Which unflushed writes survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum UnflushedWrites {
-    /// All of them: the disk wrote in order.
+    /// All unflushed writes survive, as on a disk that writes in order.
     Ordered,
-    /// All of them, and some sectors of the next write.
+    /// All unflushed writes survive, and so do some sectors of the next write.
     Torn,
-    /// Any of them, some in part, by sector.
+    /// A random subset of the unflushed writes survives, and some writes are torn at sector boundaries.
     Subset,
 }
 
-/// A power cut.
+/// The moment of a simulated power cut, and its effect on unflushed writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PowerCut {
-    /// Entries of the block log that had been written by then.
+    /// The number of block log entries before the cut.
     pub(crate) at: usize,
     pub(crate) tear: UnflushedWrites,
-    /// Draws what is kept.
+    /// The seed that selects the surviving writes and sectors.
     pub(crate) seed: u64,
 }
 
-/// The device after the first `applied` writes, in memory, where it is not zeros.
+/// A sparse in-memory image of the device after the first `applied` entries of the block log.
 #[derive(Debug)]
 pub(crate) struct DiskImage {
     chunks: BTreeMap<u64, Vec<u8>>,
@@ -61,7 +61,7 @@ impl DiskImage {
         Ok(Self { chunks, length, applied: 0 })
     }
 
-    /// Entries that a cut needs on the image before [`DiskImage::write_cut`].
+    /// The number of block log entries that must be applied to the image before [`DiskImage::write_cut`] can write `cut`.
     pub(crate) fn entries_needed_for(log: &BlockLog, cut: &PowerCut) -> usize {
         match cut.tear {
             UnflushedWrites::Ordered | UnflushedWrites::Torn => cut.at,
@@ -124,11 +124,11 @@ fn write_subset(file: &File, log: &BlockLog, cut: &PowerCut, random: &mut Random
     Ok(())
 }
 
-/// Bytes at the device's beginning that are written whole or not at all: ext4's superblock has a checksum
-/// over two sectors, and with it torn ext4 itself does not mount.
+/// The size of the device's first block, which is never torn. ext4's superblock has one checksum over two sectors, and ext4 does
+/// not mount if the superblock is torn.
 const SUPERBLOCK_BYTES: u64 = 4096;
 
-/// Some sectors of one write.
+/// Tears a write: writes a random subset of the sectors of `bytes` at offset `to`.
 fn write_random_sectors(file: &File, to: u64, bytes: &[u8], random: &mut Random) -> Result<()> {
     let superblock = random.below(2) == 0;
     for (nth, sector) in (0..).zip(bytes.chunks(SECTOR_BYTES as usize)) {
@@ -147,7 +147,8 @@ mod tests {
 
     const SECTORS: u64 = 16;
 
-    /// A log of whole-sector writes, each of bytes of its own, with flushes in between; and an empty device.
+    /// Creates an empty device and a block log of `entries`, each a first sector and a sector count. A count of 0 is a flush. The
+    /// n-th entry writes the byte n.
     fn block_log_of(scratch: &Path, entries: &[(u64, u64)]) -> BlockLog {
         let mut bytes = vec![0; SECTOR_BYTES as usize];
         let header: [u64; 4] = [0x006a_7366_7773_6872, 1, entries.len() as u64, SECTOR_BYTES];
@@ -194,7 +195,7 @@ mod tests {
         let drawn = |at, tear| -> std::collections::BTreeSet<Vec<u8>> {
             (0..400).map(|seed| sectors_after_cut(scratch, &log, PowerCut { at, tear, seed })).collect()
         };
-        // After the flush: two sectors of one write and one of another, each kept or lost.
+        // Three sectors were written after the flush, and each may be kept or lost.
         let subsets = drawn(5, UnflushedWrites::Subset);
         assert_eq!(subsets.len(), 8, "{subsets:?}");
         assert!(subsets.iter().all(|kept| kept[..2] == [1, 2] && [2, 4].contains(&kept[2])), "{subsets:?}");

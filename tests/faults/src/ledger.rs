@@ -19,11 +19,11 @@ pub(crate) struct AckedWrite {
     pub(crate) index: u64,
     pub(crate) key: String,
     pub(crate) token: String,
-    /// A put; otherwise an append.
+    /// Whether the write was a put rather than an append.
     pub(crate) replaced: bool,
 }
 
-/// A member that began to lead: a majority had given it their votes, or moved on.
+/// A member became leader, so a majority had voted for it in this term.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Election {
     pub(crate) at: BlockLogPosition,
@@ -36,24 +36,24 @@ pub(crate) struct Election {
 pub(crate) struct DurabilityReport {
     pub(crate) at: BlockLogPosition,
     pub(crate) node: u64,
-    /// Both committed and safe on its disk: never cut off again.
+    /// The highest index that was both committed and durable on this member. Its log must never end below this index again.
     pub(crate) safe: u64,
-    /// Its last durable snapshot.
+    /// The index of the member's last durable snapshot.
     pub(crate) snapshot: u64,
 }
 
-/// All promises of one recording.
+/// Everything that the cluster acknowledged or reported during one recording.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Ledger {
     pub(crate) acked: Vec<AckedWrite>,
     pub(crate) elected: Vec<Election>,
     pub(crate) shown: Vec<DurabilityReport>,
-    /// Tokens of calls without an outcome: executed once or never.
+    /// The tokens of writes with an unknown outcome, which may be applied at most once.
     pub(crate) unknown: BTreeSet<String>,
-    /// Tokens of calls that were refused, and when: never executed.
+    /// The tokens of refused writes, which must never be applied, with the position of each refusal.
     pub(crate) refused: BTreeMap<String, BlockLogPosition>,
     pub(crate) crashes: u64,
-    /// Segments that members made of purged ones.
+    /// The number of purged segments that members reused.
     pub(crate) recycled: u64,
     /// How many recordings came before this one on the same device.
     pub(crate) generation: u64,
@@ -78,18 +78,18 @@ impl Ledger {
         Self { crashes: 0, recycled: 0, end: 0, generation: self.generation + 1, ..self }
     }
 
-    /// When writes were acknowledged in this recording, without the inherited ones.
+    /// The positions of this recording's acknowledgements, without those inherited from an earlier recording.
     pub(crate) fn new_acknowledgement_positions(&self) -> Vec<BlockLogPosition> {
         self.acked.iter().map(|acked| acked.at).filter(|at| *at > 0).collect()
     }
 
-    /// When there were elections in this recording.
+    /// The positions of this recording's elections, without those inherited from an earlier recording.
     pub(crate) fn new_election_positions(&self) -> Vec<BlockLogPosition> {
         self.elected.iter().map(|elected| elected.at).filter(|at| *at > 0).collect()
     }
 }
 
-/// A ledger that many write.
+/// A ledger that several tasks write to, with the block log that serves as its clock.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedLedger {
     ledger: Arc<Mutex<Ledger>>,
@@ -97,7 +97,7 @@ pub(crate) struct SharedLedger {
 }
 
 impl SharedLedger {
-    /// Continues `ledger`.
+    /// Adds to the records in `ledger`, with positions from the block log `log`.
     pub(crate) fn new(log: File, ledger: Ledger) -> Self {
         Self { ledger: Arc::new(Mutex::new(ledger)), log: Arc::new(log) }
     }

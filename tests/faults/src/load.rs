@@ -19,18 +19,17 @@ use crate::random::Random;
 use crate::skipped_syncs::SkippedSync;
 
 const CLIENTS: u64 = 5;
-/// Tokens that one key collects by appends, and then another does.
+/// The number of writes after which a client appends to a new key.
 const TOKENS_PER_KEY: u64 = 40;
-/// Longest padding of an appended token and of a stored one: a key's whole collection stays below the largest
-/// value.
+/// The longest padding of an append and of a put. All appends to one key together stay below the limit on a value's size.
 const PADDING_BYTES_MAX: (u64, u64) = (150, 6_000);
 const CALL_DEADLINE: Duration = Duration::from_millis(1_500);
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(8);
 
-/// On a busy machine the load goes on for so many times longer, until it counts.
+/// On a busy machine the load runs up to this many times as long as requested, until [`has_enough_activity`] holds.
 const EXTENSION_FACTOR_MAX: u32 = 10;
 
-/// Whether so much happened that cuts of it say something.
+/// Whether the recording has enough writes, elections and snapshots for its power cuts to be meaningful.
 pub(crate) fn has_enough_activity(ledger: &Ledger) -> bool {
     let snapshots = ledger.shown.iter().filter(|shown| shown.at > 0 && shown.snapshot > 0);
     ledger.new_acknowledgement_positions().len() >= 300
@@ -89,7 +88,7 @@ async fn run_clients_and_crashes(
     crashed
 }
 
-/// One client, which writes one token in each call.
+/// Runs one client. Each write has a unique token, and its outcome is recorded in the ledger.
 async fn write_until_stopped(
     client: u64,
     clerk: raftmap::Clerk,
@@ -126,7 +125,7 @@ async fn write_until_stopped(
     }
 }
 
-/// Asks every member, again and again, how much of its log is safe, and how many segments it has recycled.
+/// Polls every member for its durable indexes and its count of recycled segments, and records them in the ledger.
 async fn poll_durability_reports(nodes: &Nodes, book: &SharedLedger, stop: &AtomicBool) {
     let mut recycled = BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {
@@ -146,8 +145,8 @@ async fn poll_durability_reports(nodes: &Nodes, book: &SharedLedger, stop: &Atom
     }
 }
 
-/// Ends members as a kill would and starts them again: mostly the leader, sometimes a follower for long
-/// enough that it needs a snapshot, sometimes all.
+/// Crashes and restarts members: mostly the leader, sometimes a follower for so long that it needs a snapshot, and
+/// sometimes all members.
 async fn crash_and_restart(
     plan: &InProcessCluster,
     nodes: &Nodes,

@@ -1,5 +1,5 @@
-//! One member whose directory lies where disks are not as usual: copied there by hand, in memory, in a
-//! read-only root, under a limit. It serves, or it says why not; nothing ends it by a signal.
+//! One member whose data directory is in an unusual location: copied without a sync, in memory, inside a read-only root, or under
+//! a file size limit. The member must serve or report why it cannot, and must never die by a signal.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -184,7 +184,7 @@ async fn check_file_size_limit(scratch: &Path) -> Result<()> {
             "without room for a segment it ended with {ended:?}: {output}"
         )));
     }
-    // Segments fit, snapshots do not for long.
+    // The limit leaves room for segments, but the snapshots soon outgrow it.
     let (members, work, mut process) =
         start_serving_member(&scratch.join("tight"), &["prlimit", "--fsize=90000"]).await?;
     let clerk = members.clerk(CALL_TIMEOUT)?;

@@ -86,7 +86,7 @@ enum Script {
     },
 }
 
-/// Set in the process that has mounts of its own.
+/// The environment variable that is set once the program runs in its private namespaces.
 const IN_NAMESPACE_VARIABLE: &str = "RAFTMAP_FAULTS_INSIDE";
 
 fn main() -> ExitCode {
@@ -122,8 +122,8 @@ fn run(script: &Script) -> Result<()> {
     }
 }
 
-/// Runs this program again where mounts, and for some the network, are private: however it ends, nothing of
-/// them stays.
+/// Runs this program again in a private mount namespace, and for `net` in a private network namespace too. No mount or interface
+/// is then left behind, however the script ends.
 fn rerun_in_private_namespaces(script: &Script) -> ExitCode {
     let network = matches!(script, Script::Net { .. }).then_some("--net");
     let again = || -> Result<u8> {

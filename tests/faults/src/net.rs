@@ -1,6 +1,5 @@
-//! Three members, each in a network namespace of its own on one bridge, and a network between them that
-//! loses, doubles, garbles, separates and slows. Clients write meanwhile; afterwards everything acknowledged
-//! is there, once.
+//! Three members, each in its own network namespace, on a bridge that drops, duplicates, corrupts, partitions and throttles
+//! packets. Clients write meanwhile, and each acknowledged write must read back exactly once afterwards.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,13 +16,13 @@ const NODES: u64 = 3;
 const PORT: u16 = 7000;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
-/// Writes that must go through while the fault lasts: in each scenario a majority can hear each other.
+/// The fewest writes that must succeed during a fault. Every scenario leaves a majority connected.
 const WRITES_DURING_FAULT_MIN: u64 = 5;
-/// After a fault of any length all members are abreast within this.
+/// The time within which all members must have equal maps after a fault of any length has ended.
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A fault of the network. The commands are run in the namespaces of members: `L` the leader, `A` and `B` the
-/// others.
+/// A network fault. Each command runs in the namespaces of the members that its letters name: `L` is the leader,
+/// and `A` and `B` are the followers.
 struct Scenario {
     name: &'static str,
     case: &'static str,
@@ -33,8 +32,8 @@ struct Scenario {
 const CREATE_NFT_CHAINS: &str = "nft add table ip f; nft add chain ip f in '{ type filter hook input priority 0; }'; \
                      nft add chain ip f out '{ type filter hook output priority 0; }'";
 
-/// In a command `$L`, `$A` and `$B` are addresses; the chains `in` and `out` are there. Drops stand on input:
-/// a sender would notice one on output.
+/// In a command, `$L`, `$A` and `$B` stand for the members' addresses, and the nft chains `in` and `out` already exist. Packets
+/// are dropped on input, because a drop on output would give the sender an error.
 const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "loss",
@@ -110,7 +109,7 @@ fn sh(args: &str) -> Result<()> {
     tools::run("sh", &["-c", args])
 }
 
-/// Bridge, namespaces, identities. This process is in a network namespace of its own already.
+/// Creates the bridge, and a namespace and a certificate for each member. This process already has its own network namespace.
 fn create_network_and_identities(scratch: &Path) -> Result<MemberLayout> {
     sh("ip link set lo up; mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns")?;
     sh("ip link add br0 type bridge && ip addr add 10.77.0.254/24 dev br0 && ip link set br0 up")?;
@@ -127,7 +126,7 @@ fn create_network_and_identities(scratch: &Path) -> Result<MemberLayout> {
             &program,
             &["cert", "node", "--cluster", &at("cluster"), "--id", &number, "--out", &node],
         )?;
-        // Without the limit several packets cross as one, and a rule meets them as one.
+        // Without `gso_max_segs 1`, segmentation offload would pass several packets through a rule as one.
         sh(&format!(
             "ip netns add m{id} && ip link add v{id} type veth peer name eth0 netns m{id} && \
              ip link set v{id} master br0 up && ip link set v{id} gso_max_segs 1 && \
@@ -173,7 +172,7 @@ fn apply_scenario(scenario: &Scenario, leader: u64) -> Result<()> {
     Ok(())
 }
 
-/// Takes all faults away. Packets that the rules or the queue have hit.
+/// Removes all faults, and returns the number of packets that matched a rule or exceeded the rate limit.
 fn remove_faults_and_count_hits() -> Result<u64> {
     let mut hit = 0;
     for id in 1..=NODES {
@@ -232,7 +231,7 @@ async fn run_scenario(
     let clerk = members.clerk(CALL_TIMEOUT)?;
     apply_scenario(scenario, members.leader().await?)?;
     let (begin, before) = (Instant::now(), work.acked);
-    // A busy machine gets more time, as far as it has nothing to show.
+    // On a busy machine the fault lasts longer, until enough writes have succeeded.
     while begin.elapsed() < time
         || work.acked < before + WRITES_DURING_FAULT_MIN && begin.elapsed() < SCENARIO_TIMEOUT
     {
@@ -289,7 +288,7 @@ async fn write_until(
     }
 }
 
-/// All members come to one map.
+/// Waits until all members have the same applied index, and compares their digests.
 async fn wait_for_equal_digests(members: &MemberLayout) -> Result<()> {
     let begin = Instant::now();
     while begin.elapsed() < SCENARIO_TIMEOUT {

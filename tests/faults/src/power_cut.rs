@@ -1,6 +1,6 @@
-//! Power cuts of a whole cluster on one real file system: one recording of its block writes, then as many
-//! cuts as are asked for, each a fresh copy of the device as the cut left it, mounted, recovered and held
-//! against the ledger.
+//! Power cuts of a whole cluster on one real file system. A *recording* logs the block writes of a run under load. For each
+//! *cut*, the device is rebuilt as a power cut at one point of that log would leave it, and is then mounted, recovered and
+//! checked against the ledger.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -20,17 +20,16 @@ use crate::random::Random;
 use crate::skipped_syncs::SkippedSync;
 use crate::{check, elections, evidence, load, restart};
 
-/// Cuts made of one recording.
 const CUTS_PER_RECORDING: u64 = 50;
-/// Cuts made of a control's recording.
+/// The number of cuts in each recording of a negative control.
 const CUTS_PER_CONTROL: u64 = 60;
-/// Recordings that a control is given until it loses something.
+/// The most recordings that a negative control may take to lose an acknowledged write or vote.
 const RECORDINGS_PER_CONTROL: u64 = 10;
 /// The number of a negative control's failing cuts that are printed.
 const CONTROL_FAILURES_PRINTED: u64 = 2;
-/// Every so many cuts the cluster is started again.
+/// The cluster is restarted and checked after one cut in this many.
 const CUTS_PER_RESTART: u64 = 10;
-/// A recording that used fewer segments of the log does not count.
+/// The fewest log segments that a recording must use to be conclusive.
 const SEGMENTS_MIN: u64 = 4;
 
 /// The arguments of `power-cut`.
@@ -62,7 +61,7 @@ pub(crate) struct PowerCutArgs {
     keep: PathBuf,
 }
 
-/// The negative control that runs after the honest disk.
+/// The negative control, a disk that skips syncs, which runs after the cuts of the correct disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Control {
     None,
@@ -87,11 +86,11 @@ impl PowerCutArgs {
 struct CutDevice {
     image: PathBuf,
     ledger: Ledger,
-    /// Goes with it.
+    /// The directory that holds `image`, and is deleted on drop.
     _place: TempDir,
 }
 
-/// A line of the tally.
+/// The counts of one recording, which are one line of the `--tally` file, or the sums of several recordings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Tally {
     fs: String,
@@ -99,21 +98,21 @@ struct Tally {
     seed: u64,
     cuts: u64,
     subsets: u64,
-    /// Cuts on a device that an earlier cut had left.
+    /// Cuts in a recording that began on the image of an earlier cut.
     #[serde(default)]
     second: u64,
-    /// Cuts with a broken promise of any kind.
+    /// Cuts with a violation of any kind.
     red: u64,
-    /// Cuts that lost something acknowledged.
+    /// Cuts that lost an acknowledged write or the votes of an election.
     lost: u64,
     restarts: u64,
     acked: u64,
-    /// Acknowledged writes that were due at a cut, over all cuts.
+    /// The writes that were acknowledged before a cut, summed over all cuts.
     checked: u64,
     elected: u64,
     crashes: u64,
     segments: u64,
-    /// Segments that were made of purged ones. Older tallies have none.
+    /// Purged segments that were reused. Older tally files lack this field.
     #[serde(default)]
     recycled: u64,
     snapshots: u64,
@@ -141,7 +140,7 @@ impl Tally {
     }
 }
 
-/// Runs what is asked for.
+/// Runs the `power-cut` script: the cuts, and then the negative controls.
 pub(crate) fn run(args: &PowerCutArgs) -> Result<()> {
     device::require_power_cut_tools(args.fs)?;
     elections::install();
@@ -178,7 +177,7 @@ pub(crate) fn run(args: &PowerCutArgs) -> Result<()> {
     print_totals(args)
 }
 
-/// A lie must be found out.
+/// Cuts the power of a disk that skips the sync `lie`, and fails unless some cut detects a loss.
 fn run_negative_control(args: &PowerCutArgs, lie: SkippedSync) -> Result<()> {
     let mut sum = Tally::default();
     for nth in 0..RECORDINGS_PER_CONTROL {
@@ -217,7 +216,7 @@ fn append_tally(args: &PowerCutArgs, tally: &Tally) -> Result<()> {
     writeln!(file, "{text}").or_broken("writing the tally")
 }
 
-/// The sums of the whole tally, this run and those before it.
+/// Prints the totals of the `--tally` file, which includes earlier runs.
 fn print_totals(args: &PowerCutArgs) -> Result<()> {
     let Some(path) = &args.tally else { return Ok(()) };
     let text = fs::read_to_string(path).or_broken("reading the tally")?;
@@ -241,7 +240,8 @@ pub(crate) fn create_scratch_dir() -> Result<TempDir> {
     tempfile::Builder::new().prefix("raftmap-faults-").tempdir_in(scratch).or_broken("making a place")
 }
 
-/// One recording and its cuts. It begins on the device in `left` if there is one, and otherwise stores its middle cut there.
+/// Makes one recording, and checks its cuts. The recording begins on the device in `left` if there is one, and otherwise stores
+/// its middle cut there.
 fn record_and_check_cuts(
     args: &PowerCutArgs,
     lie: Option<SkippedSync>,
@@ -316,8 +316,7 @@ fn save_cut_device(image: &DiskImage, log: &BlockLog, cut: &PowerCut, ledger: &L
     })
 }
 
-/// Runs the load on a logged device below `work`. The ledger, the highest segment and the number of snapshots
-/// made.
+/// Runs the load on a logged device in `work`. Returns the ledger, member 1's highest segment id, and the number of snapshots.
 fn record_load(
     args: &PowerCutArgs,
     lie: Option<SkippedSync>,
@@ -407,7 +406,7 @@ pub(crate) fn mount_cut(
     Ok(mounted)
 }
 
-/// Makes one cut and says what it broke.
+/// Mounts the device as `cut` left it, and returns the violations. With `restarts`, the cluster is also restarted and checked.
 fn check_cut(
     image: &DiskImage,
     log: &BlockLog,
@@ -431,7 +430,7 @@ fn join_violations(broken: &[Violation]) -> String {
     broken.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// Makes the red cuts of kept evidence again.
+/// Repeats the failed cuts that were saved in `dir`.
 pub(crate) fn replay(dir: &Path) -> Result<()> {
     let ledger: Ledger = evidence::load_ledger(dir)?;
     evidence::replay(dir, |image, log, cut| {

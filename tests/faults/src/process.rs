@@ -15,8 +15,7 @@ use crate::cluster::VALUE_BYTES;
 use crate::device::Mounted;
 use crate::error::{Result, ScriptError, SetupContext};
 
-/// The log's bound of these members: with it, segments take 72 KiB, and some fifteen large values bring a
-/// snapshot.
+/// The members' log bound. It gives segments of 72 KiB, and a snapshot after about fifteen large values.
 pub(crate) const LOG_BYTES: u64 = 64 * 1024;
 /// The command's exit code for a storage failure.
 pub(crate) const STORAGE_EXIT_CODE: i32 = 5;
@@ -26,9 +25,9 @@ pub(crate) const STORAGE_EXIT_CODE: i32 = 5;
 pub(crate) struct MemberLayout {
     pub(crate) dirs: BTreeMap<u64, PathBuf>,
     pub(crate) addresses: BTreeMap<u64, SocketAddr>,
-    /// Below it `node-1`, … and `client`; `None` on loopback.
+    /// The directory with the identities `node-1`, `node-2`, … and `client`. `None` on loopback, which needs no certificates.
     pub(crate) identities: Option<PathBuf>,
-    /// [`LOG_BYTES`], unless a script says otherwise.
+    /// The log bound: [`LOG_BYTES`], unless a script changes it.
     pub(crate) log_bytes: u64,
 }
 
@@ -40,7 +39,7 @@ impl MemberLayout {
         Ok(Self { dirs, addresses, identities: None, log_bytes: LOG_BYTES })
     }
 
-    /// The same, each on a disk of its own that `make` formats. Directories are one below the disks' roots.
+    /// Like [`Self::on_loopback`], but each data directory is `data` on a disk of its own, whose image `make` creates.
     pub(crate) fn on_disks(
         scratch: &Path,
         count: u64,
@@ -56,7 +55,7 @@ impl MemberLayout {
         Ok((members, disks))
     }
 
-    /// For a member in this process, on the same terms.
+    /// The configuration for running member `id` in this process, with the limits that [`Self::start`] gives it.
     pub(crate) fn config(&self, id: u64) -> NodeConfig {
         let mut config = NodeConfig::new(id, &self.dirs[&id], self.addresses[&id]);
         config.peers = self.addresses.clone();
@@ -65,7 +64,8 @@ impl MemberLayout {
         config
     }
 
-    /// Starts member `id` under `prefix`, which must become the command itself in the end.
+    /// Starts member `id` under the wrapper command `prefix`, which must `exec` the member, so that the child's
+    /// pid is the member's.
     pub(crate) fn start(&self, id: u64, prefix: &[String]) -> Result<MemberProcess> {
         let peers: Vec<String> =
             self.addresses.iter().map(|(id, address)| format!("{id}={address}")).collect();
@@ -105,7 +105,7 @@ impl MemberLayout {
         ConnectOptions { identity: self.identities.as_ref().map(|dir| dir.join("client")) }
     }
 
-    /// The member that says it leads, in the latest term.
+    /// The id of the member that reports itself as leader in the highest term.
     pub(crate) async fn leader(&self) -> Result<u64> {
         let mut leaders = BTreeMap::new();
         for address in self.addresses.values() {
@@ -122,7 +122,7 @@ impl MemberLayout {
 
 pub(crate) fn raftmap_program() -> Result<PathBuf> {
     let own = std::env::current_exe().or_broken("finding this program")?;
-    // Cargo keeps examples, which this program is, in a folder beside the commands.
+    // This program is built as an example, and Cargo puts `examples/` beside the binaries.
     let program = own.parent().unwrap_or(&own).with_file_name("raftmap");
     match program.is_file() {
         true => Ok(program),
@@ -133,11 +133,11 @@ pub(crate) fn raftmap_program() -> Result<PathBuf> {
     }
 }
 
-/// A running member. It goes with this value.
+/// A member's process, which is killed on drop.
 #[derive(Debug)]
 pub(crate) struct MemberProcess {
     child: Child,
-    /// Its stderr, outside of its own disk, in a file without a name.
+    /// The member's stderr, in an unnamed temporary file outside the disk under test.
     stderr_file: File,
 }
 
@@ -177,16 +177,16 @@ impl MemberProcess {
         None
     }
 
-    /// Its stderr so far.
+    /// The member's stderr so far.
     pub(crate) fn stderr(&self) -> Result<String> {
         let length = self.stderr_file.metadata().or_broken("reading a member's stderr")?.len();
         let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
-        // Where the member writes next is this file's position, too.
+        // The member shares this file's offset, so the read must not move it.
         self.stderr_file.read_exact_at(&mut bytes, 0).or_broken("reading a member's stderr")?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// SIGKILL, and its end.
+    /// Sends SIGKILL, and waits for the exit.
     pub(crate) fn kill(&mut self) {
         let _ended = self.child.kill().and_then(|()| self.child.wait());
     }
@@ -195,7 +195,7 @@ impl MemberProcess {
         crate::tools::run("kill", &["-s", name, &self.pid().to_string()])
     }
 
-    /// MiB that are resident and no file's.
+    /// The process's resident anonymous memory (`RssAnon`), in MiB.
     pub(crate) fn anonymous_rss_mib(&self) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
             .or_broken("reading a member's memory")?;
@@ -205,7 +205,7 @@ impl MemberProcess {
         kib.map(|kib| kib >> 10).ok_or(ScriptError::CheckFailed("a member has ended".into()))
     }
 
-    /// The thread of that name.
+    /// The id of the process's thread that is called `name`.
     pub(crate) fn thread_id(&self, name: &str) -> Option<u32> {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", self.pid())).ok()?;
         tasks.flatten().find_map(|task| {

@@ -1,4 +1,4 @@
-//! Numbers from a seed, so that a cut can be made again.
+//! Seeded random numbers, so that a power cut can be reproduced.
 
 use raftmap::storage::random::SplitMix64;
 
@@ -14,7 +14,7 @@ impl Random {
         self.0.draw()
     }
 
-    /// A number below `end`, which is not 0.
+    /// A number below `end`. `end` must not be 0.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }

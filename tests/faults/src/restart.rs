@@ -1,5 +1,5 @@
-//! The cluster started again after a cut: it elects, it serves, every acknowledged write reads back exactly
-//! once, none that was refused does, and all members come to the same map.
+//! Checks a cluster that is restarted after a power cut. The cluster must serve, every acknowledged write must read back exactly
+//! once, no refused write may appear, and all members must reach the same map.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -107,7 +107,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// All members, at one applied index, have one digest.
+/// Waits until all members have the same applied index. Returns a message if they never do, or if their digests differ.
 async fn find_digest_mismatch(nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let begin = Instant::now();
     loop {

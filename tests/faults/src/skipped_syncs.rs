@@ -1,5 +1,5 @@
-//! Disks that lie, for the negative controls: the operating system's, without one of the syncs that the log
-//! relies on. A suite of power cuts that stays green on one of these proves nothing.
+//! File systems for the negative controls: each is the operating system's, but skips one kind of sync that the log relies on.
+//! Power cuts that detect no loss on such a file system prove nothing.
 
 use std::io;
 use std::path::Path;
@@ -32,7 +32,7 @@ impl SkippedSync {
     }
 }
 
-/// The operating system's files under one lie.
+/// The operating system's file system, with one kind of sync skipped.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyncSkippingFs(pub(crate) SkippedSync);
 
@@ -70,7 +70,7 @@ impl<F: File> SyncSkippingFile<F> {
     }
 }
 
-/// Kinds and header of frames: storage/FORMAT.md.
+/// Two frame kinds and the size of a frame's header, as in storage/FORMAT.md.
 const HARDSTATE: u8 = 2;
 const SYNCED: u8 = 6;
 const FRAME_HEADER: usize = 40;

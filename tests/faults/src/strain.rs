@@ -1,5 +1,4 @@
-//! Three sound members, and more asked of them than they can give: nothing grows without a bound, and afterwards all
-//! is as before.
+//! Overloads three healthy members. Their resource use must stay bounded, and the cluster must recover when the load ends.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -126,7 +125,7 @@ async fn check_write_overload(cluster: &StrainedCluster) -> Result<()> {
 
 async fn check_mass_reconnect(cluster: &mut StrainedCluster) -> Result<()> {
     cluster.pin_to_processors("1")?;
-    // Clerks of one runtime share a socket and connections: one large application, and 250 small ones.
+    // Clerks on one runtime share a socket and connections, so these stand for one large application and 250 small ones.
     let mut clerks = cluster.clerks(2_000, SCENARIO_TIMEOUT)?;
     for _ in 0..250 {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -158,7 +157,7 @@ async fn check_slow_follower(cluster: &StrainedCluster) -> Result<()> {
     let slow = leader % 3 + 1;
     let limp = async || -> Result<()> {
         loop {
-            // Too short for its connection to time out, so messages to it must be queued.
+            // The pause is too short for the follower's connection to time out, so the leader has to queue messages for it.
             cluster.processes[&slow].signal("STOP")?;
             sleep(SECOND).await;
             cluster.processes[&slow].signal("CONT")?;
@@ -174,7 +173,7 @@ async fn check_slow_follower(cluster: &StrainedCluster) -> Result<()> {
 
     cluster.processes[&slow].signal("STOP")?;
     put_large_values(&cluster.clerk, 48_000, 32_000).await?;
-    // Its connection ends, and any transfer with it.
+    // The stopped follower's connection times out, which also ends any snapshot transfer to it.
     sleep(3 * SECOND).await;
     let (before, latest) =
         (cluster.processes[&leader].anonymous_rss_mib()?, cluster.status(leader).await?.snapshot);
@@ -189,7 +188,7 @@ async fn check_slow_follower(cluster: &StrainedCluster) -> Result<()> {
     )
 }
 
-/// So many large values under so many keys.
+/// Puts `puts` values of 8 kB, a hundred at a time, cycling through `keys` keys.
 async fn put_large_values(clerk: &Clerk, puts: usize, keys: usize) -> Result<()> {
     for first in (0..puts).step_by(100) {
         let put = |number: usize| {
@@ -202,7 +201,8 @@ async fn put_large_values(clerk: &Clerk, puts: usize, keys: usize) -> Result<()>
     Ok(())
 }
 
-/// Puts a second of so many writers, and the calls that failed as they may under load.
+/// Runs `writers` concurrent writers for `time`. Returns the successful puts per second, and the number of calls that failed with
+/// an error that is expected under overload.
 async fn measure_put_rate(clerks: &[Clerk], writers: usize, time: Duration) -> Result<(f64, u32)> {
     let begun = Instant::now();
     let write = |clerk: Clerk| async move {
@@ -229,7 +229,7 @@ async fn measure_put_rate(clerks: &[Clerk], writers: usize, time: Duration) -> R
 }
 
 impl StrainedCluster {
-    /// The members get the first processor, and this process the one that is named.
+    /// Pins the members to processor 0, and this process to processor `own`.
     fn pin_to_processors(&self, own: &str) -> Result<()> {
         let pin = |processor, pid: u32| {
             tools::run("taskset", &["--all-tasks", "--cpu-list", "--pid", processor, &pid.to_string()])

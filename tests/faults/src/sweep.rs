@@ -26,12 +26,12 @@ pub(crate) struct SweepArgs {
 }
 
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the last of the work may take to meet the fault.
+/// How long to wait for the member to exit after the last write, since background work may still reach the fault.
 const STOP_WAIT: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The log begins in it.
+/// The file name of a new log's first segment.
 const FIRST_SEGMENT: &str = "seg-0000000000000001.wal";
-/// A sweep ends where the work is done before its n-th call; one that has not by here is no whole one.
+/// The limit on n. A sweep ends when the phase finishes before its n-th call, and is inconclusive if it reaches this limit first.
 const INJECTION_POINTS_MAX: u64 = 400;
 
 const RENAME: &str = "rename,renameat,renameat2";
@@ -48,16 +48,16 @@ const FAULTS: [&str; 3] = [KILL, "error=EIO", NO_SPACE];
 /// A phase of a member's work.
 struct Phase {
     name: &'static str,
-    /// The thread that does it; `None`: from the first instruction on, all threads.
+    /// The thread that runs the phase. With `None`, all threads are traced from the start of the process.
     thread: Option<&'static str>,
     members: u64,
-    /// Writes that bring it about.
+    /// The number of acknowledged writes that drive the phase.
     writes: u64,
-    /// They are enough for the log to go on in another segment, and to refer to a snapshot.
+    /// Whether these writes must make the log start a new segment and record a snapshot.
     rotates: bool,
-    /// Begins with the directory that a kill left.
+    /// Whether the phase begins with the data directory of a killed member.
     starts_from_killed_directory: bool,
-    /// The calls that it must meet; it may meet others.
+    /// The system calls that the phase must make. It may make others too.
     expected_syscalls: &'static [&'static str],
 }
 
@@ -69,8 +69,8 @@ const PHASES: [Phase; 6] = [
         expected_syscalls: FILE_CREATION_SYSCALLS,
         ..DEFAULT_PHASE
     },
-    // SEAL, OPEN and SNAPSHOT are this thread's too: two in three writes are large, a dozen of those fill a
-    // segment.
+    // The log's thread also writes the SEAL, OPEN and SNAPSHOT records. The phase reaches them, because two writes in three are
+    // large, and a dozen large writes fill a segment.
     Phase {
         name: "append",
         thread: Some("raftmap-log"),
@@ -114,7 +114,7 @@ const DEFAULT_PHASE: Phase = Phase {
     expected_syscalls: &[],
 };
 
-/// Points of one (part, call, fault), and how they ended.
+/// The number of injections for one phase, system call and fault, and their outcomes.
 #[derive(Clone, Copy, Debug, Default)]
 struct SweepCounts {
     points: u64,
@@ -159,7 +159,7 @@ pub(crate) fn run(args: &SweepArgs) -> Result<()> {
     }
 }
 
-/// Every n, until the work is done without an injection.
+/// Injects `fault` at the n-th `call` for rising n, in steps of `every`, until the phase finishes before its n-th call.
 async fn inject_at_every_call(part: &Phase, call: &str, fault: &str, every: u64) -> Result<SweepCounts> {
     let mut count = SweepCounts::default();
     for n in (1..).step_by(usize::try_from(every).unwrap_or(1)) {
@@ -234,8 +234,8 @@ impl Injection<'_> {
         trace.lines().find(|line| line.contains("INJECTED")).map(Into::into)
     }
 
-    /// A lack of space may be waited for. A segment that was kept for reuse is a temporary file, which the next start removes if
-    /// its unlink fails. Any other failure is final.
+    /// Whether the member may continue after this fault. After ENOSPC it may wait for space. A segment that was kept for reuse is
+    /// a temporary file, which the next start removes if its unlink fails. Any other error must stop the member.
     fn is_harmless(&self, part: &Phase) -> bool {
         let is_temporary = || self.failed_call().is_some_and(|line| line.contains("tmp-"));
         self.fault == NO_SPACE || self.call == UNLINK && part.name == "rotate" && is_temporary()
@@ -249,8 +249,8 @@ enum InjectionOutcome {
     Continued,
 }
 
-/// One place: the fault, the end or the going on, and everything acknowledged afterwards. `None`: it never
-/// fired.
+/// Runs the phase with one injection. Checks the member's reaction, and that every acknowledged write survives a restart. Returns
+/// `None` if the injection never fired.
 async fn check_injection(
     part: &Phase,
     inject: &Injection<'_>,
@@ -288,7 +288,7 @@ async fn check_injection(
     }
 }
 
-/// Whether the work that was done without the fault had in it what the part is for.
+/// Checks that the run without a fault started a new segment and took a snapshot, so that the sweep has covered both.
 fn check_log_rotated(members: &MemberLayout) -> Result<()> {
     for dir in members.dirs.values() {
         let mut went_on = false;
@@ -307,7 +307,7 @@ fn check_log_rotated(members: &MemberLayout) -> Result<()> {
     Ok(())
 }
 
-/// A directory with all kinds of files, as SIGKILL leaves it.
+/// Writes until the data directory has every kind of file, and then kills the member with SIGKILL.
 async fn use_and_kill(members: &MemberLayout, work: &mut CheckedWorkload) -> Result<()> {
     let mut process = members.start(1, &[])?;
     let clerk = members.clerk(CALL_TIMEOUT)?;
@@ -317,7 +317,7 @@ async fn use_and_kill(members: &MemberLayout, work: &mut CheckedWorkload) -> Res
         .ok_or(ScriptError::SetupFailed("the directory to recover from could not be made".into()))
 }
 
-/// How the process ended; `None`: it serves. In between there is nothing.
+/// Runs the phase's writes, and returns the member's exit, or `None` if it still serves. A member that does neither is an error.
 async fn wait_exit_or_service(
     process: &mut MemberProcess,
     work: &mut CheckedWorkload,
@@ -375,7 +375,7 @@ async fn inject_in_thread(
     ended
 }
 
-/// Three members; the leader is killed, and the fault hits the log of one that now votes.
+/// Kills the leader of three members, and injects the fault into the log's thread of a follower during the election.
 async fn inject_in_voter(
     part: &Phase,
     thread: &str,

@@ -16,7 +16,7 @@ pub(crate) const MKFS_EXT4: Tool = ("mkfs.ext4", "e2fsprogs");
 pub(crate) const MKFS_BTRFS: Tool = ("mkfs.btrfs", "btrfs-progs");
 pub(crate) const MKFS_XFS: Tool = ("mkfs.xfs", "xfsprogs");
 
-/// Refuses with the name of the first package that is missing.
+/// Skips the script unless it runs as root and finds all `tools`. The message names the first missing package.
 pub(crate) fn require_root_and_tools(tools: &[Tool]) -> Result<()> {
     if !is_root() {
         return Err(ScriptError::Skipped("needs root".into()));
@@ -29,7 +29,7 @@ pub(crate) fn require_root_and_tools(tools: &[Tool]) -> Result<()> {
     }
 }
 
-/// Refuses where a device file is missing.
+/// Skips the script if the device file is missing.
 pub(crate) fn require_device(path: &str) -> Result<()> {
     match Path::new(path).exists() {
         true => Ok(()),

@@ -8,11 +8,11 @@ use raftmap::{Clerk, Error, Node};
 use crate::error::{Result, ScriptError};
 use crate::process::{MemberLayout, MemberProcess};
 
-/// Bytes of a stored value: a dozen fill a segment.
+/// The size of a put's value. A dozen such values fill a segment.
 const PUT_VALUE_BYTES: usize = 6_000;
-/// Keys that are stored again and again.
+/// The number of keys that the puts cycle through.
 const KEYS: u64 = 8;
-/// Tokens that one key collects.
+/// The number of writes after which the appends move on to a new key.
 const TOKENS_PER_KEY: u64 = 200;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -20,7 +20,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CheckedWorkload {
     next: u64,
-    /// By key: the newest number acknowledged.
+    /// For each key, the number of its latest acknowledged put.
     stored: BTreeMap<String, u64>,
     appended: BTreeSet<u64>,
     refused: BTreeSet<u64>,
@@ -29,7 +29,7 @@ pub(crate) struct CheckedWorkload {
 }
 
 impl CheckedWorkload {
-    /// One write; whether it was acknowledged. Every third is an append, the others store large values.
+    /// Makes one write, and records its outcome. Every third write is an append, and the others put large values.
     pub(crate) async fn write(&mut self, clerk: &Clerk) -> std::result::Result<(), Error> {
         let number = self.next;
         self.next += 1;
@@ -72,7 +72,7 @@ impl CheckedWorkload {
         true
     }
 
-    /// Everything acknowledged is there, once; nothing refused is.
+    /// Checks that every acknowledged write reads back exactly once, and that no refused write does.
     pub(crate) async fn check_read_back(&self, clerk: &Clerk) -> Result<()> {
         let red = |message: String| Err(ScriptError::CheckFailed(message));
         let lost = |error: Error| ScriptError::CheckFailed(format!("a read fails afterwards: {error}"));
@@ -101,8 +101,8 @@ impl CheckedWorkload {
         Ok(())
     }
 
-    /// Starts all members in this process on what is left, and reads back; writes once more; looks at the
-    /// directories.
+    /// Restarts all members in this process from their directories. Then writes once more, reads all writes back,
+    /// and verifies the directories.
     pub(crate) async fn check_after_restart(&mut self, members: &MemberLayout) -> Result<()> {
         let mut nodes = Vec::new();
         for &id in members.addresses.keys() {
@@ -135,7 +135,7 @@ async fn start(members: &MemberLayout, id: u64) -> Result<Node> {
     }
 }
 
-/// As `raftmap log verify`.
+/// Verifies a data directory, as `raftmap log verify` does.
 pub(crate) fn verify(dir: &std::path::Path) -> Result<()> {
     raftmap::storage::verify(raftmap::storage::os::OsFs, dir, |_| {})
         .map(drop)

@@ -41,7 +41,7 @@ fn main() {
     spans();
     certificates();
     ["wal_ops", "raft_step", "session_table"].into_iter().for_each(noise);
-    // The choices from which messages are generated.
+    // Random inputs from which the `message` target generates valid messages.
     noise_with_prefix("message", &[128]);
 }
 
@@ -51,7 +51,7 @@ fn save(target: &str, name: &str, parts: &[&[u8]]) {
     std::fs::write(dir.join(name), parts.concat()).unwrap();
 }
 
-/// Files with no records, few, and a deep index; and random bytes for the two kinds of edits.
+/// Seeds for `table`: files with no records, few records and a deep index, and random bytes for the two kinds of edits.
 fn tables() {
     let (fs, dir, name) = (ModelFs::new(1), Path::new("/data"), TableName { after: 0, through: 200 });
     fs.create_dir_all(dir).unwrap();
@@ -72,7 +72,8 @@ fn tables() {
     }
 }
 
-/// Two runs of session 1 each: the second repeats a sequence number of the first, or continues it.
+/// Seeds for `span`. Each has two runs of writes in session 1, and the second repeats a sequence number of the
+/// first or continues after it.
 fn spans() {
     let commands: [&[u8]; 7] = [
         b"\0\x01k\x01v",
@@ -93,7 +94,7 @@ fn spans() {
     }
 }
 
-/// Targets that read any bytes as steps begin with random bytes.
+/// Saves random seeds for a target that interprets any bytes as a sequence of steps.
 fn noise(target: &str) {
     noise_with_prefix(target, &[]);
 }
@@ -115,7 +116,7 @@ fn framed(kind: u8, payload: &'static [u8]) -> Vec<u8> {
     [&header(kind, std::slice::from_ref(&payload)).unwrap()[..], &payload].concat()
 }
 
-/// Piece, limit (2), stream.
+/// Seeds for `frame`. Each is the chunk size (1 byte), the frame size limit (2 bytes), and the stream.
 fn frames() {
     let (one, empty) = (framed(16, b"one"), framed(17, b""));
     let mut flipped = one.clone();
@@ -137,7 +138,7 @@ fn frames() {
     streams.iter().for_each(|(name, stream)| save("frame", name, &[&[3, 0, 4], stream]));
 }
 
-/// Kind, then its bytes.
+/// Seeds for `message`. Each is a byte for the kind of message, followed by the encoded message.
 fn messages() {
     let entries = vec![
         Entry::new(Position::new(8, 2), entry::command_payload(b"old")),
@@ -241,7 +242,7 @@ fn longest_messages() {
     let count = (1..).find(|count| announced(*count).is_err()).unwrap();
     let longest = announced(count - 1).unwrap();
     save("message", "announcement_longest", &[&[1], &longest]);
-    // The count is at byte 36, and one more id is added at the end: 251, then 2 bytes.
+    // The voter count is a varint at byte 36. One more id is appended, also as a varint: the marker 251, then 2 bytes.
     let (count, id) = ((count as u16).to_le_bytes(), (count as u16 - 1).to_le_bytes());
     save("message", "announcement_above", &[&[1], &longest[..37], &count, &longest[39..], &[251], &id]);
 }
@@ -365,7 +366,7 @@ fn snapshots() {
     }
 }
 
-/// The kind of input, then its bytes.
+/// Seeds for `config`. Each is a byte for the kind of input, followed by that input.
 fn config() {
     for (number, text) in ["64MiB", "17179869183GiB", "never", "4096", "1.5GiB"].iter().enumerate() {
         save("config", &format!("size_{number}"), &[&[0], text.as_bytes()]);

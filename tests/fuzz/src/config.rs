@@ -32,7 +32,7 @@ mod members;
 #[path = "../../../src/cli/args/size.rs"]
 mod size;
 
-/// Input: its kind, then its bytes.
+/// Input: a byte that selects the check, then that check's input.
 pub(crate) fn config(data: &[u8]) {
     let Some((&kind, bytes)) = data.split_first() else { return };
     match kind % 8 {
@@ -135,8 +135,8 @@ fn certificate(der: &[u8]) {
     assert!(names.is_empty() || names == [certified.name.clone()], "{names:?} are not {certified:?}");
 }
 
-/// Every name of ours in the alternative names of a certificate, found without the parser: the extension's
-/// id, then items of tag 6 in it.
+/// Finds every raftmap name among a certificate's subject alternative names, without the X.509 parser: by searching for the
+/// extension's OID, and reading the URI items (tag 6) in the extension.
 fn names_in(der: &[u8]) -> Vec<Name> {
     const ALTERNATIVE_NAMES: &[u8] = &[0x06, 0x03, 0x55, 0x1d, 0x11];
     let starts = (0..der.len()).filter(|at| der[*at..].starts_with(ALTERNATIVE_NAMES));
@@ -155,7 +155,7 @@ fn names_in(der: &[u8]) -> Vec<Name> {
     names
 }
 
-/// Tag, content, and what follows.
+/// Splits off the first DER item, and returns its tag, its content and the remaining bytes.
 fn item(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, first], rest) = der.split_first_chunk::<2>()?;
     let (length, rest) = match first {
@@ -207,7 +207,8 @@ fn hellos(mut input: Input<'_>) {
     let ours = admission.hello_for(authenticated);
     let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min > Version::V1;
     let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
-    // Logs that name their origins are told apart by those; the others by the entry that they began with.
+    // If both hellos carry the origin of their log, the origins must match. If neither does, the bootstrap entries must match,
+    // unless one of the nodes can only join.
     let same_log = match (ours.origin_bits(), theirs.origin_bits()) {
         (Some(ours), Some(theirs)) => ours == theirs,
         (None, None) => differs & 2 == 0 || only_joins(&ours) || only_joins(&theirs),

@@ -1,5 +1,5 @@
-//! The wire's stream decoder. For any bytes in any pieces, each decoded frame encodes to the same bytes and is within the limit.
-//! Memory follows the received bytes, never a claimed length. Conversely, exactly the sent frames are decoded.
+//! The wire's stream decoder. For any bytes in chunks of any size, each decoded frame encodes to the same bytes and is within the
+//! limit. Memory use depends on the bytes received, never on a claimed length. A valid stream decodes to exactly its frames.
 
 use raftmap_net::frame::{Decoder, FIRST_USER_KIND, Frame, FrameError, HEADER_LEN, header};
 
@@ -9,7 +9,7 @@ use crate::memory;
 /// How a stream ended: the bytes of its complete frames, and the error.
 type End = (usize, Result<(), FrameError>);
 
-/// Input: bytes in a piece, limit (2 bytes), then the stream.
+/// Input: the chunk size (1 byte), the frame size limit (2 bytes), then the stream.
 pub(crate) fn frame(data: &[u8]) {
     let mut input = Input::new(data);
     let (piece, limit) = (1 + usize::from(input.byte()), usize::from(input.u16()));
@@ -20,7 +20,7 @@ pub(crate) fn frame(data: &[u8]) {
     check_round_trip(Input::new(stream), piece);
 }
 
-/// Frames of any kinds and bytes. The limit is that of the longest.
+/// Checks that generated frames survive encoding and decoding, with the limit set to the longest payload.
 fn check_round_trip(mut input: Input<'_>, piece: usize) {
     let (mut sent, mut stream) = (Vec::new(), Vec::new());
     while !input.is_empty() {
@@ -73,7 +73,8 @@ fn decode(stream: &[u8], piece: usize, limit: usize) -> End {
     (read, decoder.finish())
 }
 
-/// The stream with every header made valid. Kind and length stay, as far as there are bytes.
+/// The stream with every header made valid. Kinds and lengths derive from the original headers, and a length is
+/// cut to the remaining bytes.
 fn with_valid_headers(stream: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut rest = stream;

@@ -16,7 +16,7 @@ impl<'a> Input<'a> {
         std::mem::take(&mut self.0)
     }
 
-    /// Up to `length` bytes.
+    /// Takes the next `length` bytes, or fewer at the end of the input.
     pub(crate) fn take(&mut self, length: usize) -> &'a [u8] {
         let (taken, rest) = self.0.split_at(length.min(self.0.len()));
         self.0 = rest;
@@ -35,12 +35,12 @@ impl<'a> Input<'a> {
         self.byte() & 1 == 1
     }
 
-    /// From 0 to `bound - 1`; bounds are small.
+    /// A number from 0 to `bound - 1`. It comes from one byte, so `bound` must be small.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         usize::from(self.byte()) % bound
     }
 
-    /// Mostly small, sometimes at the edges of what a number can be, sometimes any.
+    /// A number that is mostly small, sometimes a boundary value, and sometimes arbitrary.
     pub(crate) fn number(&mut self) -> u64 {
         match self.byte() {
             small @ 0..=223 => u64::from(small % 14),

@@ -37,14 +37,14 @@ mod history;
 #[allow(dead_code, unreachable_pub, reason = "other tests use the rest")]
 mod world;
 
-/// One target: its name, which is also its corpus' and its binary's, and what it does with an input.
+/// A fuzz target: its name, which its corpus and its binary share, and the function that runs one input.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
     pub name: &'static str,
     pub run: fn(&[u8]),
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
     Target { name: "record", run: wal::record },
     Target { name: "wal_open", run: wal::wal_open },

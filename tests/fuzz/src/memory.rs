@@ -5,10 +5,10 @@ use peak_alloc::PeakAlloc;
 #[global_allocator]
 static HEAP: PeakAlloc = PeakAlloc;
 
-/// What any decoder may take beyond its input.
+/// The heap bytes that any decoder may use beyond a multiple of its input's size.
 pub const SLACK: usize = 64 * 1024;
 
-/// Does `work`, which may take `bound` bytes of heap at a time beyond what is there before.
+/// Runs `work`, and panics if its peak heap usage exceeds the usage before it by more than `bound` bytes.
 pub fn within<T>(bound: usize, label: &str, work: impl FnOnce() -> T) -> T {
     let (result, taken) = taken(work);
     assert!(taken <= bound, "{label}: {taken} bytes of heap, {bound} are allowed");

@@ -25,13 +25,14 @@ use raftmap_storage::types::{DiskId, Membership, NodeId, Position, SnapshotId, T
 use crate::input::Input;
 use crate::{client_messages, memory, messages};
 
-/// Voters that an announcement of 8 KiB has room for: 251 ids take one byte, all others three or more.
+/// The most voters that fit in a snapshot announcement of 8 KiB: 251 ids take one byte each, and all others three or more.
 const ANNOUNCED_MAX: usize = 2_885;
 
-/// Memory for each byte of a transaction: a step of 2 bytes takes 80, and half as much again while the list grows.
+/// The heap bytes allowed for each byte of an encoded transaction. A step of 2 bytes takes 80 in memory, and three times that
+/// while the `Vec` of steps is reallocated.
 const TRANSACTION: usize = 120;
 
-/// Input: the kind of message, then its bytes. From kind 128 on, the choices for generated messages.
+/// Input: the kind of message, then its bytes. From kind 128 on, the bytes drive a generator of valid messages instead.
 pub(crate) fn message(data: &[u8]) {
     let Some((&kind, bytes)) = data.split_first() else { return };
     match kind {
@@ -44,7 +45,7 @@ pub(crate) fn message(data: &[u8]) {
     }
 }
 
-/// What follows the start of a pack: its messages are all of its bytes, unless the last one is an error.
+/// Splits a packed frame with this `content`. The messages must cover all of the content, unless the last result is an error.
 fn packed(content: &[u8]) {
     let frame = [pack::PACKED_FRAME_PREFIX, content].concat();
     let messages: Vec<_> = pack::split_messages(&frame).expect("it has the prefix of a pack").collect();
@@ -65,7 +66,7 @@ fn read(kind: u8, bytes: &[u8]) {
                 assert!(hello.settings_text.len() < bytes.len())
             });
             check(bytes, 2, Handshake::decode, Handshake::encode, |handshake| {
-                // Released versions read exactly those without an extension.
+                // `MemberHello::decode`, which released versions use, accepts exactly the handshakes without an extension.
                 assert_eq!(MemberHello::decode(bytes).is_ok(), handshake.extension.is_none());
             });
         }
@@ -103,7 +104,7 @@ fn read(kind: u8, bytes: &[u8]) {
             };
             assert!(request.approximate_len() <= factor * bytes.len() + 64);
             if let RequestBody::WriteBatch(batch) = &request.body {
-                // Serde and the decoder without copies agree on each write.
+                // Serde and the zero-copy decoder must agree on each write.
                 let commands = batch
                     .requests(SessionOwner::default())
                     .map(|request| Proposal { at: LogTime(0), request });
@@ -117,7 +118,7 @@ fn read(kind: u8, bytes: &[u8]) {
                 assert!(count == batch.count() && (1..=WRITES_PER_BATCH_MAX).contains(&count));
             }
         }),
-        // An absent value of 1 byte takes 56 in memory, and twice as much again while the list grows.
+        // An absent value of 1 byte takes 56 in memory, and three times that while the `Vec` is reallocated.
         6 => check_non_canonical(bytes, 170, decode_response, encode_response, |response| {
             if let Ok(ResponseBody::Page { page, .. }) = &response.body {
                 assert!(page.pairs.len() <= SCAN_PAGE_PAIRS_MAX as usize, "{} pairs", page.pairs.len());
@@ -132,7 +133,7 @@ fn read(kind: u8, bytes: &[u8]) {
     }
 }
 
-/// A state file, as given and with its hash appended, which no fuzzer would find.
+/// Decodes `content` as each kind of state file, both as given and with its hash appended, which a fuzzer would never guess.
 fn state_file(content: &[u8]) {
     for bytes in [content, &[content, blake3::hash(content).as_bytes()].concat()] {
         let cluster = |bytes: &[u8]| ClusterRecord::decode(bytes).ok_or(());
@@ -190,8 +191,8 @@ fn check<T, D, E, B>(
     assert!(again.as_ref() == bytes, "{value:?} is encoded otherwise");
 }
 
-/// An entry of 3 bytes takes 16 as a head and 56 as an entry, and the list of heads half as much again while
-/// it grows.
+/// Checks a Raft message. The memory bound allows for an encoded entry of 3 bytes to take 16 as a decoded header and 56 as an
+/// `Entry`, and for the `Vec` of headers to take half as much again while it is reallocated.
 fn check_peer_message(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
     let decode = |_: &[u8]| peer::decode(&bytes);
@@ -217,7 +218,7 @@ fn proposal(bytes: &[u8]) {
         proposal.encode_into(&mut out, &limits).map(|()| out)
     };
     check(bytes, TRANSACTION, decode, encode, |_| assert!(bytes.len() <= limits.proposal_bytes()));
-    // The map reads entries in its own way.
+    // `apply_bytes` has a decoder of its own, which must agree with `Proposal::decode`.
     let (mut map, first) = (StateMachine::new(limits), Position::new(1, 1));
     let expected = decode(bytes).map(|proposal| map.clone().apply(first, proposal).unwrap());
     assert_eq!(
@@ -226,7 +227,7 @@ fn proposal(bytes: &[u8]) {
     );
 }
 
-/// A message with arbitrary numbers. Its entries are contiguous, because their positions are not sent.
+/// Round-trips a Raft message with arbitrary fields. Its entries are made contiguous, because their indexes are not sent.
 fn check_generated_peer_message(numbers: &[u8]) {
     let mut input = Input::new(numbers);
     let mut sent = messages::message(&mut input, Term(3));
@@ -245,7 +246,8 @@ fn check_generated_peer_message(numbers: &[u8]) {
     }
 }
 
-/// Messages of the other kinds, one after the other. Each is shorter than any limit, so it can be written.
+/// Round-trips generated client messages, hellos and snapshot announcements. Each is within the size limits, so
+/// encoding must succeed.
 fn check_generated_messages(mut input: Input<'_>) {
     while !input.is_empty() {
         check_generated_message(&mut input);

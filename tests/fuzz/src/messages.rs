@@ -1,4 +1,4 @@
-//! Messages between members with any numbers in them.
+//! Raft messages with arbitrary fields.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 use crate::input::Input;
 
-/// A message of `term`, or of any term.
+/// An arbitrary message, usually of `term`, and sometimes of the next term or a random one.
 pub(crate) fn message(input: &mut Input<'_>, term: Term) -> Message {
     let term = match input.below(8) {
         0 => Term(input.number()),
@@ -69,7 +69,7 @@ pub(crate) fn position(input: &mut Input<'_>) -> Position {
     Position::new(input.number(), input.number())
 }
 
-/// Contiguous more often than not, and of terms that rise more often than not.
+/// Up to four entries after `prev`. Their indexes are usually contiguous, and their terms usually do not decrease.
 fn entries(input: &mut Input<'_>, prev: Position, term: Term) -> Vec<Entry> {
     let mut at = prev;
     (0..input.below(5))

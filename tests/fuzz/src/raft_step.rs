@@ -22,14 +22,14 @@ mod disk;
 use disk::{Disk, Queue, frames};
 
 const ME: NodeId = NodeId(1);
-/// Calls of one input.
+/// The most calls into the core that one input makes.
 const CALLS_MAX: usize = 500;
-/// The heap of the core under these limits, of this host, and of the calls of one input.
+/// The heap bound for one input, which covers the core and this harness.
 const MEMORY: usize = 512 * 1024;
-/// Bound of the log, which members pass by less than one entry and the no-ops of new leaders.
+/// The log bound. A log may exceed it by less than one entry, plus the no-ops of new leaders.
 const LOG_BYTES: u64 = 4000;
 
-/// Input: the limits, then a byte for each call and some for its numbers.
+/// Input: the limits, then for each call a byte that selects it and some bytes for its arguments.
 pub(crate) fn raft_step(data: &[u8]) {
     memory::within(MEMORY, "a core and its host", || run_calls(Input::new(data)));
 }
@@ -81,9 +81,9 @@ struct Member {
     queue: Queue,
     /// The highest term that the core has reported, with its vote. Terms never decrease, and a vote stays for its term.
     state: HardState,
-    /// Granted votes, by term: one each, across restarts.
+    /// The candidate that got the vote in each term. A term has one vote, even across restarts.
     votes: BTreeMap<Term, NodeId>,
-    /// The last entry handed out since the last restart.
+    /// The last committed entry that the core has delivered since the last restart.
     delivered: Position,
     applied: Index,
     commit: Index,
@@ -204,7 +204,7 @@ impl Member {
         self.take_all_ready();
     }
 
-    /// A snapshot of what is applied and durable.
+    /// Reports a new snapshot to the core, at an index that is both applied and durable.
     fn publish(&mut self, input: &mut Input<'_>) {
         let index = self.applied.min(self.raft.status().durable).min(self.disk.last().index);
         let index = Index(index.0.saturating_sub(input.below(4) as u64));
@@ -274,12 +274,12 @@ impl Member {
         self.wanted.extend(ready.snapshots_wanted);
     }
 
-    /// The term and the commit index; for votes see `check_durable`.
+    /// Checks that the term and the commit index never decrease, and stay in range. `check_durable` checks the votes.
     fn check_monotonic(&mut self) {
         let status = self.raft.status();
         assert!(status.term >= self.state.term, "the term goes back to {}", status.term);
         assert!(status.term <= TERM_MAX.next(), "term {} is above the maximum", status.term);
-        // No message extends a log beyond this, and a leader adds one entry per call.
+        // No message extends a log beyond `INDEX_MAX`, and a leader adds at most one entry per call.
         let most = Index(INDEX_MAX.0 + CALLS_MAX as u64);
         assert!(status.last.index <= most && status.committed <= most, "{status:?} is beyond a log");
         // Within one input, a message raises the term by at most `TERM_JUMP_MAX`, and a campaign by one.

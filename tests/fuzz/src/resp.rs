@@ -6,10 +6,10 @@ use raftmap::redis::resp::{RespParser, RespProtocolError};
 
 use crate::memory;
 
-/// Input: the length of the pieces, then the bytes.
+/// Input: the chunk size, then the bytes.
 pub(crate) fn resp(data: &[u8]) {
     let Some((piece, bytes)) = data.split_first() else { return };
-    // An inline argument of 2 bytes takes a list of its own.
+    // The factor is large because an inline command of 2 bytes allocates a `Vec` of its own.
     let whole = memory::within(200 * bytes.len() + memory::SLACK, "commands", || read([bytes]));
     assert_eq!(whole, read(bytes.chunks(usize::from(*piece) + 1)));
     for args in whole.into_iter().flatten() {

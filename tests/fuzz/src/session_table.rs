@@ -17,7 +17,7 @@ mod naive;
 use naive::Model;
 
 const ENTRIES_MAX: usize = 400;
-/// Both maps and the model, under the limits below.
+/// The heap bound for the map, its restored copy and the model, under [`limits`].
 const MEMORY: usize = 1024 * 1024;
 
 /// Input: the limits, then some bytes for each entry.
@@ -25,7 +25,7 @@ pub(crate) fn session_table(data: &[u8]) {
     memory::within(MEMORY, "a map and its model", || run_entries(Input::new(data)));
 }
 
-/// At most 64 sessions: then every due one is gone within one entry, and the model need not know the queue.
+/// Draws the map's limits. With at most 64 sessions, one entry removes all expired sessions, so the model needs no expiry queue.
 fn limits(input: &mut Input<'_>) -> Limits {
     Limits {
         key_bytes: 8,
@@ -62,7 +62,8 @@ fn run_entries(mut input: Input<'_>) {
     restored(&map, 4096);
 }
 
-/// Mostly forward, sometimes from a leader whose clock is behind, seldom to the end of time.
+/// Draws an entry's log time. The time mostly advances, sometimes lags as under a leader with a slow clock, and rarely jumps to
+/// an arbitrary value.
 fn log_time(input: &mut Input<'_>, clock: &mut u64) -> LogTime {
     match input.byte() {
         255 => *clock = input.number(),

@@ -18,11 +18,11 @@ use raftmap_storage::types::{ClusterId, Membership, NodeId, Position, SnapshotId
 use crate::input::Input;
 use crate::memory;
 
-/// A file is read a chunk at a time: some buffers of that size, and the model disk's own copies of the file.
+/// The heap allowance for reading a file chunk by chunk: several chunk buffers, and the model disk's own copies of the file.
 const BUFFERS: usize = 8 * CHUNK;
 const TRAILER: usize = 64;
 
-/// Input: its kind, then the input of that kind's function.
+/// Input: a byte that selects the check, then that check's input.
 pub(crate) fn snapshot(data: &[u8]) {
     let mut input = Input::new(data);
     match input.byte() % 4 {
@@ -117,14 +117,14 @@ fn receive_in_pieces(
     receiver.publish().map_err(text)
 }
 
-/// Content is restored or refused alike in pieces of any size. A restored map has this content again.
+/// Checks that decoding gives the same result for any chunk size, and that a decoded map encodes to the same bytes.
 fn restore(mut input: Input<'_>) {
     let piece = 1 + usize::from(input.byte());
     let content = match input.coin() {
         true => input.rest().to_vec(),
         false => mutated(&contents()[input.below(contents().len())], &mut input),
     };
-    // A session takes 48 bytes here and 200 in a map, and trees are built in nodes.
+    // A session takes 48 bytes in a snapshot and 200 in a map, and trees allocate whole nodes.
     let bound = 16 * content.len() + memory::SLACK;
     let whole = memory::within(bound, "a content", || restore_in_pieces(&content, content.len().max(1)));
     let pieces = memory::within(bound, "a content in pieces", || restore_in_pieces(&content, piece));
@@ -202,7 +202,7 @@ fn fix_checksums(file: &mut [u8]) {
     put_crc(trailer);
 }
 
-/// The last four bytes are the checksum of those before.
+/// Sets the last four bytes to the CRC of the bytes before them.
 fn put_crc(bytes: &mut [u8]) {
     let Some((bytes, crc)) = bytes.split_last_chunk_mut::<4>() else { return };
     *crc = crc32fast::hash(bytes).to_le_bytes();
@@ -224,7 +224,7 @@ fn intact_file(input: &mut Input<'_>) -> &'static (SnapshotId, Vec<u8>) {
         .map(|(content, voters, configuration)| file(content, voters, configuration))
         .into()
     });
-    // The long file costs the most and finds the least.
+    // The long file is rarely chosen, because it costs the most time and finds the fewest bugs.
     &files[[0, 1, 4, 2, 2, 2, 2, 3][input.below(8)]]
 }
 

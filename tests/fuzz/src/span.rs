@@ -6,7 +6,7 @@ use raftmap_storage::types::Position;
 
 use crate::memory;
 
-/// Input: a payload without its kind and its padding.
+/// Input: the number of writes minus one, then a span's payload without its kind and its padding.
 pub(crate) fn span(data: &[u8]) {
     let Some((&earlier, body)) = data.split_first() else { return };
     let payload = entry::multi_write_span_payload(usize::from(earlier) + 1, body);

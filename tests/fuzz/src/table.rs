@@ -18,16 +18,17 @@ use crate::memory;
 
 const NAME: TableName = TableName { after: 0, through: u64::MAX };
 const CACHE_BYTES: usize = 16 << 10;
-/// A cursor holds a block of each level, of which there are at most 64, and a merge has four cursors.
+/// The heap bytes allowed for each byte of the file. A cursor holds one block for each of at most 64 levels, and a
+/// merge has four cursors.
 const HEAP_PER_BYTE: usize = 4 * 70;
-/// Handles may share a block, so a repair could otherwise take exponential time.
+/// The most block handles that [`repaired`] follows. Handles may share a block, so it could otherwise take exponential time.
 const REPAIRS_MAX: usize = 400;
 const TRAILER: usize = 12;
 
 /// The version and the value of each key.
 type Records = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
 
-/// Input: its kind; then a file, or records and edits of their table.
+/// Input: a byte that selects the check, then either a file, or the records of a table and edits to its file.
 pub(crate) fn table(data: &[u8]) {
     let mut input = Input::new(data);
     let kind = input.below(3);
@@ -46,7 +47,7 @@ pub(crate) fn table(data: &[u8]) {
     }
 }
 
-/// A table by the real writer, and what its parts hold.
+/// Writes a table with the real writer. Returns the file, and the records of its two parts: pairs and tombstones.
 fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
     let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
     fs.create_dir_all(dir).expect("a disk without faults");
@@ -72,7 +73,7 @@ fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
     (fs.peek(&dir.join(NAME.to_string())).expect("it was published"), parts)
 }
 
-/// Offsets count from the end, where the footer and the roots are.
+/// Applies up to four edits. Their offsets count from the end of the file, where the footer and the root blocks are.
 fn edited(mut file: Vec<u8>, input: &mut Input<'_>) -> Vec<u8> {
     for _ in 0..input.below(5) {
         let at = file.len() - 1 - usize::from(input.u16()) % file.len();
@@ -86,7 +87,7 @@ fn edited(mut file: Vec<u8>, input: &mut Input<'_>) -> Vec<u8> {
     file
 }
 
-/// Makes as many checksums fit as can be reached. It knows the format from FORMAT.md, not from the reader.
+/// Recomputes every checksum that can be reached from the footer. This code follows FORMAT.md, independently of the table reader.
 fn repaired(file: Vec<u8>) -> Vec<u8> {
     let mut repair = Repair { file, left: REPAIRS_MAX };
     repair.footer();
@@ -140,7 +141,8 @@ impl Repair {
         Some(())
     }
 
-    /// It points to a block of this level, where 0 is that of data, or to a value.
+    /// Fixes the checksums of the block handle at `at` and of everything below it. The handle points to a block of `level`, where
+    /// 0 is a data block, or with `None` to a value.
     fn handle(&mut self, at: &mut usize, level: Option<usize>) -> Option<()> {
         self.left = self.left.checked_sub(1)?;
         let (offset, length) = (self.varint(at)?, self.varint(at)?);
@@ -173,7 +175,7 @@ fn unless_damaged<T>(result: Result<T, TableError>) -> Option<T> {
     result.inspect_err(|error| assert!(error.is_damage(), "{error}")).ok()
 }
 
-/// Makes every kind of read, and holds the results against `parts`. Returns whether the table verifies.
+/// Makes every kind of read, and compares the results with `parts`, if given. Returns whether the table verifies.
 fn read(file: Vec<u8>, parts: Option<&[Records; 2]>) -> bool {
     let (fs, path, length) = (ModelFs::new(1), Path::new("/data/table"), file.len());
     fs.put(path, file);
@@ -207,7 +209,7 @@ fn get(table: &Table, part: TablePart, key: &[u8]) -> Result<Option<(u64, Vec<u8
     Ok(Some((found.version, table.value(&found, BlockAccess::Blocking)?.into())))
 }
 
-/// Walks a part. Each of its first keys is also looked up, and sought with and without the disk.
+/// Scans one part of the table. Each of the first 40 keys is also looked up, and sought by a blocking and a cache-only cursor.
 fn scan(
     table: &Table,
     part: TablePart,

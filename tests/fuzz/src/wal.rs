@@ -8,18 +8,17 @@ use crate::input::Input;
 use crate::memory;
 use crate::world::{LogStep, World, attempt_open, open_and_read_with, options};
 
-/// Steps of one input.
+/// The most steps that one input runs.
 const STEPS_MAX: usize = 24;
-/// An input of some hundred steps: its disk, the disk's copies, and every state that its log was in.
+/// The heap bound for one input: the model disk, its copies, and the history of the log's states.
 const MEMORY: usize = 32 * 1024 * 1024;
 
-/// See [`fuzz_targets::record`]. What it makes is the file once more, with one frame sealed, and each frame
-/// again.
+/// Runs [`fuzz_targets::record`] under a heap bound, which allows for a copy of the file and for re-encoded frames.
 pub(crate) fn record(data: &[u8]) {
     memory::within(4 * data.len() + memory::SLACK, "a file's frames", || fuzz_targets::record(data));
 }
 
-/// See [`fuzz_targets::wal_open`]. Memory is held against the size of the directory.
+/// Runs [`fuzz_targets::wal_open`] under a heap bound that depends on the size of the directory's files.
 pub(crate) fn wal_open(data: &[u8]) {
     let (bytes, taken) = memory::taken(|| fuzz_targets::wal_open(data));
     let bound = fuzz_targets::memory_bound(bytes);
@@ -78,7 +77,7 @@ fn draw_step(number: u8, input: &mut Input<'_>, payload_max: u32) -> LogStep {
     }
 }
 
-/// Often one of a few, so that one frame stands exactly where another one stood before.
+/// Draws a payload size, mostly from a few fixed ones, so that a new frame often lands exactly on an old frame's offset.
 fn draw_size(input: &mut Input<'_>, payload_max: u32) -> usize {
     let sizes = [0, 40, 472, 600, 4056, payload_max as usize, usize::from(input.byte()) * 3];
     sizes[input.below(sizes.len())].min(payload_max as usize)

@@ -1,4 +1,4 @@
-//! Known bugs of others, put into this code one at a time, and the suite that must go red with each.
+//! Reintroduces known bugs of other systems into this code, one at a time, and checks that a test suite fails with each.
 //!
 //! ```sh
 //! cargo reintroduced                 # all of bugs.tsv, as a table
@@ -30,7 +30,6 @@ use run::SuiteOutcome;
 use suites::{BuiltSuites, Suite};
 use table::Bug;
 
-/// The action to take.
 #[derive(Clone, Copy)]
 enum Task {
     Run,
@@ -39,7 +38,6 @@ enum Task {
     Save,
 }
 
-/// The parsed command line.
 struct Args {
     task: Task,
     numbers: Vec<u32>,
@@ -71,7 +69,7 @@ fn parse_number<T: std::str::FromStr>(word: &str) -> Result<T, String> {
     })
 }
 
-/// The rows asked for; with another suite or budget where that is asked for.
+/// The rows of bugs.tsv that `args` selects, with the suite and the number of seeds overridden by `--suite` and `--seeds`.
 fn selected_bugs(args: &Args) -> Result<Vec<Bug>, String> {
     let mut bugs = table::parse_bug_table()?;
     if let Some(unknown) = args.numbers.iter().find(|number| bugs.iter().all(|bug| bug.number != **number)) {
@@ -87,7 +85,7 @@ fn selected_bugs(args: &Args) -> Result<Vec<Bug>, String> {
     Ok(bugs)
 }
 
-/// Does what was asked for; whether all of it went as the table says.
+/// Runs the task. Returns `false` if a suite missed its bug.
 fn run_task(root: &Path, args: &Args) -> Result<bool, String> {
     let target =
         std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), |dir| root.join(dir));
@@ -101,7 +99,7 @@ fn run_task(root: &Path, args: &Args) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Runs everything.
+/// Builds the suites, and runs each without a bug and then with each of its bugs. Returns whether all bugs were detected.
 fn run(tree: &Path, target: &Path, args: &Args) -> Result<bool, String> {
     let bugs = selected_bugs(args)?;
     let wanted: Vec<&Suite> = bugs.iter().filter_map(|bug| bug.suite.as_ref()).collect();

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use crate::run::SuiteOutcome;
 use crate::table::Bug;
 
-/// All of it, as text or as Markdown.
+/// Formats the results for all `bugs`, as text or as Markdown.
 pub(crate) fn format_table(bugs: &[Bug], verdicts: &BTreeMap<u32, SuiteOutcome>, markdown: bool) -> String {
     let mut out = String::new();
     if markdown {
@@ -31,7 +31,7 @@ pub(crate) fn format_table(bugs: &[Bug], verdicts: &BTreeMap<u32, SuiteOutcome>,
     out
 }
 
-/// How many each kind of suite caught.
+/// Formats the number of bugs that each kind of suite detected.
 fn format_counts_by_kind(bugs: &[Bug], verdicts: &BTreeMap<u32, SuiteOutcome>) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for bug in bugs.iter().filter(|bug| verdicts.get(&bug.number).is_some_and(SuiteOutcome::detects_bug)) {

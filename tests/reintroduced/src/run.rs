@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::suites::{BuiltSuites, Suite};
 
-/// A run that exceeds this has not detected the bug, because a hang identifies no defect.
+/// The time limit of one run. A run that exceeds it has not detected the bug, because a hang identifies no defect.
 const TIME_LIMIT: Duration = Duration::from_secs(420);
 
 /// The outcome of one run.
@@ -28,9 +28,9 @@ pub(crate) enum SuiteOutcome {
     Died {
         status: String,
     },
-    /// Killed at the time limit.
+    /// The process was killed at the time limit.
     Hung,
-    /// No test ran: the filter names none.
+    /// The filter matched no test.
     NoTestRan,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn run(suites: &BuiltSuites, suite: &Suite, bug: Option<u32>) -> Resu
     }
 }
 
-/// `None` where it had to be killed.
+/// Waits for the child's exit. At the time limit, kills the child and returns `None`.
 fn wait_or_kill(mut child: Child) -> std::io::Result<Option<ExitStatus>> {
     let until = Instant::now() + TIME_LIMIT;
     while Instant::now() < until {

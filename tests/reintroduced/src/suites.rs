@@ -1,4 +1,4 @@
-//! Suites: a test binary of this workspace, a filter, and how many seeds it may take; and how they are built.
+//! Building and running suites. A suite is a test binary of this workspace, a test filter, and a number of seeds.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use serde_json::Value;
 
 /// A test binary.
 struct Binary {
-    /// Its name in bugs.tsv.
+    /// The binary's name in bugs.tsv.
     name: &'static str,
     package: &'static str,
-    /// The test target; none: the library's unit tests.
+    /// The test target, or `None` for the library's unit tests.
     test: Option<&'static str>,
 }
 
@@ -32,7 +32,7 @@ const BINARIES: &[Binary] = &[
     binary("wire", "raftmap-tests", Some("wire")),
 ];
 
-/// Worlds run several times as fast, and the debug assertions stay.
+/// The build profile, with which simulations run several times as fast and keep their debug assertions.
 const PROFILE: [(&str, &str); 3] =
     [("CARGO_PROFILE_DEV_OPT_LEVEL", "1"), ("CARGO_PROFILE_DEV_DEBUG", "0"), ("CARGO_INCREMENTAL", "0")];
 
@@ -40,17 +40,17 @@ fn find_binary(name: &str) -> Result<&'static Binary, String> {
     BINARIES.iter().find(|binary| binary.name == name).ok_or_else(|| format!("there is no suite {name:?}"))
 }
 
-/// Some tests of a binary.
+/// The tests of one binary that match a filter.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Suite {
     binary: &'static str,
     filter: String,
-    /// `None`: as many as the suite takes by itself.
+    /// The number of seeds, or `None` for the suite's default.
     pub(crate) seeds: Option<u64>,
 }
 
 impl Suite {
-    /// `binary` or `binary:filter`; `-` for the suite's own number of seeds.
+    /// Parses a `name` of the form `binary` or `binary:filter`. `seeds` is a number, or `-` for the suite's default.
     pub(crate) fn parse(name: &str, seeds: &str) -> Result<Self, String> {
         let (binary, filter) = name.split_once(':').unwrap_or((name, ""));
         let binary = find_binary(binary)?.name;
@@ -78,10 +78,10 @@ pub(crate) fn distinct_with_most_seeds(suites: &[&Suite]) -> Vec<Suite> {
     largest.into_iter().map(|((binary, filter), seeds)| Suite { binary, filter, seeds }).collect()
 }
 
-/// The suites, built of a tree that has the bugs.
+/// The test binaries, built from the patched tree.
 pub(crate) struct BuiltSuites {
     built: Executables,
-    /// Where runs leave what they printed.
+    /// The directory for the output of each run.
     pub(crate) logs: PathBuf,
 }
 
@@ -101,21 +101,21 @@ impl BuiltSuites {
             self.built.get(suite.binary).ok_or_else(|| format!("{} was not built", suite.binary))?;
         let mut command = Command::new(executable);
         command.current_dir(folder).arg(&suite.filter).env_remove("RAFTMAP_SEED").env_remove("RAFTMAP_SEEDS");
-        // For a suite that has cargo build the command.
+        // Some suites run cargo to build the `raftmap` command, and that build must use the same profile.
         command.envs(PROFILE);
         command.envs(suite.seeds.map(|seeds| ("RAFTMAP_SEEDS", seeds.to_string())));
         Ok(command)
     }
 }
 
-/// By a binary's name: the executable, and the folder it runs in.
+/// For each binary's name, its executable and its working directory.
 type Executables = BTreeMap<&'static str, (PathBuf, PathBuf)>;
 
 /// Type-checks the libraries of a tree, reusing the dependencies in the product's `target`.
 pub(crate) fn type_check_tree(tree: &Path, target: &Path) -> Result<(), String> {
     let args = ["check", "--locked", "--workspace", "--all-features", "--lib"];
-    // Cargo knows packages by their place in a workspace, and would take these for the product's; but not
-    // those that another program compiles.
+    // Cargo identifies packages by their path within the workspace, so the copy would share the product's build artifacts. A
+    // compiler wrapper, even one that does nothing, gives the workspace's packages separate artifacts.
     let checked = cargo(tree, target).args(args).env("RUSTC_WORKSPACE_WRAPPER", "env").status();
     let checked = checked.map_err(|error| format!("cannot run cargo: {error}"))?;
     if checked.success() { Ok(()) } else { Err("the known bugs do not compile".into()) }
@@ -133,7 +133,7 @@ fn cargo(tree: &Path, target: &Path) -> Command {
     cargo
 }
 
-/// Builds them in one go, and says of each where it is and where it runs.
+/// Builds `binaries` with one cargo command, and returns the executable and the working directory of each.
 fn build(tree: &Path, target: &Path, binaries: &[&'static Binary]) -> Result<Executables, String> {
     let mut args = vec!["test", "--no-run", "--message-format=json-render-diagnostics"];
     for binary in binaries {
@@ -157,7 +157,7 @@ fn build(tree: &Path, target: &Path, binaries: &[&'static Binary]) -> Result<Exe
     binaries.iter().map(built).collect()
 }
 
-/// Where this artifact is and runs, if it is the binary.
+/// The executable and the working directory of cargo's `artifact`, if that artifact is `binary`.
 fn executable(artifact: &Value, binary: &Binary) -> Option<(PathBuf, PathBuf)> {
     let target = &artifact["target"];
     let kind = if binary.test.is_some() { "test" } else { "lib" };

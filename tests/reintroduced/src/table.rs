@@ -1,23 +1,23 @@
-//! `bugs.tsv`, read: one bug a line.
+//! Parses `bugs.tsv`, which has one bug per line.
 
 use crate::suites::Suite;
 
 const TABLE: &str = include_str!("../bugs.tsv");
 
-/// A line.
+/// One line of `bugs.tsv`.
 #[derive(Clone, Debug)]
 pub(crate) struct Bug {
-    /// Its number in `RAFTMAP_BUG` and `bug(…)`.
+    /// The bug's number in `RAFTMAP_BUG` and in `bug(…)`.
     pub(crate) number: u32,
-    /// The suite that must go red; none where the bug cannot be put in, or nothing finds it yet.
+    /// The suite that must fail with the bug. `None` if the bug cannot be reintroduced, or if no suite detects it yet.
     pub(crate) suite: Option<Suite>,
     /// How the suite works: `random` (worlds or steps drawn from seeds), `all cases` (every crash point in turn), `schedule` (a
     /// world with one scripted fault, checked against the invariants), `script` (a golden trace) or `unit`.
     pub(crate) kind: String,
     pub(crate) name: String,
-    /// The system that shipped it.
+    /// The system that shipped the bug.
     pub(crate) source: String,
-    /// Where the switch is, or why there is none.
+    /// The location of the switch that enables the bug, or the reason why there is none.
     pub(crate) location: String,
 }
 

@@ -1,17 +1,17 @@
 //! A copy of the tree with the known bugs in it. `switches.patch` guards each bug by its number, and `RAFTMAP_BUG` selects the
 //! active one.
 //!
-//! The copy is a repository of its own, whose index has the product as it is: `git diff` there is the patch.
+//! The copy is a git repository of its own, whose index holds the unpatched tree, so `git diff` there gives the patch.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-/// From the tree's root.
+/// The patch's path, relative to the root of the tree.
 const PATCH: &str = "tests/reintroduced/switches.patch";
 
-/// Makes the copy for a run or a check, anew.
+/// Makes a fresh patched copy of the tree, for a run or a check.
 pub(crate) fn create_patched_copy(root: &Path, target: &Path) -> Result<PathBuf, String> {
     let copy = target.join("tree");
     copy_to(root, &copy)?;
@@ -22,7 +22,7 @@ pub(crate) fn create_patched_copy(root: &Path, target: &Path) -> Result<PathBuf,
     ))
 }
 
-/// Makes a copy in which the switches can be changed, with as many as fit.
+/// Makes a copy of the tree in which the patch can be edited, with every hunk applied that still fits.
 pub(crate) fn create_editable_copy(root: &Path, target: &Path) -> Result<String, String> {
     let copy = target.join("edit");
     if copy.exists() {
@@ -47,7 +47,7 @@ pub(crate) fn save_edited_patch(root: &Path, target: &Path) -> Result<String, St
     Ok(format!("{PATCH} now has the edits"))
 }
 
-/// Files keep their times, so that nothing is built again that has not changed.
+/// Copies the tree into a new git repository. Files keep their modification times, so that cargo rebuilds only what has changed.
 fn copy_to(root: &Path, copy: &Path) -> Result<(), String> {
     if copy.exists() {
         fs::remove_dir_all(copy).map_err(describe_io_error(copy))?;
@@ -63,7 +63,7 @@ fn copy_to(root: &Path, copy: &Path) -> Result<(), String> {
     git(copy, &["add", "--all"]).map(drop)
 }
 
-/// Puts the switches in. Lines around a switch may have changed, all but the nearest.
+/// Applies the patch to the copy. Only the nearest context line on each side of a hunk must match.
 fn apply_patch(root: &Path, copy: &Path) -> Result<(), String> {
     let patch = root.join(PATCH);
     let applied = git(copy, &["apply", "--reject", "-C1", &patch.display().to_string()]);
@@ -110,7 +110,7 @@ mod tests {
 
     use crate::table::parse_bug_table;
 
-    /// Number and file of each switch.
+    /// The bug number and the file of each switch in the patch.
     type SwitchLocations = BTreeSet<(u32, String)>;
 
     fn switch_locations(patch: &str) -> SwitchLocations {

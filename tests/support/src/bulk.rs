@@ -7,7 +7,7 @@ use raftmap::{Clerk, Keys};
 
 use crate::{Cluster, DEADLINE, eventually};
 
-/// So many of the pairs have a mebibyte.
+/// The number of pairs that take about one MiB.
 pub const PAIRS_PER_MIB: u64 = 256;
 const VALUE_BYTES: usize = 4_000;
 
@@ -31,7 +31,7 @@ impl BulkPairs {
         self.rounds.retain(|number, _| !numbers.contains(number));
     }
 
-    /// Reads every byte.
+    /// Asserts that the map has exactly the expected pairs under `bulk/`, with their full values.
     pub async fn check(&self, clerk: &Clerk) {
         let mut pairs = clerk.pairs(Keys::prefix("bulk/"));
         for (number, round) in &self.rounds {
@@ -52,7 +52,7 @@ fn value(number: u64, round: u64) -> Vec<u8> {
 }
 
 impl Cluster {
-    /// Whether a node's directory has a table, or the beginning of one.
+    /// Whether a node's directory has a table file, complete or not.
     pub fn has_tables(&self, id: u64) -> bool {
         let mut files = std::fs::read_dir(self.node_dir(id)).unwrap();
         files.any(|file| file.unwrap().file_name().to_string_lossy().contains("table"))

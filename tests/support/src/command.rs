@@ -14,12 +14,12 @@ pub fn raftmap_command(args: &[&str]) -> Command {
     command
 }
 
-/// Runs it to its end.
+/// Runs this build's command with `args`, and waits for its exit.
 pub fn run(args: &[&str]) -> CommandOutput {
     Program::current().run(args)
 }
 
-/// A command's end.
+/// The exit code and the output of a finished command.
 pub struct CommandOutput {
     pub code: Option<i32>,
     pub stdout: Vec<u8>,
@@ -49,7 +49,7 @@ impl CommandOutput {
         std::str::from_utf8(&self.stdout).unwrap()
     }
 
-    /// The object that `--json` promises: one, on one line, the last.
+    /// Parses the output of `--json`, which must be exactly one line.
     #[track_caller]
     pub fn json(&self) -> Value {
         let text = self.stdout_text();

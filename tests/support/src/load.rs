@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use crate::{eventually, pause};
 
-/// Between two writes of a writer. It keeps the values far below their limit.
+/// The pause between a writer's appends, which keeps the values far below their size limit.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Writers that each append numbers to a key of their own.
@@ -33,7 +33,7 @@ impl AppendLoad {
         Self { writers: (0..writers).map(writer).collect(), progress }
     }
 
-    /// Waits until so many more writes have been acknowledged.
+    /// Waits until `writes` more writes have been acknowledged.
     pub async fn wait_for_more_writes(&self, writes: u64) {
         let acknowledged = || self.progress.acknowledged.load(Ordering::Relaxed);
         let wanted = acknowledged() + writes;

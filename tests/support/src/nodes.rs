@@ -21,7 +21,7 @@ pub const TIMING: Timing = Timing {
 /// For `NodeOptions::wait_unit`: a majority bootstraps after 2 s, and a silent member is replaced after 4 s.
 pub const WAIT_UNIT: Duration = Duration::from_millis(200);
 
-/// As `NodeConfig::new`, with [`TIMING`].
+/// Like `NodeConfig::new`, but with [`TIMING`].
 pub fn node_config(id: u64, dir: impl Into<PathBuf>, listen: SocketAddr) -> NodeConfig {
     NodeConfig { timing: TIMING, ..NodeConfig::new(id, dir, listen) }
 }
@@ -38,7 +38,7 @@ impl Member {
         Node::start(options).await.unwrap().into()
     }
 
-    /// As `Node::open`: without a network.
+    /// Opens a private map, without a network, as `Node::open` does.
     pub async fn open(dir: impl Into<PathBuf>) -> Self {
         Node::open(dir.into()).await.unwrap().into()
     }
@@ -72,12 +72,12 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// So many nodes, which all serve.
+    /// Starts `count` nodes, and waits until they serve.
     pub async fn start(count: u64) -> Self {
         Self::start_with(count, |_| ()).await
     }
 
-    /// As [`start`](Self::start), with other settings.
+    /// Like [`start`](Self::start), but `adjust` changes each node's configuration first.
     pub async fn start_with(count: u64, adjust: impl Fn(&mut NodeConfig)) -> Self {
         let mut nodes = Self::prepare(count);
         nodes.configs.values_mut().for_each(adjust);
@@ -100,7 +100,7 @@ impl Nodes {
         nodes
     }
 
-    /// So many initial members, which do not run yet.
+    /// Configures `count` initial members, without starting them.
     pub fn prepare(count: u64) -> Self {
         let (dir, peers) = (tempfile::tempdir().unwrap(), free_addresses(count));
         let config = |(&id, &listen): (&u64, _)| {
@@ -127,7 +127,7 @@ impl Nodes {
         self.spawn_with(id, |options| options).await;
     }
 
-    /// With options beyond its config.
+    /// Starts a node, with the options that `adjust` adds to its configuration.
     pub async fn spawn_with(&mut self, id: u64, adjust: impl FnOnce(NodeOptions) -> NodeOptions) {
         let member = Member::start(adjust(self.configs[&id].clone().into())).await;
         assert!(self.running.insert(id, member).is_none(), "node {id} runs already");
@@ -162,20 +162,20 @@ impl Nodes {
         Clerk::connect(&servers, &ConnectOptions::default()).unwrap().with_deadline(DEADLINE)
     }
 
-    /// A node that led a moment ago.
+    /// Waits for a leader, and returns its id. The node may have lost its leadership by then.
     pub async fn leader(&self) -> u64 {
         let leads = |id: &u64| self[*id].node.leader() == Some(*id);
         eventually("a leader", async || self.running.keys().copied().find(leads)).await
     }
 
-    /// Waits until all that run have applied what is committed now.
+    /// Waits until all running nodes have applied every entry that is committed now.
     pub async fn wait_all_applied(&self) {
         for member in self.running.values() {
             member.wait_ready().await;
         }
     }
 
-    /// Waits until all that run are at one index, and compares their digests.
+    /// Waits until all running nodes have the same applied index, and compares their digests.
     pub async fn wait_equal_digests(&self) {
         let digests = async || {
             let mut digests = Vec::new();
@@ -196,7 +196,7 @@ impl Index<u64> for Nodes {
     }
 }
 
-/// Fails the test if the digests are of one index and differ.
+/// Fails the test if the digests have the same index and differ. Returns them as an error if their indexes differ.
 pub(crate) fn check_digests_at_same_index<T: std::fmt::Debug + PartialEq>(
     digests: Vec<(u64, T)>,
 ) -> Result<(), Vec<(u64, T)>> {

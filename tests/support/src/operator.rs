@@ -21,16 +21,16 @@ use crate::{
 pub const LONGER_THAN_BOOTSTRAP_WAIT: &str = "3s";
 pub const THREE_IDS: [u64; 3] = [1, 2, 3];
 
-/// Clusters, as they begin.
+/// Ways to create a cluster.
 impl Cluster {
-    /// So many nodes that do not run yet, each with `--join` and the addresses of all.
+    /// Prepares `nodes` nodes without starting them, each with `--join` and the addresses of all.
     pub fn prepare_with_join(nodes: u64) -> Self {
         let mut cluster = Self::prepare(nodes, &SHORT_WAITS);
         cluster.founders.clear();
         cluster
     }
 
-    /// Three nodes with `--join`, after `init`.
+    /// Starts three nodes with `--join`, and bootstraps them with `init`.
     pub async fn start_with_init() -> Self {
         let mut cluster = Self::prepare_with_join(3);
         cluster.spawn_each(&THREE_IDS);
@@ -39,14 +39,14 @@ impl Cluster {
         cluster
     }
 
-    /// Three nodes with `--peers`, at level 2.
+    /// Starts three nodes with `--peers`, and waits until they vote at cluster version 2 or later.
     pub async fn start_with_peers() -> Self {
         let cluster = Self::start(&SHORT_WAITS).await;
         cluster.wait_all_voting(3).await;
         cluster
     }
 
-    /// `init` of these nodes, each at the address by which node 1 looks for it. Not yet running.
+    /// Builds an `init` command for these nodes, with the addresses by which node 1 knows them.
     pub fn init_command(&self, ids: &[u64], timeout: &str) -> Command {
         let peers: Vec<String> =
             ids.iter().map(|id| format!("{id}={}", self.address_seen_by(1, *id))).collect();
@@ -66,7 +66,7 @@ impl Cluster {
     }
 }
 
-/// An `init` that runs. Dropped, it is killed.
+/// A running `init` process, which is killed on drop.
 pub struct RunningInit(Option<Child>);
 
 impl RunningInit {
@@ -97,7 +97,7 @@ impl Cluster {
         self.dir.path().join(format!("volume-{id}"))
     }
 
-    /// The next start finds no data directory.
+    /// Moves the node's data directory away, as if its volume were not mounted.
     pub fn unmount(&self, id: u64) {
         fs::rename(self.node_dir(id), self.spare_volume_dir(id)).unwrap();
     }
@@ -117,7 +117,7 @@ impl Cluster {
     }
 }
 
-/// Calls, each by a new process that knows these servers and no cluster id.
+/// Client commands, each run by a new process that knows the given servers and no cluster id.
 impl Cluster {
     pub fn call_at(&self, ids: &[u64], timeout: &str, args: &[&str]) -> CommandOutput {
         let servers: Vec<String> = ids.iter().map(|id| self.addresses[id].to_string()).collect();
@@ -132,8 +132,8 @@ impl Cluster {
         assert_eq!(put.code, Some(0), "{put:?}\n{}", self.logs());
     }
 
-    /// These nodes answer, and a write that is sent to them for `within` is definitely not done. Afterwards each is in the given
-    /// state, and none has bootstrapped a cluster or taken in a request.
+    /// Asserts that these nodes answer, and that a write sent to them with the timeout `within` is definitely not done.
+    /// Afterwards each node must be in the given state, and must not have bootstrapped a cluster or accepted a request.
     pub async fn assert_no_write_is_acknowledged(&self, nodes: &[(u64, BootstrapState)], within: &str) {
         let mut before = BTreeMap::new();
         for (id, _) in nodes {
@@ -145,7 +145,7 @@ impl Cluster {
             assert_eq!(self.cluster_info(*id).await.state, *state, "node {id}");
             let status = self.status(*id).await;
             match state {
-                // The node leads, and appends configurations.
+                // An initializing node leads and appends configurations, so its log may grow.
                 BootstrapState::Initializing => {
                     assert_eq!((status.sessions, status.pairs), (0, 0), "{status:?}")
                 }
@@ -155,7 +155,7 @@ impl Cluster {
         }
     }
 
-    /// A command with a member's identity, to its end, with [`TIMEOUT`] unless it has a `--timeout`.
+    /// Runs a command with node 1's identity, and with [`TIMEOUT`] unless `args` has a `--timeout`.
     pub fn call_as_operator(&self, args: &[&str]) -> CommandOutput {
         let servers: Vec<String> = self.addresses.values().map(ToString::to_string).collect();
         let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", TIMEOUT] };
@@ -172,7 +172,7 @@ impl Cluster {
         keys_of(&scan)
     }
 
-    /// `restore` of one source into `dir`.
+    /// Runs `raftmap restore` from the source `from` into `dir`, as node 1.
     pub fn restore(&self, from: &Path, dir: &Path, listen: SocketAddr) {
         let (from, dir, listen) = (from.to_str().unwrap(), dir.to_str().unwrap(), listen.to_string());
         let args = ["restore", "--from", from, "--dir", dir, "--id", "1", "--listen", &listen];
@@ -195,9 +195,9 @@ fn keys_of(scan: &CommandOutput) -> Vec<String> {
     scan.stdout_text().lines().map(|line| line.split('\t').next().unwrap().into()).collect()
 }
 
-/// Waits.
+/// Waiting for a state of the cluster or of a node.
 impl Cluster {
-    /// Until so many vote at level 2, all answer, and no change is under way.
+    /// Waits until there are `voters` voters at cluster version 2 or later, all of them answer, and no change is in progress.
     pub async fn wait_all_voting(&self, voters: usize) -> Members {
         let clerk = self.clerk_of(&Vec::from_iter(self.addresses.keys().copied()));
         let is_whole = |members: &Members| {
@@ -219,12 +219,12 @@ impl Cluster {
         eventually(&what, async || self.cluster_info(id).await.state == state).await;
     }
 
-    /// Until any node has logged this text.
+    /// Waits until any node has logged `text`.
     pub async fn wait_logged(&self, text: &str) {
         eventually(&format!("the log line `{text}`"), async || self.logs().contains(text)).await;
     }
 
-    /// Until a node has exited by itself, with the code of a storage that refuses.
+    /// Waits until the node has exited by itself, and asserts that the exit code is that of a storage failure.
     pub async fn wait_exit(&mut self, id: u64) {
         let status = eventually(&format!("node {id} to exit"), async || self.try_exit_status(id)).await;
         assert_eq!(status.code(), Some(5));
@@ -256,7 +256,7 @@ impl Cluster {
         );
     }
 
-    /// Overrules the fence.
+    /// Lets a fenced node start again, by removing its `FENCED` file.
     pub fn unfence(&self, id: u64) {
         fs::remove_file(self.node_dir(id).join("FENCED")).unwrap();
     }
@@ -272,15 +272,16 @@ pub fn read_data_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
         .collect()
 }
 
-/// A relay before one node that lets clients through, and members only once it is open. It holds `init` between the
-/// bootstrap and the change that gives all their votes.
+/// A UDP relay in front of one node. It always forwards clients' packets, and members' packets only once it is open. A closed
+/// gate holds `init` between the bootstrap and the change that makes all members voters.
 pub struct PeerGate {
     is_open: Arc<AtomicBool>,
     _relay: JoinSet<()>,
 }
 
 impl PeerGate {
-    /// Changes the command lines: the others know node `id` by the gate's address, and it knows only itself.
+    /// Puts a gate in front of node `id` by changing the command lines: the other nodes know that node by the gate's address, and
+    /// that node knows only its own address.
     pub async fn in_front_of(cluster: &mut Cluster, id: u64) -> Self {
         let (front, node) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), cluster.addresses[&id]);
         for other in cluster.addresses.keys().filter(|other| **other != id) {

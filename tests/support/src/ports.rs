@@ -5,9 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::sync::Mutex;
 
-/// Above a node's default port, and below the ephemeral ports and those that `raftmap torture` and `local_cluster` take.
+/// The tests' ports: above a node's default port, and below the ephemeral ports and those of `raftmap torture` and
+/// `local_cluster`.
 const PORTS: Range<u16> = 7_296..11_968;
-/// A process reserves a block of so many ports by listening on the first.
+/// The size of a block of ports, which a process reserves by listening on the block's first port.
 const PORTS_PER_BLOCK: usize = 64;
 
 struct ReservedPorts {

@@ -19,7 +19,7 @@ pub const SHORT_WAITS: [&str; 2] = ["--wait-unit", "200ms"];
 
 /// Where a cluster's data directories and identities are.
 pub struct ClusterFiles {
-    /// Holds `node-ID` for each node.
+    /// The directory that holds each node's data directory, `node-ID`.
     pub data: PathBuf,
     pub nodes: Identities,
     pub client: PathBuf,
@@ -33,7 +33,7 @@ pub enum Identities {
 }
 
 pub struct Cluster {
-    /// Holds the logs. After [`prepare`](Self::prepare), it also holds the data directories and identities.
+    /// The directory of the logs. After [`prepare`](Self::prepare), it also holds the data directories and identities.
     pub dir: TempDir,
     layout: ClusterFiles,
     pub addresses: BTreeMap<u64, SocketAddr>,
@@ -41,24 +41,24 @@ pub struct Cluster {
     pub founders: Vec<u64>,
     /// The nodes that join with `--learner`.
     pub learners: Vec<u64>,
-    /// The program of a node, where that may be a release's.
+    /// The program that a node runs, such as an earlier release. The default is this build.
     pub programs: BTreeMap<u64, Program>,
-    /// Where a node is to look for another one, where that is not its address.
+    /// For a pair `(from, to)`, the address by which node `from` knows node `to`, if that is not the real one.
     pub address_overrides: BTreeMap<(u64, u64), SocketAddr>,
-    /// Passed to each `serve`.
+    /// Extra arguments for every node's `serve`.
     serve_args: Vec<String>,
     children: BTreeMap<u64, Child>,
 }
 
 impl Cluster {
-    /// Three nodes that serve, with these arguments besides the usual ones.
+    /// Starts three nodes with the extra arguments `more`, and waits until they serve.
     pub async fn start(more: &[&str]) -> Self {
         let mut cluster = Self::prepare(3, more);
         cluster.spawn_all().await;
         cluster
     }
 
-    /// So many nodes that do not run yet.
+    /// Creates the certificates and addresses of `nodes` nodes, without starting the nodes.
     pub fn prepare(nodes: u64, more: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).display().to_string();
@@ -102,7 +102,7 @@ impl Cluster {
         self.addresses.keys().copied().collect()
     }
 
-    /// Starts all of them and waits until they serve.
+    /// Starts all nodes, and waits until they serve.
     pub async fn spawn_all(&mut self) {
         for id in self.ids() {
             self.spawn(id);
@@ -123,12 +123,12 @@ impl Cluster {
         self.layout.data.join(format!("node-{id}"))
     }
 
-    /// `serve` for a node, not yet running.
+    /// Builds a node's `serve` command.
     pub fn serve_command(&self, id: u64) -> Command {
         self.serve_command_from(id, &self.node_dir(id), self.addresses[&id])
     }
 
-    /// The same from another directory, at another address.
+    /// Like [`serve_command`](Self::serve_command), but with another data directory and address.
     pub fn serve_command_from(&self, id: u64, dir: &Path, listen: SocketAddr) -> Command {
         let peers: Vec<String> = self
             .founders
@@ -151,7 +151,8 @@ impl Cluster {
         let [min, max] =
             [TIMING.election_min, TIMING.election_max].map(|time| format!("{}ms", time.as_millis()));
         if program == Program::current() {
-            // Variables, so that a test's own flags take precedence. Releases before 0.3.0 ignore them.
+            // The timeouts are set in the environment, so that a test's own flags take precedence. Releases before
+            // 0.3.0 ignore these variables.
             command.env("RAFTMAP_ELECTION_MIN", min).env("RAFTMAP_ELECTION_MAX", max);
         } else {
             command.args(["--election-min", &min, "--election-max", &max]);
@@ -168,12 +169,12 @@ impl Cluster {
         self.spawn_with(id, &[]);
     }
 
-    /// With arguments of its own.
+    /// Starts a node with the extra arguments `more`.
     pub fn spawn_with(&mut self, id: u64, more: &[&str]) {
         self.spawn_command(id, self.serve_command(id).args(more));
     }
 
-    /// The node runs `program`, also after later restarts.
+    /// Starts a node with `program`, which its later restarts use too.
     pub fn spawn_as(&mut self, id: u64, program: &Program, more: &[&str]) {
         self.programs.insert(id, program.clone());
         self.spawn_with(id, more);
@@ -191,21 +192,21 @@ impl Cluster {
         self.children[&id].id()
     }
 
-    /// How a node has ended by itself, if it has.
+    /// The node's exit status, if its process has exited.
     pub fn try_exit_status(&mut self, id: u64) -> Option<ExitStatus> {
         let status = self.children.get_mut(&id)?.try_wait().unwrap()?;
         self.children.remove(&id);
         Some(status)
     }
 
-    /// SIGKILL, and gone.
+    /// Sends SIGKILL to the node, and waits for its exit.
     pub fn kill(&mut self, id: u64) {
         let mut child = self.children.remove(&id).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// SIGKILL for all before any is waited for.
+    /// Sends SIGKILL to all nodes, and only then waits for their exits.
     pub fn kill_all(&mut self) {
         for child in self.children.values_mut() {
             child.kill().unwrap();
@@ -215,14 +216,14 @@ impl Cluster {
         }
     }
 
-    /// A signal by name, to a node that runs.
+    /// Sends the signal `name`, such as `TERM`, to a running node.
     pub fn signal(&self, id: u64, name: &str) {
         let status =
             Command::new("kill").args([&format!("-{name}"), &self.pid(id).to_string()]).status().unwrap();
         assert!(status.success());
     }
 
-    /// SIGTERM, and how the node ended.
+    /// Sends SIGTERM to the node, and returns its exit status.
     pub async fn terminate(&mut self, id: u64) -> ExitStatus {
         self.signal(id, "TERM");
         eventually(&format!("node {id} to stop"), async || self.try_exit_status(id)).await
@@ -242,7 +243,7 @@ impl Cluster {
         Clerk::connect(&addresses, &self.options()).unwrap().with_deadline(DEADLINE)
     }
 
-    /// The arguments that reach it.
+    /// The arguments that connect a client command to this cluster.
     pub fn connection_args(&self) -> [String; 4] {
         ["--servers".into(), self.servers(), "--identity".into(), self.layout.client.display().to_string()]
     }
@@ -263,7 +264,7 @@ impl Cluster {
         command
     }
 
-    /// A client's command on this cluster, to its end, with [`TIMEOUT`] unless it has a `--timeout`.
+    /// Runs a client command against this cluster, with [`TIMEOUT`] unless `args` has a `--timeout`.
     pub fn call(&self, args: &[&str]) -> CommandOutput {
         let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", TIMEOUT] };
         CommandOutput::run(raftmap_command(args).args(self.connection_args()).args(timeout))
@@ -294,12 +295,12 @@ impl Cluster {
         eventually("a leader", leader).await
     }
 
-    /// A node that led a moment ago.
+    /// Waits for a leader, and returns its id. The node may have lost its leadership by then.
     pub async fn leader(&self) -> u64 {
         self.leader_status().await.id.0
     }
 
-    /// Waits until all that run have applied what a leader has committed now.
+    /// Waits until all running nodes have applied every entry that the leader has committed now.
     pub async fn wait_all_applied(&self) {
         let wanted = self.leader_status().await.committed;
         let applied = async || {
@@ -309,7 +310,7 @@ impl Cluster {
         eventually(&format!("all nodes to apply {wanted:?}"), applied).await;
     }
 
-    /// Waits until all that run are at one index, and compares their digests.
+    /// Waits until all running nodes have the same applied index, and compares their digests.
     pub async fn wait_equal_digests(&self) {
         let digests = async || {
             let mut digests = Vec::new();

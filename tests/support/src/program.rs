@@ -28,11 +28,11 @@ impl Program {
         &self.0
     }
 
-    /// A command line that has none of the caller's settings, and finds neither the user's own node nor its data.
+    /// A command for this program that inherits no `RAFTMAP_*` settings, and cannot reach the user's own node or its data.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.0);
         let variables = std::env::vars_os().map(|(name, _)| name);
-        // RAFTMAP_BUG belongs to tests/reintroduced.
+        // `RAFTMAP_BUG` is kept, because tests/reintroduced selects a bug with it.
         for name in
             variables.filter(|name| name.to_string_lossy().starts_with("RAFTMAP_") && name != "RAFTMAP_BUG")
         {
@@ -57,7 +57,7 @@ impl Program {
     }
 }
 
-/// The running test is `PROFILE/deps/NAME`.
+/// The directory of the build profile. The running test's executable is `PROFILE/deps/NAME`.
 fn profile_dir() -> PathBuf {
     std::env::current_exe().unwrap().ancestors().nth(2).unwrap().into()
 }

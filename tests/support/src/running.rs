@@ -10,10 +10,10 @@ use tempfile::TempDir;
 
 use crate::{CommandOutput, DEADLINE, TIMEOUT, eventually_blocking, free_address, raftmap_command, run};
 
-/// For a whole process, which may make many calls.
+/// The time limit for a whole process, which may make many calls.
 const RUN_DEADLINE: Duration = DEADLINE.saturating_mul(5);
 
-/// A process whose output is recorded, and whose lines are waited for. Dropped, it is killed.
+/// A process whose output is recorded, so that a test can wait for a line. The process is killed on drop.
 pub struct RunningProcess {
     child: Child,
     lines: Receiver<String>,
@@ -53,7 +53,7 @@ impl RunningProcess {
         assert!(status.unwrap().success());
     }
 
-    /// SIGKILL, and gone.
+    /// Sends SIGKILL, and waits for the exit.
     pub fn kill(&mut self) {
         let _ended = self.child.kill().and_then(|()| self.child.wait());
     }
@@ -62,7 +62,7 @@ impl RunningProcess {
         self.child.try_wait().unwrap().is_some()
     }
 
-    /// The lines of its standard error so far.
+    /// The process's standard error so far.
     pub fn stderr(&self) -> String {
         String::from_utf8_lossy(&self.outputs[1].lock().unwrap()).into_owned()
     }
@@ -79,7 +79,7 @@ impl RunningProcess {
         CommandOutput { code: status.code(), stdout, stderr: self.stderr() }
     }
 
-    /// Waits for the next line that contains `text`, and returns the rest of that line.
+    /// Waits for the next line that contains `message`, and returns the rest of that line.
     #[track_caller]
     pub fn wait_for_line(&self, message: &str) -> String {
         let (mut others, end) = (Vec::new(), Instant::now() + DEADLINE);
@@ -99,7 +99,7 @@ impl Drop for RunningProcess {
     }
 }
 
-/// A node alone.
+/// A `raftmap serve` process without peers, in a temporary directory.
 pub struct SingleNode {
     pub node: RunningProcess,
     pub address: String,
@@ -114,7 +114,7 @@ impl SingleNode {
         Self { node, address, dir }
     }
 
-    /// The arguments that reach it, with [`TIMEOUT`].
+    /// The arguments that connect a client command to this node, with [`TIMEOUT`].
     pub fn connection_args(&self) -> [&str; 4] {
         ["--servers", &self.address, "--timeout", TIMEOUT]
     }

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::panic::Location;
 use std::time::{Duration, Instant};
 
-/// For every call and every wait. It only ends a test that would hang, and is no bound on the product's speed.
+/// The time limit for every call and every wait. It only ends a test that would hang, and is no bound on the product's speed.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 /// [`DEADLINE`] as the value of `--timeout`.
 pub const TIMEOUT: &str = "60s";
@@ -55,7 +55,8 @@ impl<'a> Wait<'a> {
         Self { description, caller: Location::caller(), end: Instant::now() + DEADLINE }
     }
 
-    /// `None`: poll again.
+    /// Returns the observed value, or `None` if the caller should poll again. Panics instead of returning `None`
+    /// after the deadline.
     fn value_or_check_deadline<O: Observation>(&self, observation: O) -> Option<O::Value> {
         let Self { description: what, caller, end } = self;
         let check = |seen: &String| {

@@ -10,7 +10,8 @@ use super::history::{KEYS, Pairs, WriteHistory, key_name};
 use crate::ledger::BlockLogPosition;
 use crate::tools;
 
-/// The writes of `history` that have survived a cut at `at`, or what the cut broke. `program` is the `raftmap` command.
+/// Returns the writes of `history` that survived a cut at `at`, or a description of the violation. `program` is
+/// the `raftmap` command.
 pub(super) fn check_surviving_writes(
     program: &Path,
     dir: &Path,

@@ -22,7 +22,7 @@ pub(super) type Pairs = BTreeMap<usize, (u64, Bytes)>;
 pub(super) struct RecordedWrite {
     /// The new value's length for each key; `None` deletes it.
     pub(super) changes: BTreeMap<usize, Option<usize>>,
-    /// The version of the stored keys.
+    /// The version that the write gave to the keys that it put.
     pub(super) version: u64,
     pub(super) sent: BlockLogPosition,
     pub(super) acked: BlockLogPosition,
@@ -36,7 +36,7 @@ pub(super) fn key_name(key: usize) -> String {
     format!("key/{key:04}")
 }
 
-/// The value that its writer's `nth` write gives to `key`. No other write has it.
+/// The value that the `nth` write of a writer gives to `key`. No other write has the same value.
 pub(super) fn value(key: usize, nth: usize, length: usize) -> Bytes {
     let stamp = format!("{key}@{nth} ");
     stamp.repeat(1 + length / stamp.len()).into()
@@ -48,7 +48,8 @@ impl WriteHistory {
         self.0.iter().map(|writes| writes.partition_point(|write| write.acked <= at)).sum()
     }
 
-    /// The writes whose result is `found`, all due from the first moment of a later recording. The error names a wrong key.
+    /// Returns the prefix of each writer's writes that results in `found`. Their positions are reset to 0, so that a later
+    /// recording treats them as acknowledged from its start. The error names a wrong key.
     pub(super) fn surviving_writes(&self, found: &Pairs, at: BlockLogPosition) -> Result<Self, String> {
         let mut survivors = Self::default();
         for (writer, writes) in self.0.iter().enumerate() {
@@ -68,7 +69,7 @@ impl WriteHistory {
     }
 }
 
-/// The first key of `writer` that is not as `writes` leave it.
+/// Describes the first key of `writer` whose state in `found` differs from the result of `writes`.
 fn first_wrong_key(writer: usize, writes: &[RecordedWrite], found: &Pairs) -> Option<String> {
     let mut latest = vec![None; KEYS];
     for (nth, write) in writes.iter().enumerate() {
@@ -94,7 +95,8 @@ fn first_wrong_key(writer: usize, writes: &[RecordedWrite], found: &Pairs) -> Op
 mod tests {
     use super::*;
 
-    /// `found` has each key with the write that stored it.
+    /// Asserts how many of four fixed writes survive a cut at `at`; `None` expects a violation. `found` pairs each existing key
+    /// with the number of the write that stored it.
     #[track_caller]
     fn check(at: BlockLogPosition, found: &[(usize, usize)], survivors: Option<usize>) {
         let changes: [&[(usize, Option<usize>)]; 4] =

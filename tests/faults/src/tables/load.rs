@@ -16,7 +16,7 @@ use crate::skipped_syncs::{SkippedSync, SyncSkippingFs};
 
 /// For each run of the map: the writes of each writer, and the percentage of their changes that are deletes.
 const RUNS: [(usize, u64); 4] = [(250, 15), (150, 30), (100, 85), (200, 15)];
-/// A table stores a longer value apart from its key.
+/// The longest value that a table stores next to its key. Longer values are stored separately.
 const INLINE_VALUE_MAX: u64 = 2048;
 
 /// The events of one recording.
@@ -24,9 +24,9 @@ const INLINE_VALUE_MAX: u64 = 2048;
 pub(super) struct Recording {
     pub(super) history: WriteHistory,
     pub(super) changes: TableChanges,
-    /// The map exists from here on.
+    /// The position from which the map exists on the device.
     pub(super) begin: BlockLogPosition,
-    /// When each open began.
+    /// The position at which each open of the map began.
     pub(super) opens: Vec<BlockLogPosition>,
     pub(super) end: BlockLogPosition,
 }
@@ -145,7 +145,7 @@ impl Writer {
         (key, (self.random.below(100) >= self.deletes).then_some(length as usize))
     }
 
-    /// Returns the version of the stored keys.
+    /// Sends the write, and returns the version of the keys that it put.
     async fn send(&self, write: &RecordedWrite) -> raftmap::Result<u64> {
         let nth = self.done.len();
         let steps: Vec<_> = (write.changes.iter())

@@ -61,9 +61,9 @@ pub(crate) struct TablesLedger {
     history: WriteHistory,
 }
 
-/// The device as a cut left it, for the next recording to begin with: the power fails again during recovery.
+/// The device as a cut left it. The next recording begins on it, so that the power fails again during recovery.
 struct CutTablesDevice {
-    /// Holds `left.raw`.
+    /// The directory that holds the image, `left.raw`.
     place: TempDir,
     history: WriteHistory,
 }
@@ -73,17 +73,17 @@ struct CutTablesDevice {
 struct Tally {
     cuts: u64,
     red: u64,
-    /// Cuts on a device that an earlier cut had left.
+    /// Cuts in a recording that began on the image of an earlier cut.
     second: u64,
-    /// Cuts that left a table, an unfinished temporary file, a superseded table.
+    /// This field and the next two count the cuts that left a table, an unfinished temporary file, and a superseded table.
     with_tables: u64,
     with_unfinished: u64,
     with_superseded: u64,
-    /// Changes of the tables between the first and the last cut of a recording.
+    /// This field and the next two count the changes of the tables between the first and the last cut of each recording.
     written: usize,
     merged: usize,
     unlinked: usize,
-    /// Acknowledged writes that were due at a cut, over all cuts.
+    /// The writes that were acknowledged before a cut, summed over all cuts.
     checked: usize,
 }
 
@@ -100,7 +100,7 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Runs what is asked for.
+/// Runs the `tables` script: the cuts, and then the negative control.
 pub(crate) fn run(args: &TablesArgs) -> Result<()> {
     device::require_power_cut_tools(args.fs)?;
     process::raftmap_program()?;
@@ -128,7 +128,8 @@ pub(crate) fn run(args: &TablesArgs) -> Result<()> {
     Ok(())
 }
 
-/// One recording and its cuts. It begins with `left`; without that, it returns one of its own cuts.
+/// Makes one recording, and checks its cuts. The recording begins on `left` if there is one, and otherwise returns one of its own
+/// cuts for the next recording to begin on.
 fn record_and_check_cuts(
     args: &TablesArgs,
     lie: Option<SkippedSync>,
@@ -153,7 +154,8 @@ fn record_and_check_cuts(
         tally.second += u64::from(is_second);
         let superseded_before = tally.with_superseded;
         match check_cut(&image, &log, cut, &ledger, work.path(), tally)? {
-            // Recovery has most to do beside superseded tables. Failing such a cut, the middle one serves.
+            // The next recording begins on a cut that left superseded tables, since recovery then has the most to do. If there is
+            // no such cut, it begins on the middle one.
             Ok(history) => {
                 let is_wanted =
                     tally.with_superseded > superseded_before || next.is_none() && nth >= cuts.len() / 2;
@@ -237,7 +239,7 @@ fn draw_cuts(recording: &Recording, seed: u64, cuts: u64) -> Vec<PowerCut> {
     (0..cuts).map(cut).collect()
 }
 
-/// The number of such changes between the first cut and the last.
+/// The number of `wanted` changes between the first cut and the last.
 fn count_changes_between_cuts(recording: &Recording, cuts: &[PowerCut], wanted: TableChange) -> usize {
     let moments = || cuts.iter().map(|cut| cut.at as BlockLogPosition);
     let range = moments().min().unwrap_or(0)..moments().max().unwrap_or(0);
@@ -266,7 +268,7 @@ fn check_cut(
     Ok(check::check_surviving_writes(&process::raftmap_program()?, &dir, &options, &ledger.history, at))
 }
 
-/// Repeats the red cuts that were kept in `dir` with `ledger`.
+/// Repeats the failed cuts that were saved in `dir`, and checks them against `ledger`.
 pub(crate) fn replay(dir: &Path, ledger: &TablesLedger) -> Result<()> {
     evidence::replay(dir, |image, log, cut| {
         Ok(check_cut(image, log, cut, ledger, dir, &mut Tally::default())?.err().unwrap_or_default())
